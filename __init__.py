@@ -264,6 +264,14 @@ def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a cla
     return table_sink(table)
 
 
+def _by_fixed_name(name: str) -> Any:
+    """Pickles of all releases call this, so it keeps its name and place (see `cluster/client/pickling.py`)."""
+    _require_server("unpickling a store or a table")
+    from .actors.client.pickled_tables import BY_FIXED_NAME
+
+    return BY_FIXED_NAME[name]
+
+
 def _require_server(call: str) -> None:
     if _IS_CLIENT_ONLY:
         raise InvalidRequest(f"{call} needs the whole store: install timetier, and import that")

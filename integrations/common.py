@@ -57,7 +57,7 @@ class Bridge:
         It is opened on first use, since unpickling must not connect.
         """
         inner = self._table.asynchronous if isinstance(self._table, Table) else self._table
-        return AsyncLargeValues[bytes](getattr(inner, "plain", inner))
+        return AsyncLargeValues[bytes](inner.plain or inner)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result in a thread."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copyreg
 import logging
 import os
 import threading
@@ -16,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
+from ...cluster.client import pickling
 from ...cluster.client.sync_store import Store
-from ...cluster.client.table import AsyncTable
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
@@ -32,7 +31,6 @@ from ..runtime.tls import client_tls
 from .cluster_search import find_cluster
 from .cluster_store import ClusterStore as ClusterStore
 from .local_connection import LocalClient
-from .pickled_tables import reduce_table
 from .ray_carrier import RayCarrier, load_node_classes
 
 if TYPE_CHECKING:
@@ -89,12 +87,16 @@ class ClusterLocation:
     """Location of a cluster that can be pickled. Called in another process, it returns a store there.
 
     This lets a Ray task, or another process, use a table that was sent to it. Only the location of the cluster is sent,
-    never a secret. `Store` and `Table` define how they are pickled (`client/sync_store.py`).
+    never a secret.
     """
 
     ray: RayLocation
     namespace: str
     cluster_id: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        ray = pickling.result_of(pickling.RAY_LOCATION, self.ray.address, self.ray.settings)
+        return pickling.reduced(pickling.LOCATION, ray, self.namespace, self.cluster_id)
 
     def __call__(self) -> Store:
         """Return a store that shares this process's connection to the cluster; closing it keeps the connection open.
@@ -257,6 +259,3 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, re
 def _find_cluster(place: RayLocation | None, namespace: str) -> None:
     with refcount().held():
         find_cluster(place, namespace)
-
-
-copyreg.pickle(AsyncTable, reduce_table)

@@ -40,7 +40,7 @@ class LocalClient(ClusterStore):
 
     @property
     def place(self) -> NoReturn:
-        """See `sync_store.opener_of`."""
+        """See `pickling.location_of`."""
         self.__reduce__()
 
     async def ray_dataset(self, data: Any, parallelism: int) -> NoReturn:

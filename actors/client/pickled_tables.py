@@ -1,156 +1,153 @@
-"""Pickling of asyncio tables: an unpickled table connects to its cluster automatically (see `ClusterLocation`)."""
+"""What unpickled stores and tables are made of. They connect to their cluster on first use (see `ClusterLocation`)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import wraps
-from typing import Any
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, cast
 
-from ...cluster.client.changes import BaseWatch, Change, OwnersLike
-from ...cluster.client.sync_store import Store, opener_of
+from ...cluster.client import pickling
+from ...cluster.client.arguments import table_bytes, timeline_of
+from ...cluster.client.changes import BaseWatch, Change
+from ...cluster.client.store_interface import TableStore
+from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
 from ...cluster.client.table import AsyncTable
-from ...cluster.client.watch import AsyncWatch
-from ...cluster.client.watch_marks import NO_CLUSTER, After, mark_of
+from ...cluster.client.timestamp_units import Warned
+from ...cluster.client.typed.codec import Codec, codec_of
+from ...cluster.client.values.typed_table import with_values
+from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
 from ...cluster.placement.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
+from ..runtime.ray_session import RayLocation
+from .connection import ClusterLocation
+
+# `write` reads its data on the caller's loop. Like `iterate` and `consume` it then makes some of these calls.
+_CALLS = {name: call for name, call in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction) if name != "write"}
 
 
-def _on_the_stores_loop(method: Callable[..., Awaitable[Any]]) -> Any:
-    @wraps(method)
-    async def call(self: UnpickledTable, *arguments: Any, **named: Any) -> Any:
-        store = await self.connected()
-        table = store.table(self.name).asynchronous
-        return await asyncio.wrap_future(store.begin(method(table, *arguments, **named)))  # type: ignore[arg-type]
+class UnpickledStore:
+    """The store of an unpickled `AsyncTable`, for any event loop.
 
-    return call
+    The table's calls run, whole, on the event loop of the process's shared connection, because they use its sockets and
+    its number of buckets. So this has only what a table needs of a `TableStore` outside of coroutines.
+    """
 
+    buckets = 1  # as the real number is not known yet, `UnpickledWatch` makes its timelines' keys again
+    keys_every_write = False
 
-class UnpickledTable(AsyncTable):
-    """An `AsyncTable` for any event loop: its calls run on the event loop of the process's shared connection."""
-
-    # `iterate`, `write` and `consume` are inherited: they stay on the caller's loop, and make these calls.
-    put = _on_the_stores_loop(AsyncTable.put)
-    put_many = _on_the_stores_loop(AsyncTable.put_many)
-    _agree_on_batch = _on_the_stores_loop(AsyncTable._agree_on_batch)
-    _create_worker = _on_the_stores_loop(AsyncTable._create_worker)
-    append = _on_the_stores_loop(AsyncTable.append)
-    append_many = _on_the_stores_loop(AsyncTable.append_many)
-    apply = _on_the_stores_loop(AsyncTable.apply)
-    pop = _on_the_stores_loop(AsyncTable.pop)
-    get = _on_the_stores_loop(AsyncTable.get)
-    get_many = _on_the_stores_loop(AsyncTable.get_many)
-    timeline = _on_the_stores_loop(AsyncTable.timeline)
-    timelines = _on_the_stores_loop(AsyncTable.timelines)
-    feed = _on_the_stores_loop(AsyncTable.feed)
-    delete = _on_the_stores_loop(AsyncTable.delete)
-    delete_many = _on_the_stores_loop(AsyncTable.delete_many)
-    delete_timeline = _on_the_stores_loop(AsyncTable.delete_timeline)
-    delete_range = _on_the_stores_loop(AsyncTable.delete_range)
-    count = _on_the_stores_loop(AsyncTable.count)
-    owners = _on_the_stores_loop(AsyncTable.owners)
-    changes = _on_the_stores_loop(AsyncTable.changes)
-    dataset = _on_the_stores_loop(AsyncTable.dataset)
-    ray_dataset = _on_the_stores_loop(AsyncTable.ray_dataset)
-    cold_dataset = _on_the_stores_loop(AsyncTable.cold_dataset)
-    cold_ray_dataset = _on_the_stores_loop(AsyncTable.cold_ray_dataset)
-    explain = _on_the_stores_loop(AsyncTable.explain)
-
-    def __init__(self, place: Callable[[], Store], name: str, policy: TablePolicy, cluster: str = NO_CLUSTER) -> None:
-        """`cluster`: the id of the cluster that the table was pickled in."""
-        self.name = name
-        self.policy = policy
-        self._place = place
-        self._cluster = cluster
+    def __init__(self, place: Callable[[], Store], policy: TablePolicy, cluster_id: str) -> None:
+        self.place = place
+        self.cluster_id = cluster_id
+        self.warned = Warned()
+        self._policy = policy
         self._connected: Store | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return UnpickledTable, (self._place, self.name, self.policy, self._cluster)
+    def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
+        """Return the table that was pickled, without connecting."""
+        codec = codec_of(name, values, bad_values)
+        table = AsyncTable[Any](cast(TableStore, self), name, table_bytes(name), self._policy, codec)
+        for one in filter(None, (table, table.plain)):
+            vars(one).update({call: partial(self._run, name, one.codec, method) for call, method in _CALLS.items()})
+        return table
 
-    def __repr__(self) -> str:
-        return f"{AsyncTable.__name__}({self.name!r})"
+    def open_watch(self, table: str, *arguments: Any, **options: Any) -> BaseWatch:
+        """See `TableStore.open_watch`."""
+        return UnpickledWatch(self, table, *arguments, **options)
 
     async def connected(self) -> Store:
         """Return the store over this process's connection, which the first call opens."""
         if self._connected is None:
-            self._connected = await in_thread(self._place)
+            self._connected = await in_thread(self.place)
         return self._connected
 
-    def watch(
+    async def _run(
+        self, name: str, codec: Codec | None, method: Callable[..., Any], /, *arguments: Any, **options: Any
+    ) -> Any:
+        store = await self.connected()
+        plain = store.table(name).asynchronous
+        table = plain if codec is None else AsyncTable(plain.store, name, table_bytes(name), plain.policy, codec)
+        return await asyncio.wrap_future(store.begin(method(table, *arguments, **options)))
+
+
+class UnpickledWatch(BaseWatch):
+    """A watch for any event loop, whose steps run on that of the process's shared connection."""
+
+    def __init__(
         self,
-        owners: OwnersLike,
-        *,
-        after: After = None,
-        timeout_s: float | None = None,
-        restart_limit: int | None = None,
-    ) -> AsyncWatch:
-        """See `AsyncTable.watch`."""
-        return UnpickledWatch(self, owners, after=after, timeout_s=timeout_s, restart_limit=restart_limit)
-
-    def mark(self, version: int) -> str:
-        """See `AsyncTable.mark`."""
-        if self._connected is None:
-            return mark_of(version, self._cluster)
-        return self._connected.table(self.name).mark(version)
-
-
-class UnpickledWatch(AsyncWatch):
-    """An `AsyncWatch` for any event loop, whose steps run on that of the process's shared connection."""
-
-    def __init__(self, table: UnpickledTable, owners: OwnersLike, **options: Any) -> None:
+        store: UnpickledStore,
+        table: str,
+        timelines: Mapping[bytes, str | bytes],
+        starts: Mapping[bytes, WatchMark | None],
+        timeout_s: float | None,
+        restart_limit: int | None,
+    ) -> None:
+        super().__init__(timelines, starts, timeout_s)
+        self._store = store
         self._table = table
-        self._arguments = owners, options
+        self._restart_limit = restart_limit
         self._watch: BaseWatch | None = None
         self._closed = False
-        self._subscriptions = self._loop = None  # used by another event loop
 
     @property
     def marks(self) -> dict[str | bytes, str]:
-        """See `AsyncWatch.marks`."""
         return {} if self._watch is None else self._watch.marks
 
     @property
     def versions(self) -> dict[str | bytes, int]:
-        """See `AsyncWatch.versions`."""
         return {} if self._watch is None else self._watch.versions
 
     @property
     def is_over(self) -> bool:
-        """See `AsyncWatch.is_over`."""
         return self._closed or (self._watch is not None and self._watch.is_over)
 
+    def take(self) -> Change | None:
+        return None if self._watch is None else self._watch.take()
+
     async def begin(self) -> None:
-        """See `AsyncWatch.begin`."""
-        store = await self._table.connected()
+        store = await self._store.connected()
         watch = self._inner_watch(store)
         if watch is not None:
             await asyncio.wrap_future(store.begin(watch.begin()))
 
-    def take(self) -> Change | None:
-        """See `AsyncWatch.take`."""
-        return None if self._watch is None else self._watch.take()
-
     async def wait(self) -> bool:
-        """See `AsyncWatch.wait`."""
-        store = await self._table.connected()
+        store = await self._store.connected()
         watch = self._inner_watch(store)
         return watch is not None and not watch.is_over and await asyncio.wrap_future(store.begin(watch.wait()))
+
+    async def aclose(self) -> None:
+        self._closed = True
+        if self._watch is not None:
+            await asyncio.wrap_future((await self._store.connected()).begin(self._watch.aclose()))
 
     def _inner_watch(self, store: Store) -> BaseWatch | None:
         """Return the watch on the shared connection, None if this one was closed before there was any."""
         if self._watch is None and not self._closed:
-            owners, options = self._arguments
-            self._watch = store.table(self._table.name).asynchronous.watch(owners, **options)
+            inner, raw = store.table(self._table).asynchronous.store, table_bytes(self._table)
+            keys = {old: timeline_of(raw, owner, inner.buckets) for old, owner in self._owners.items()}
+            owners = {keys[old]: owner for old, owner in self._owners.items()}
+            starts = {keys[old]: start for old, start in self._starts.items()}
+            self._watch = inner.open_watch(
+                self._table, owners, starts, self._timeout_s, restart_limit=self._restart_limit
+            )
+            self._watch.decode = self.decode
         return self._watch
 
-    async def aclose(self) -> None:
-        """See `AsyncWatch.aclose`."""
-        self._closed = True
-        if self._watch is not None:
-            await asyncio.wrap_future((await self._table.connected()).begin(self._watch.aclose()))
+
+def UnpickledTable(  # noqa: N802  (the pickles of release 0.4 have this name)
+    place: Callable[[], Store], name: str, policy: TablePolicy, cluster: str = NO_CLUSTER
+) -> AsyncTable:
+    """Return a table that connects on first use. `cluster`: the id of the cluster that it was pickled in."""
+    return UnpickledStore(place, policy, cluster).table(name)
 
 
-def reduce_table(table: AsyncTable) -> tuple[Any, ...]:
-    """Return the constructor and its arguments, as `__reduce__` does."""
-    cluster = table.store.cluster_id
-    return UnpickledTable, (opener_of(table.store), table.name, table.policy, cluster)
+BY_FIXED_NAME: dict[str, Callable[..., Any]] = {
+    pickling.STORE: _unpickled_store,
+    pickling.TABLE: _unpickled_table,
+    pickling.ASYNC_TABLE: UnpickledTable,
+    pickling.TYPED: with_values,
+    pickling.POLICY: TablePolicy,
+    pickling.LOCATION: ClusterLocation,
+    pickling.RAY_LOCATION: RayLocation,
+}

@@ -5,7 +5,7 @@ hands its requests to the store (`store.py`), which sends them through `transpor
 runs the same code on a thread of its own. Calls that need more than one request have a file each: `feeds.py`,
 `spans.py`, `watch.py`, `item_conditions.py`, `bulk_writes.py` (with `row_sources.py`, `frames.py` and
 `batch_sizes.py`). Idempotency keys: `keyed_writes.py`, `call_digests.py`. `catalog/` lists owners and tables, and drops
-tables. `values/` has typed and large values, `consumers/` the groups of
-workers. `http/client/` has a second store for the same tables, over HTTP;
-`store_interface.py` says what both do.
+tables. `typed/` encodes values, `large/` stores those over 1 MiB, and `consumers/` has the groups of workers.
+`http/client/` has a second store for the same tables, over HTTP; `store_interface.py` says what both do.
+`values/` and `chunk_notes.py` are compatibility code.
 """

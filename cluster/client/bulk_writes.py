@@ -39,13 +39,12 @@ class BulkWrite:
     def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
         if isinstance(key, OnceKey):
             raise InvalidRequest("write() makes many writes, and a OnceKey stands for one: pass a str, or use put_many")
-        self._table = getattr(table, "plain", table)
-        typed = None if self._table is table else table
-        self._reader = RowReader(typed, keeps_dates=key is not None)
+        self._table = table.plain or table
+        encoding = None if table.codec is None else table.codec.encoding
+        self._reader = RowReader(encoding, keeps_dates=key is not None)
         self._is_repeatable = key is not None
-        self._unordered_form = None if typed is None or key is None else typed.encoding.unordered_form
-        store = getattr(self._table, "store", None)  # an unpickled table has none, and connects through Ray
-        is_http = store is not None and store.keys_every_write
+        self._unordered_form = None if encoding is None or key is None else encoding.unordered_form
+        is_http = table.store.keys_every_write
         self._has_own_key = is_http and key is None
         self._key = IdempotencyKey.of(uuid4() if self._has_own_key else key)
         self._body_bytes = _HTTP_BODY_BYTES if is_http else None

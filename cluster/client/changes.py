@@ -63,6 +63,7 @@ class BaseWatch(ABC, Generic[V]):
         self, timelines: Mapping[bytes, str | bytes], starts: Mapping[bytes, WatchMark | None], timeout_s: float | None
     ) -> None:
         """`timelines`: the owner of each, as the caller wrote it. `starts`: see `watch_marks.starts_of`."""
+        self.decode: Callable[[Any, Any], Any] | None = None  # set by a typed table: see `Codec.decode`
         self._owners = timelines
         self._starts = starts
         self._timeout_s = timeout_s
@@ -124,7 +125,8 @@ class BaseWatch(ABC, Generic[V]):
     def take(self) -> Change[V] | None:
         """Return the next change if one is ready, else None. Any thread may call this.
 
-        A change counts as delivered only when it is taken, so a thread that abandons its `wait` loses nothing.
+        A change counts as delivered only when it is taken, so a thread that abandons its `wait` loses nothing. One
+        that raises `BadValue` counts too, and the watch goes on.
         """
         with self._delivery_lock:
             if not self._pending or self.is_over:
@@ -135,7 +137,7 @@ class BaseWatch(ABC, Generic[V]):
                 self._without_version.discard(timeline)
             elif change.kind == "restart":
                 self._without_version.add(timeline)
-            return change
+        return change if self.decode is None or change.kind != "put" else self.decode(change.owner, change)
 
     async def _read(self, read: Callable[[], Coroutine[Any, Any, None]], deadline: float | None) -> None:
         """Wait for the read in progress, or else start `read` and wait for it. Raises its error.

@@ -48,7 +48,7 @@ class IdempotencyKey(str):
 
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
-    of the stored values of a typed table, see `values/unordered.py`.
+    of the stored values of a typed table, see `typed/unordered.py`.
     """
 
     scope = ""

@@ -15,7 +15,9 @@ from ..errors import InvalidRequest
 from ..keys import check_id, check_value, owner_bytes
 from ..support.identifiers import identifier_bytes
 from ..support.lazy_numpy import is_numpy
+from ..timelines.chunks import is_in_chunks
 from .times import checked_timestamp
+from .typed.encodings import Encoding
 from .types import Put, in_put_order
 
 _NEEDED = frozenset(Put._fields[:3])
@@ -24,13 +26,13 @@ _KNOWN = frozenset(_DATASET_COLUMNS)
 
 
 class RowReader:
-    """Makes the items of one call of `write`. `typed`: the `TypedTable`, or None for a table of bytes.
+    """Makes the items of one call of `write`. `encoding`: that of a typed table, or None for bytes.
 
     `keeps_dates`: check them, but leave it to `put_many` to convert them, which needs them for `call_digests.py`.
     """
 
-    def __init__(self, typed: Any, *, keeps_dates: bool = False) -> None:
-        self._typed = typed
+    def __init__(self, encoding: Encoding | None, *, keeps_dates: bool = False) -> None:
+        self._encoding = encoding
         self._keeps_dates = keeps_dates
         self._has_warned = False
 
@@ -39,7 +41,7 @@ class RowReader:
         data = _with_names(data)
         if isinstance(data, tuple | list) and len(data) in (3, 4):
             self._warn_of_order(data)
-            value = data[2] if self._typed is None else self._typed.encoding.encode(data[2])
+            value = data[2] if self._encoding is None else self._encoding.encode(data[2])
             yield self._checked(per_second, data[0], data[1], value, *data[3:])
             return
         for row in _rows(data, None if self._keeps_dates else per_second):
@@ -52,8 +54,8 @@ class RowReader:
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
             item = self._checked(per_second, owner, timestamp, value, *rest)
-            if self._typed is not None:
-                self._typed.check_stored(item.id, item.value)
+            if self._encoding is not None and not is_in_chunks(item.id, item.value):
+                self._encoding.check_stored(item.value)
             yield item
 
     def _checked(self, per_second: int, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:

@@ -61,8 +61,8 @@ from .transport.read_requests import ITEM_SHAPE, PAGE_SHAPE, ItemResults, PageRe
 from .transport.reads_and_writes import WriteRequest, query_status, read_items, read_pages, write
 from .transport.topology_poller import TopologyPoller, TopologySource
 from .transport.write_requests import WriteShape, bytes_in, timelines_in
+from .typed.codec import codec_of
 from .types import Item, Page, to_pages
-from .values.typed_table import with_values
 from .watch import AsyncWatch
 from .watch_marks import WatchMark
 
@@ -173,9 +173,6 @@ class AsyncStore(TableStore):
     @overload
     def table(self, name: str, *, values: object = ..., bad_values: str = ...) -> AsyncTable[Any]: ...
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
-        return with_values(self._plain_table(name), values, bad_values)
-
-    def _plain_table(self, name: str) -> AsyncTable:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
         raw = arguments.table_bytes(name)
@@ -189,7 +186,7 @@ class AsyncStore(TableStore):
             name_checks[name] = None
             with contextlib.suppress(RuntimeError):  # the loop has ended: the next call of the table will say so
                 self._loop.call_soon_threadsafe(self._start_name_check, name)
-        return AsyncTable(self, name, raw, policy)
+        return AsyncTable(self, name, raw, policy, codec_of(name, values, bad_values))
 
     async def tables(self) -> list[TableFacts]:
         self._check_open()

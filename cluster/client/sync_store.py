@@ -4,7 +4,7 @@ Concurrent calls from several threads share messages as those of tasks do, so us
 a running event loop these calls work, but block that loop: use `timetier.connect_async()` there.
 
 Stores and tables can be pickled, and so be used in Ray tasks or by other processes: there they connect on first use,
-once per process (`actors/client/pickled_tables.py`).
+once per process (`pickling.py`).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import V
+from . import pickling
 from .batches import Applied, Batch
 from .bounds import Bound
 from .bulk_writes import BulkWrite
@@ -122,7 +123,7 @@ class Store:
         return store
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled_store, (vars(self).get("_place") or opener_of(self._store),)
+        return pickling.reduced(pickling.STORE, vars(self).get("_place") or pickling.location_of(self._store))
 
     if not TYPE_CHECKING:
 
@@ -294,11 +295,12 @@ class Table(Generic[V]):
 
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store
-        self._name, self._options = table.name, getattr(table, "options", (table._values,))
+        self._name = table.name
+        self._options = ("bytes",) if table.codec is None else tuple(table.codec.options.values())
         self._table = table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled_table, (self.store, self._name, *self._options)
+        return pickling.reduced(pickling.TABLE, self.store, self._name, *self._options)
 
     if not TYPE_CHECKING:
 
@@ -512,11 +514,11 @@ class Table(Generic[V]):
         oldest_first: bool = False,
     ) -> Iterator[Item[V]]:
         # A typed table decodes one item at a time, so that the items before a bad one come.
-        typed: Any = self._table if hasattr(self._table, "plain") else None
-        stored: Table[Any] = self if typed is None else Table(self.store, typed.plain)
+        codec = self._table.codec
+        stored: Table[Any] = Table(self.store, self._table.plain or self._table)
         while True:
             page = stored.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
-            yield from page.items if typed is None else (typed.decode(owner, item) for item in page.items)
+            yield from page.items if codec is None else (codec.decode(owner, item) for item in page.items)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)
@@ -675,14 +677,6 @@ def run_script(store: Store, script: Callable[[View], Script[T]]) -> T:
         return await drive(script(store._store.view), store._store.carrier)
 
     return store.run(run())
-
-
-def opener_of(store: TableStore) -> Callable[[], Store]:
-    """Return a function that opens a store of the same cluster in another process. Raises InvalidRequest."""
-    place: Callable[[], Store] | None = getattr(store, "place", None)
-    if place is None:
-        raise InvalidRequest("only stores opened by timetier.connect(), and their tables, can be pickled")
-    return place
 
 
 def _unpickled_store(place: Callable[[], Store]) -> Store:

@@ -10,6 +10,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, cast
 from uuid import UUID
 
+from msgspec.structs import astuple
+
 from ..datasets.access import TableAccess
 from ..errors import InvalidRequest, TimeTierError, WriteManyError
 from ..keys import (
@@ -24,7 +26,7 @@ from ..messages import APPEND, PUT
 from ..placement.topology import TablePolicy
 from ..scripting.drive import drive, run_from_thread
 from ..timelines.packed_items import V
-from . import arguments
+from . import arguments, pickling
 from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
@@ -47,6 +49,7 @@ from .timestamp_units import check_appended, check_bound, check_timestamp, check
 from .transport.batch import version_conflict
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
+from .typed.codec import Codec
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
 from .watch_marks import After, mark_of, starts_of
 
@@ -79,18 +82,29 @@ class AsyncTable(Generic[V]):
     """
 
     store: TableStore
-    _values: Any = "bytes"  # see `values/typed_table.py`
 
-    def __init__(self, store: TableStore, name: str, raw_name: bytes, policy: TablePolicy) -> None:
+    def __init__(
+        self, store: TableStore, name: str, raw_name: bytes, policy: TablePolicy, codec: Codec | None = None
+    ) -> None:
+        """`codec`: converts the values of a typed table, which then has the same table of bytes as `plain`."""
         self.store = store
         self.name = name
         self.policy = policy
+        self.codec = codec
+        self.plain: AsyncTable[Any] | None = None if codec is None else AsyncTable(store, name, raw_name, policy)
         self._raw = raw_name
         self._buckets = store.buckets
         self._warned = store.warned
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r})"
+        options = {} if self.codec is None else self.codec.options
+        return f"{type(self).__name__}({self.name!r}{''.join(f', {name}={one!r}' for name, one in options.items())})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self.codec is not None:
+            return pickling.reduced(pickling.TYPED, self.plain, *self.codec.options.values())
+        place, policy = pickling.location_of(self.store), pickling.result_of(pickling.POLICY, *astuple(self.policy))
+        return pickling.reduced(pickling.ASYNC_TABLE, place, self.name, policy, self.store.cluster_id)
 
     # ------------------------------------------------------------ calls that write
 
@@ -115,6 +129,8 @@ class AsyncTable(Generic[V]):
         `if_absent`: write only if there is no such item in any tier; otherwise `ItemExists` is raised. It costs a read
         more, and can't be combined with `if_version`.
         """
+        if self.codec is not None:
+            value, idempotency_key = self.codec.encoding.encode(value), self.codec.keyed(idempotency_key)
         request = arguments.put_request(
             self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
         )
@@ -143,6 +159,8 @@ class AsyncTable(Generic[V]):
 
         `if_version`: see `put`; all items must be of one timeline, and its error is raised directly.
         """
+        if self.codec is not None:
+            items, idempotency_key = self.codec.encoded_items(items, 2), self.codec.keyed(idempotency_key)
         key = IdempotencyKey.of(idempotency_key)
         items, given = remembered(items, key)
         writes = arguments.put_requests(self._raw, self._buckets, items, self.policy.per_second)
@@ -193,6 +211,8 @@ class AsyncTable(Generic[V]):
         `keep_last`: in the same write, delete all but that many of the newest items. The timeline may grow a tenth
         beyond that number first; for an exact number call `delete_range`. Older items stay while they can't be read.
         """
+        if self.codec is not None:
+            value, idempotency_key = self.codec.encoding.encode(value), self.codec.keyed(idempotency_key)
         request = arguments.append_request(
             self._raw, self._buckets, self.policy.per_second, (owner, value, timestamp), if_version
         )
@@ -221,6 +241,8 @@ class AsyncTable(Generic[V]):
         has an `Appended` for each item that was written. `keep_last`: as in `append`, for each timeline.
         `if_version`: see `put_many`.
         """
+        if self.codec is not None:
+            items, idempotency_key = self.codec.encoded_items(items, 1), self.codec.keyed(idempotency_key)
         keep, key = arguments.checked_keep_last(keep_last), IdempotencyKey.of(idempotency_key)
         items, given = remembered(items, key)
         writes = arguments.append_requests(self._raw, self._buckets, self.policy.per_second, items)
@@ -267,8 +289,10 @@ class AsyncTable(Generic[V]):
         request = arguments.delete_request(self._raw, self._buckets, address, None, self.policy.per_second)
         key = with_digest(IdempotencyKey.of(idempotency_key), self.name, delete_rows([address]), by_item=True)
         if key is not None:
-            return await self.store.pop_once(request, key)
-        return (await write_if(self.store, request, exists=True))[0]
+            item = await self.store.pop_once(request, key)
+        else:
+            item, _ = await write_if(self.store, request, exists=True)
+        return item if self.codec is None else self.codec.decoded(owner, item)
 
     async def delete_many(
         self, keys: Iterable[AddressLike], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
@@ -350,6 +374,8 @@ class AsyncTable(Generic[V]):
         A batch has at most 10,000 operations, 256 MiB and 32 spans (`TooLarge` beyond). An empty one writes nothing.
         `if_version`: see `put`.
         """
+        if self.codec is not None:
+            batch, idempotency_key = self.codec.encoded_batch(batch), self.codec.keyed(idempotency_key)
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
         request = batch_request(timeline, batch, arguments.checked_if_version(if_version), self.policy.per_second)
         for kind, key in zip(request.kinds, request.keys, strict=True):
@@ -399,7 +425,8 @@ class AsyncTable(Generic[V]):
     async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
         """Return the item with this timestamp and id, None if there is none."""
         timeline, key = arguments.item_address(self._raw, self._buckets, (owner, timestamp, id), self.policy.per_second)
-        return (await self.store.read_item(timeline, key)).items[0]
+        item = (await self.store.read_item(timeline, key)).items[0]
+        return item if self.codec is None else self.codec.decoded(owner, item)
 
     async def get_many(self, keys: Iterable[AddressLike]) -> list[Item[V] | None]:
         """Return the item, or None, for each of at most 10,000 `keys`, in their order.
@@ -407,6 +434,9 @@ class AsyncTable(Generic[V]):
         A key is `(owner, timestamp)` or `(owner, timestamp, id)`. If an item is damaged in every copy, `Corrupt` is
         raised with the other items in `results`.
         """
+        return await (self._items(keys) if self.codec is None else self.codec.read_items(keys, self._items))
+
+    async def _items(self, keys: Iterable[AddressLike]) -> list[Item[Any] | None]:
         queries = arguments.item_queries(self._raw, self._buckets, keys, self.policy.per_second)
         return (await self.store.read_all_items(queries)).items if queries else []
 
@@ -433,7 +463,8 @@ class AsyncTable(Generic[V]):
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
         if after is not None or oldest_first:
             span = TimelineSpan(timeline, after_key(after, self.policy.per_second), bound, bool(oldest_first))
-            return await self.store.read_span(span, limit)
+            page = await self.store.read_span(span, limit)
+            return page if self.codec is None else self.codec.decoded(owner, page)
         page = await self.store.read_page(timeline, bound, limit)
         while page.next is not None and len(page.items) < limit:
             # Large items arrive a few at a time. As long as the version is the same, they form one page.
@@ -445,7 +476,7 @@ class AsyncTable(Generic[V]):
             if page.items and not older.items and older.next is None:
                 break  # expiry makes no new version: only an older item shows that the newer ones are still there
             page = Page(page.items + older.items, page.version, older.next)
-        return page
+        return page if self.codec is None else self.codec.decoded(owner, page)
 
     async def count(self, owner: str | bytes, *, before: Bound | None = None, after: Bound | None = None) -> int:
         """Return the number of items in a timeline, or in the span between `after` and `before` (see `timeline`).
@@ -468,6 +499,10 @@ class AsyncTable(Generic[V]):
         (None: no bound). Each page is consistent in itself; two pages may be from different instants. If an item is
         damaged in every copy, `Corrupt` is raised with the other pages in `results`.
         """
+        read = partial(self._pages, limit, before)
+        return await (read(owners) if self.codec is None else self.codec.read_pages(owners, read))
+
+    async def _pages(self, limit: int, before: Any, owners: Iterable[str | bytes]) -> list[Page[Any]]:
         queries = arguments.page_queries(self._raw, self._buckets, owners, arguments.checked_limit(limit))
         if before is not None:
             queries.keys = self._bounds(before, len(queries))
@@ -511,7 +546,10 @@ class AsyncTable(Generic[V]):
             timelines = list(dict.fromkeys(timelines))
             names = [first[timeline] for timeline in timelines]
         query = FeedQuery(timelines, position, limit, end)
-        return to_feed(await self.store.read_feed(query), query, names)
+        feed: Feed[Any] = to_feed(await self.store.read_feed(query), query, names)
+        if self.codec is not None:
+            feed = feed._replace(items=[self.codec.decode(item.owner, item) for item in feed.items])
+        return feed
 
     async def iterate(
         self,
@@ -528,11 +566,11 @@ class AsyncTable(Generic[V]):
         into the part already passed are not returned.
         """
         while True:
-            page = await self.timeline(
+            page = await (self.plain or self).timeline(
                 owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first
             )
-            for item in page.items:
-                yield item
+            for item in page.items:  # decoded one at a time, so that the items before a bad one come
+                yield item if self.codec is None else self.codec.decode(owner, item)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)
@@ -580,7 +618,9 @@ class AsyncTable(Generic[V]):
         timelines = watched_timelines(self._raw, self._buckets, owners)
         starts = starts_of(self._raw, self._buckets, timelines, after)
         limit = arguments.checked_restart_limit(restart_limit)
-        return self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s), restart_limit=limit)
+        watch = self.store.open_watch(self.name, timelines, starts, checked_timeout(timeout_s), restart_limit=limit)
+        watch.decode = None if self.codec is None else self.codec.decode
+        return watch
 
     def consume(
         self,
@@ -613,7 +653,7 @@ class AsyncTable(Generic[V]):
         The iterator waits through outages. It raises `InvalidRequest` if the group was removed or its table dropped.
         """
         options = checked_options(group, start, concurrency, takeover_s, timeout_s)
-        return AsyncConsumer(partial(self._create_worker, options))
+        return AsyncConsumer(partial(self._create_worker, options), None if self.codec is None else self.codec.decode)
 
     async def _create_worker(self, options: Options) -> Worker:
         return Worker(self.store, self.name, options)

@@ -79,6 +79,11 @@ def is_chunk_key(key: bytes) -> bool:
     return len(key) >= MIN_CHUNK_KEY_BYTES and chunks_at(*keys.split_item_key(key)) is not None
 
 
+def is_in_chunks(id: bytes, value: bytes) -> bool:
+    """Return whether an item may be a chunk or refer to some, so that its value means nothing alone."""
+    return value.startswith(REFERENCE) or chunks_at(0, id) is not None
+
+
 def is_reserved(item: Item) -> bool:
     """Return whether an item is only the placeholder of a large append."""
     return item.value == REFERENCE and b"~" in item.id

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 import timetier
-from timetier.cluster.client.values.typed_table import TypedTable
 
 from ..reference.api import CLASSES, members_of
 
@@ -23,11 +22,12 @@ _CLASSES = (*CLASSES, timetier.LargeValues)
 
 
 def public_calls() -> set[str]:
-    """Return the names of all public calls. Those that a typed table implements anew are listed a second time."""
+    """Return the names of all public calls. Those in which a typed table converts values are listed a second time."""
     calls = {name for name in timetier.__all__ if inspect.isfunction(getattr(timetier, name))}
     for kind in _CLASSES:
         calls |= {f"{kind.__name__}.{name}" for name, member in members_of(kind).items() if callable(member)}
-    typed = [name for name, member in vars(TypedTable).items() if callable(member)]
+    methods = inspect.getmembers(timetier.AsyncTable, inspect.isfunction)
+    typed = [name for name, method in methods if "codec" in method.__code__.co_names]
     return calls | {f"TypedTable.{name}" for name in typed if f"Table.{name}" in calls}
 
 
@@ -61,7 +61,7 @@ class _Proxy:
     def __init__(self, calls: Calls, target: Any) -> None:
         self.target = target
         self._calls = calls
-        is_typed = isinstance(target, timetier.Table) and isinstance(target.asynchronous, TypedTable)
+        is_typed = isinstance(target, timetier.Table) and target.asynchronous.codec is not None
         self._kind = "TypedTable" if is_typed else type(target).__name__
 
     def __getattr__(self, name: str) -> Any:

@@ -24,7 +24,7 @@ from .worker import Options, Turn, Worker
 T = TypeVar("T")
 
 Decode = Callable[[Any, Any], Any]
-"""See `TypedTable.decode`."""
+"""See `Codec.decode`."""
 
 
 def checked_options(group: str, start: Any, concurrency: int, takeover_s: float, timeout_s: float | None) -> Options:

@@ -16,8 +16,8 @@ from ...timelines.chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, c
 from ..bounds import Bound, after_key, before_key
 from ..table import AsyncTable
 from ..times import Time
+from ..typed.encodings import bad_value
 from ..types import Item, Page
-from .encodings import bad_value
 
 Span = tuple[Bound | None, Bound | None]  # after and before
 

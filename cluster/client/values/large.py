@@ -20,7 +20,6 @@ from ..table import AsyncTable
 from ..times import Time
 from ..types import Appended, Item, Page
 from .chunk_reads import PageReader, read_item, without
-from .typed_table import TypedTable, encoded_batch
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,8 +34,13 @@ class AsyncLargeValues(Generic[V]):
 
     def __init__(self, table: AsyncTable[V]) -> None:
         self.table = table
-        self._plain: AsyncTable[Any] = table.plain if isinstance(table, TypedTable) else table
-        self._typed = table if isinstance(table, TypedTable) else None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.table,)  # the attributes differ between releases
+
+    @property
+    def _plain(self) -> AsyncTable[Any]:
+        return self.table.plain or self.table
 
     async def put(
         self,
@@ -87,7 +91,7 @@ class AsyncLargeValues(Generic[V]):
         idempotency_key: str | UUID | None = None,
     ) -> Applied:
         """See `Table.apply`."""
-        stored = batch if self._typed is None else encoded_batch(self._typed.encoding, batch)
+        stored = batch if self.table.codec is None else self.table.codec.encoded_batch(batch)
         if isinstance(stored, Batch):  # else the table refuses it
             idempotency_key = self._key_for(owner, stored, if_version, IdempotencyKey.of(idempotency_key))
             stored = Batch([safe for one in stored.operations for safe in self._apart_from_chunks(one)])
@@ -150,8 +154,8 @@ class AsyncLargeValues(Generic[V]):
 
     def _decoded(self, owner: str | bytes, item: Item[Any]) -> Item[V]:
         if not isinstance(item.value, BadValue):
-            return item if self._typed is None else self._typed.decode(owner, item)
-        if self._typed is None or self._typed.bad_values == "raise":
+            return item if self.table.codec is None else self.table.codec.decode(owner, item)
+        if self.table.codec is None or self.table.codec.bad_values == "raise":
             raise item.value
         return item
 
@@ -162,8 +166,8 @@ class AsyncLargeValues(Generic[V]):
         if key is None:
             return None
         batch_request(b"", batch, -1, self._plain.policy.per_second)  # checks the operations
-        if isinstance(self.table, TypedTable):
-            key = key.with_(unordered_form=self.table.encoding.unordered_form)
+        if self.table.codec is not None:
+            key = self.table.codec.keyed(key)
         return with_digest(key, self._plain.name, batch_rows(owner, batch.operations), if_version)
 
     def _apart_from_chunks(self, one: Operation) -> list[Operation]:

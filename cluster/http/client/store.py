@@ -34,8 +34,8 @@ from ...client.times import Time
 from ...client.timestamp_units import Warned, other_unit, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
+from ...client.typed.codec import codec_of
 from ...client.types import IssuedLink, IssuedToken, Item, Page
-from ...client.values.typed_table import with_values
 from ...client.watch_marks import WatchMark
 from ...errors import (
     Forbidden,
@@ -117,7 +117,7 @@ class RemoteStore(TableStore):
 
     @property
     def place(self) -> NoReturn:
-        """See `sync_store.opener_of`."""
+        """See `pickling.location_of`."""
         self.__reduce__()
 
     @property
@@ -152,7 +152,7 @@ class RemoteStore(TableStore):
         if policy is None:
             known = ", ".join(sorted(facts.policies)) or "none"
             raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
-        return with_values(AsyncTable(self, name, raw, _policy(policy)), values, bad_values)
+        return AsyncTable(self, name, raw, _policy(policy), codec_of(name, values, bad_values))
 
     async def tables(self) -> list[TableFacts]:
         found = (await self._call("GET", "/v1/tables", types.Tables)).tables

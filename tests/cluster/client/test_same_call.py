@@ -29,7 +29,7 @@ from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.call_digests import append_rows, with_digest
 from timetier.cluster.client.transport import reads_and_writes
-from timetier.cluster.client.values.encodings import encoding_of
+from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.http.client.store import RemoteStore
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
@@ -357,9 +357,9 @@ IDS_OF_VERSION_2: dict[str, tuple[str, str]] = {
 
 
 def test_the_alias_of_a_call_stays_what_receipts_on_disk_have() -> None:
-    encoding = encoding_of(Struct)
-    assert encoding is not None
-    value, key = encoding.encode(VALUES[Struct](MEMBERS)), encoding.keyed({"idempotency_key": "k"})["idempotency_key"]
+    codec = codec_of("t", Struct, "raise")
+    assert codec is not None
+    value, key = codec.encoding.encode(VALUES[Struct](MEMBERS)), codec.keyed("k")
     key = with_digest(key, "t", append_rows([("a", value, DATE)]))
     assert key is not None
     (request,) = key.applied_to([append_request(b"t", 64, 1_000, ("a", value, DATE), None)])

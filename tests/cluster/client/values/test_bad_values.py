@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copyreg
 import pickle
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,7 +13,6 @@ import timetier
 from servers.gateway import ServedGateway
 from support.old_chunks import OldUpload
 from timetier import AsyncLargeValues, AsyncTable, BadValue, InvalidRequest, LargeValues, Table
-from timetier.actors.client.pickled_tables import reduce_table
 
 pytestmark = pytest.mark.long
 
@@ -123,7 +121,6 @@ def test_a_pickled_table_keeps_the_choice(gateway: ServedGateway, owner: str, mo
 
     monkeypatch.setitem(globals(), "_stores", [gateway.tiers.store])
     monkeypatch.setattr(gateway.tiers.tiers.client, "place", _opened, raising=False)
-    monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, reduce_table)
     fill(gateway.tiers.store, owner)
     table = gateway.tiers.store.table("t", values="json", bad_values="return")
     assert repr(copied(table)) == "Table('t', values='json', bad_values='return')"

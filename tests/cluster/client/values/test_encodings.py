@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, computed_field
 from timetier import BadValue, InvalidRequest, Item
-from timetier.cluster.client.values.encodings import Encoding, encoding_of
+from timetier.cluster.client.typed.encodings import Encoding, encoding_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 REPEATED = datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN)

@@ -9,7 +9,7 @@ from typing import Any
 import pydantic
 import pytest
 from timetier import InvalidRequest
-from timetier.cluster.client.values.encodings import encoding_of
+from timetier.cluster.client.typed.encodings import encoding_of
 
 
 @dataclass

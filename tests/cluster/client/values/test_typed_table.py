@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import copyreg
+import copy as copy_module
 import inspect
 import itertools
 import pickle
@@ -17,9 +17,7 @@ import pytest
 import timetier
 from servers.gateway import ServedGateway
 from timetier import AsyncTable, BadValue, Batch, Change, Corrupt, FeedItem, InvalidRequest, Item, Page, Put, Table
-from timetier.actors.client.pickled_tables import reduce_table
-from timetier.cluster.client.values.encodings import encoding_of
-from timetier.cluster.client.values.typed_table import TypedTable
+from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.timelines.packed_items import unpack_array
 
 pytestmark = pytest.mark.long
@@ -87,10 +85,10 @@ def test_under_asyncio(gateway: ServedGateway, owner: str) -> None:
     asyncio.run(main())
 
 
-def test_no_call_with_values_is_left_to_the_plain_table() -> None:
+def test_no_call_with_values_ignores_the_codec() -> None:
     for name, call in inspect.getmembers(AsyncTable, inspect.isfunction):
         if not name.startswith("_") and any("V]" in text or text == "V" for text in call.__annotations__.values()):
-            assert inspect.isfunction(getattr(TypedTable, name)), name
+            assert "codec" in call.__code__.co_names, name
 
 
 @pytest.mark.parametrize(
@@ -145,17 +143,13 @@ def test_a_value_that_does_not_decode_is_named_and_a_watch_goes_on(store: timeti
 
 
 def test_the_results_beside_damage_are_decoded() -> None:
-    class Damaged:
-        name = "t"
+    async def damaged_read(keys: object) -> list[Any]:
+        raise Corrupt("damaged", results=[Item(1, b"a", b"", 1, 1), Corrupt("this"), Item(1, b"\xff", b"", 1, 1)])
 
-        async def get_many(self, keys: object) -> None:
-            raise Corrupt("damaged", results=[Item(1, b"a", b"", 1, 1), Corrupt("this"), Item(1, b"\xff", b"", 1, 1)])
-
-    plain: Any = Damaged()
-    encoding = encoding_of("text")
-    assert encoding is not None
+    codec = codec_of("t", "text", "raise")
+    assert codec is not None
     with pytest.raises(Corrupt) as caught:
-        asyncio.run(TypedTable(plain, "text", encoding).get_many([("o", 1)] * 3))
+        asyncio.run(codec.read_items([("o", 1)] * 3, damaged_read))
     good, damaged, bad = caught.value.results
     assert (good.value, type(damaged), type(bad)) == ("a", Corrupt, BadValue)
 
@@ -170,7 +164,6 @@ def _opened() -> timetier.Store:
 def test_typed_tables_can_be_pickled(gateway: ServedGateway, owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     _stores.append(gateway.tiers.store)
     monkeypatch.setattr(gateway.tiers.tiers.client, "place", _opened, raising=False)
-    monkeypatch.setitem(copyreg.dispatch_table, AsyncTable, reduce_table)
     table = gateway.tiers.store.table("t", values=Note)
     copy = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(table))))
     copy.put(owner, 1, Note("a"))
@@ -182,4 +175,9 @@ def test_typed_tables_can_be_pickled(gateway: ServedGateway, owner: str, monkeyp
         assert ([item.value async for item in table.iterate(owner)], await table.count(owner)) == ([Note("a")], 1)
 
     asyncio.run(main(pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(table.asynchronous))))))
+    for duplicate in (copy_module.copy, copy_module.deepcopy):  # they call what a pickle would
+        assert duplicate(table).count(owner) == 1
+        assert asyncio.run(duplicate(gateway.tiers.store.table("t").asynchronous).count(owner)) == 1
+    view = pickle.loads(pickle.dumps(timetier.AsyncLargeValues(table.asynchronous)))
+    assert asyncio.run(view.get(owner, 1)).value == Note("a")
     _stores.clear()

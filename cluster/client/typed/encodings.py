@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...errors import BadValue, InvalidRequest
-from ..keyed_writes import IdempotencyKey
 from .pydantic_models import dump_model, is_model, load_model
 from .unordered import unordered_form
 
@@ -26,11 +25,6 @@ class Encoding(NamedTuple):
     to_bytes: Callable[[Any], bytes]
     from_bytes: Callable[[bytes], Any]
     unordered_form: Callable[[bytes], bytes | None] | None = None
-
-    def keyed(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Return the options of a write, with an idempotency key that knows which of these values are equal."""
-        key = IdempotencyKey.of(options.get("idempotency_key"))
-        return options if key is None else options | {"idempotency_key": key.with_(unordered_form=self.unordered_form)}
 
     def encode(self, value: Any, where: str = "") -> bytes:
         """Return the stored form of a value. Raises InvalidRequest, whose message begins with `where`."""
