@@ -49,6 +49,8 @@ class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is un
 
     def scanner(self, columns: Any = None, filter: ds.Expression | None = None, **options: Any) -> ds.Scanner:
         rows, condition = self._rows, self._rows.meeting(filter)
+        # Arrow reads this once. It repeats only a scan of files, which would have to be copied whole before the first
+        # row, and DuckDB comes this way too.
         batches = rows.candidates(columns, condition)
         return ds.Scanner.from_batches(batches, schema=self.schema, columns=columns, filter=condition, **options)
 

@@ -397,6 +397,16 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: TiersInThread, m
 
 
 @pytest.mark.long
+def test_a_scanner_is_one_scan_and_a_second_read_is_refused_rather_than_empty(tiers: TiersInThread) -> None:
+    tiers.table().put("a", 1, b"x")
+    dataset = tiers.table().dataset()
+    for _ in range(2):
+        scanner = dataset.scanner()
+        assert scanner.to_table().num_rows == 1
+        with pytest.raises(pa.ArrowInvalid, match="already scanned"):
+            scanner.to_table()
+
+
 def test_errors_and_asyncio(tiers: TiersInThread, tmp_path: Path) -> None:
     table = tiers.table()
     table.put(b"\xff", 1, b"no text")
