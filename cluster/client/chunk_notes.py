@@ -1,4 +1,4 @@
-"""Notes that name the timelines with chunks (`chunks.py`), so that the sink need not search for them (*pure*).
+"""Compatibility code: notes that name the timelines with chunks (`chunks.py`), which spare the sink a search (*pure*).
 
 They are the items of one internal timeline. Chunks still arrive from old clients through a gateway, and from old
 exports and backups of a table: whoever passes them on to the storage nodes has *announced* them first. All others are

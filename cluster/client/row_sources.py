@@ -54,7 +54,7 @@ class RowReader:
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
             item = self._checked(per_second, owner, timestamp, value, *rest)
-            if self._encoding is not None and not is_in_chunks(item.id, item.value):
+            if self._encoding is not None and not is_in_chunks(check_id(item.id), item.value):
                 self._encoding.check_stored(item.value)
             yield item
 

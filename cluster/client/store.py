@@ -43,7 +43,6 @@ from .catalog.table_listing import TableFacts, list_tables
 from .catalog.timeline_listing import ENOUGH_S, ListedTimeline, list_timelines
 from .change_waits import ChangeWaits, first_with_news
 from .changes import BaseWatch
-from .chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from .columns import has_head
 from .consumers.direct import DirectGroup
 from .consumers.groups import Group, remove_groups_of
@@ -51,7 +50,7 @@ from .group_calls import GroupCalls
 from .item_conditions import pop_once, put_if_absent_once
 from .keyed_writes import IdempotencyKey, write_all_once, write_one_once
 from .large.collector import Collector
-from .large.whole_values import WholeValues, are_small, needs_upload
+from .large.whole_values import WholeValues, are_ordinary, is_ordinary
 from .store_interface import TableStore, check_loop
 from .table import AsyncTable
 from .timestamp_units import Warned
@@ -313,17 +312,10 @@ class AsyncStore(TableStore):
     ) -> list[int | TimeTierError]:
         if key is not None:
             return await write_all_once(self.write_all, requests, self._supported(key))
-        if with_chunks := to_announce(requests):
-            await self._announce_chunks(with_chunks)
-        if are_small(requests):
+        if are_ordinary(requests):
             return await self._write_small(requests)
         self._check_open()
         return await self.whole_values.write_all(requests, self._write_small)
-
-    async def _announce_chunks(self, timelines: set[bytes]) -> None:
-        self._check_open()
-        script = write_notes(self.view, ANNOUNCED, timelines, self.view.settings.timeout_s)
-        await self._drive(script)
 
     def _write_small(self, requests: Sequence[WriteRequest]) -> Awaitable[list[int | TimeTierError]]:
         return self._writes.submit(self._groups(timelines_in(requests)), requests)
@@ -331,12 +323,11 @@ class AsyncStore(TableStore):
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if key is not None:
             return await write_one_once(self.write_one, request, self._supported(key))
-        if brings_chunks(request):
-            await self._announce_chunks({request.timeline})
-        if needs_upload(request):
+        if is_ordinary(request):
+            (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
+        else:
             self._check_open()
-            return await self.whole_values.write_one(request)
-        (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
+            (outcome,) = await self.whole_values.write_all([request], self._write_small)
         if isinstance(outcome, TimeTierError):
             raise outcome
         version: int = outcome

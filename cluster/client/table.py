@@ -130,7 +130,7 @@ class AsyncTable(Generic[V]):
         more, and can't be combined with `if_version`.
         """
         if self.codec is not None:
-            value, idempotency_key = self.codec.encoding.encode(value), self.codec.keyed(idempotency_key)
+            value, idempotency_key = cast(V, self.codec.encoding.encode(value)), self.codec.keyed(idempotency_key)
         request = arguments.put_request(
             self._raw, self._buckets, (owner, timestamp, value, id), if_version, self.policy.per_second
         )
@@ -212,7 +212,7 @@ class AsyncTable(Generic[V]):
         beyond that number first; for an exact number call `delete_range`. Older items stay while they can't be read.
         """
         if self.codec is not None:
-            value, idempotency_key = self.codec.encoding.encode(value), self.codec.keyed(idempotency_key)
+            value, idempotency_key = cast(V, self.codec.encoding.encode(value)), self.codec.keyed(idempotency_key)
         request = arguments.append_request(
             self._raw, self._buckets, self.policy.per_second, (owner, value, timestamp), if_version
         )

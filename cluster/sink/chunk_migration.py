@@ -1,4 +1,4 @@
-"""Turns values in chunks (`chunks.py`) into large values, and deletes all other chunks. *Pure* (scripts).
+"""Compatibility code: turns values in chunks (`chunks.py`) into large values, and deletes other chunks. *Pure*.
 
 It reads only the timelines that notes name (`client/chunk_notes.py`, `chunk_search.py`). For each upload in them:
 

@@ -1,4 +1,4 @@
-"""Finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure* (scripts).
+"""Compatibility code: finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure*.
 
 They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and once more
 after a restore; the record of the runs has the last one that was done.

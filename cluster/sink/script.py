@@ -7,7 +7,7 @@
    (`plan.py`), merge with the blocks that get a next generation, and add blocks to the file of the bucket's cold group;
    `file_writer.py` copies and links files.
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
-5. Convert the large values of earlier releases (`chunk_migration.py`). Delete the parts of large values that no item
+5. Convert values in the old format of chunks (`chunk_migration.py`). Delete the parts of large values that no item
    needs, and sink the others as in step 3 (`large_values.py`).
 6. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
 7. Judge the files that lost blocks, and record how the run ended.

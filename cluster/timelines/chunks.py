@@ -1,6 +1,8 @@
-"""The earlier form of a large value: a short item that refers to *chunks*, which are items too (*pure*).
+"""Compatibility code: the old format of a large value, a short item that refers to *chunks*, also items (*pure*).
 
 Only clients of earlier releases write it. `LargeValues` reads it, and the sink converts it (`sink/chunk_migration.py`).
+All that code is in files named `chunk_*.py`, and in `client/values/large.py`.
+`docs/reference/releases.md` says how long it stays.
 
 Chunks are immutable. They have the same timeline and timestamp as their item, and sort directly above it. Chunk 0 is
 empty and is written first. A writer *commits* by writing the reference, conditional on a version at which chunk 0 still

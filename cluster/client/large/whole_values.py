@@ -16,6 +16,7 @@ from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, pa
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.heads import head_of, length_of
+from ..chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from ..columns import has_head
 from ..feeds import MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
@@ -56,13 +57,23 @@ def joined_bytes(items: Sequence[Item]) -> int:
     return size
 
 
+def is_ordinary(request: WriteRequest) -> bool:
+    """Return whether a request can be sent as it is. All others go through `WholeValues.write_all`."""
+    return not (needs_upload(request) or brings_chunks(request))
+
+
+def are_ordinary(requests: Sequence[WriteRequest]) -> bool:
+    """Like `is_ordinary`, for requests that are to be sent all at once."""
+    return are_small(requests) and not to_announce(requests)
+
+
 def needs_upload(request: WriteRequest) -> bool:
     """Return whether a request has a value that must be stored in parts."""
     return has_head(request.values) or (request.size_bytes > MAX_VALUE_BYTES and bool(large_in(request)))
 
 
 def are_small(requests: Sequence[WriteRequest]) -> bool:
-    """Return whether requests can be sent as they are, and all at once."""
+    """Return whether requests need no upload, and fit into one call."""
     if type(requests) is PlainPuts:
         return not has_head(requests.values)
     size = bytes_in(requests)
@@ -119,9 +130,13 @@ class WholeValues:
             await self._run(upload.abandon())
 
     async def write_all(
-        self, requests: Sequence[WriteRequest], write_small: Callable[[list[WriteRequest]], Awaitable[Outcomes]]
+        self, requests: Sequence[WriteRequest], write_small: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
     ) -> Outcomes:
         """Apply requests of any size. `write_small`: sends some that need no upload."""
+        if with_chunks := to_announce(requests):  # compatibility with the old format
+            await self._run(write_notes(self._view, ANNOUNCED, with_chunks, self._view.settings.timeout_s))
+        if are_small(requests):
+            return await write_small(requests)
         each = list(requests)
         pieces: list[list[int]] = []
         large, room = [], 0

@@ -1,4 +1,4 @@
-"""Reads of a timeline that may have values in chunks (`chunks.py`), by the public calls of a table.
+"""Compatibility code: reads of a timeline that may have values in chunks (`chunks.py`), by a table's public calls.
 
 Chunks never change, so a reader that finds all of them has the value, however much later it reads them. An item
 that lacks chunks is returned with a `BadValue` as its value.

@@ -1,4 +1,4 @@
-"""`LargeValues`: a view that writes through its table, and also reads values that are stored in chunks."""
+"""Compatibility code: `LargeValues`, a view that writes through its table, and also reads values in chunks."""
 
 from __future__ import annotations
 
