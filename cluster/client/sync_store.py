@@ -296,7 +296,7 @@ class Table(Generic[V]):
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store
         self._name = table.name
-        self._options = ("bytes",) if table.codec is None else tuple(table.codec.options.values())
+        self._options = (table._values,) if table.codec is None else tuple(table.codec.options.values())
         self._table = table
 
     def __reduce__(self) -> tuple[Any, ...]:
