@@ -323,11 +323,11 @@ class AsyncStore(TableStore):
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if key is not None:
             return await write_one_once(self.write_one, request, self._supported(key))
-        if is_ordinary(request):
-            (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
-        else:
+        if not is_ordinary(request):
             self._check_open()
-            (outcome,) = await self.whole_values.write_all([request], self._write_small)
+            if (uploaded := await self.whole_values.write_unusual(request)) is not None:
+                return uploaded
+        (outcome,) = await self._writes.lane(self._group(request.timeline)).submit([request], request.size_bytes)
         if isinstance(outcome, TimeTierError):
             raise outcome
         version: int = outcome

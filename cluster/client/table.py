@@ -82,7 +82,7 @@ class AsyncTable(Generic[V]):
     """
 
     store: TableStore
-    _values = "bytes"  # the argument `values` of a table without a codec
+    _values: Any = "bytes"  # the argument `values` of a table without a codec
 
     def __init__(
         self, store: TableStore, name: str, raw_name: bytes, policy: TablePolicy, codec: Codec | None = None

@@ -58,7 +58,7 @@ def joined_bytes(items: Sequence[Item]) -> int:
 
 
 def is_ordinary(request: WriteRequest) -> bool:
-    """Return whether a request can be sent as it is. All others go through `WholeValues.write_all`."""
+    """Return whether a request can be sent as it is. All others go through `WholeValues`."""
     return not (needs_upload(request) or brings_chunks(request))
 
 
@@ -98,6 +98,15 @@ class WholeValues:
 
     # ------------------------------------------------------------ writing
 
+    async def write_unusual(self, request: WriteRequest) -> int | None:
+        """Take a request that is not ordinary. Return its version, or None if the caller can now send it as it is."""
+        await self._announce_chunks([request])
+        return await self.write_one(request) if needs_upload(request) else None
+
+    async def _announce_chunks(self, requests: Sequence[WriteRequest]) -> None:
+        if timelines := to_announce(requests):
+            await self._run(write_notes(self._view, ANNOUNCED, timelines, self._view.settings.timeout_s))
+
     async def write_one(self, request: WriteRequest) -> int:
         """Apply a request with large values, and return its version. Raises its error."""
         if (upload := self._streamed.get(id(request.values[0]))) is not None:
@@ -133,8 +142,7 @@ class WholeValues:
         self, requests: Sequence[WriteRequest], write_small: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
     ) -> Outcomes:
         """Apply requests of any size. `write_small`: sends some that need no upload."""
-        if with_chunks := to_announce(requests):  # compatibility with the old format
-            await self._run(write_notes(self._view, ANNOUNCED, with_chunks, self._view.settings.timeout_s))
+        await self._announce_chunks(requests)
         if are_small(requests):
             return await write_small(requests)
         each = list(requests)
