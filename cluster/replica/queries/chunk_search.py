@@ -1,4 +1,4 @@
-"""A replica's search of its rows for chunks (*pure*); see `sink/chunk_search.py`."""
+"""Compatibility code: a replica's search of its rows for chunks (*pure*); see `sink/chunk_search.py`."""
 
 from __future__ import annotations
 
