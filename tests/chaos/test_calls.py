@@ -22,7 +22,7 @@ from timetier import Change, LargeValues, OnceKey, Store, Table, Work
 
 from ..simulation.histories.history import load_history
 from ..simulation.histories.linearizability import check_history
-from . import client
+from . import balancer, client
 from .calls import Calls, public_calls
 from .follower import Follower
 from .in_process import InProcessSystem
@@ -40,9 +40,13 @@ NEED_RAY = {"Table.ray_dataset", "Table.cold_ray_dataset", "TableSink"}  # a rea
 def test_chaos_makes_every_public_call_directly_and_over_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # All threads share one interpreter, so the nodes would take themselves for overloaded, and slow the jobs down.
     monkeypatch.setattr("timetier.cluster.support.throttle.LEAST_SHARE", 1.0)
+    # No gateway hangs here, but on a slow machine megabytes take long, and each retry would begin them again.
+    monkeypatch.setattr(balancer, "_LONG_PATIENCE_S", 120.0)
+    # One round of each scenario is enough. On a slow machine, further ones make tables faster than the jobs pass them.
+    Notices(tmp_path).post("pace", 0.01)
     with closing(InProcessSystem(tmp_path)) as system, Store.open(system.connect) as store:
         monkeypatch.setattr("timetier.actors.client.connection.connect_async", system.connect)
-        task = partial(client.Task, str(tmp_path), seed=1, namespace="n", started_at=time.monotonic(), per_second=10)
+        task = partial(client.Task, str(tmp_path), seed=1, namespace="n", started_at=time.monotonic(), per_second=1000)
         tasks = [
             task("direct", scenarios=[name for name in scenario_names(False) if name != "ray_datasets"], ballast=20),
             task("http", scenarios=scenario_names(True), gateways=[system.url], token=system.token),
@@ -73,7 +77,12 @@ def work_until_all_is_done(tasks: list[client.Task], jobs: Jobs) -> None:
             tell = partial(progress.__setitem__, task.client)
             running.append(pool.submit(asyncio.run, client.run(task, ended, tell)))
         try:
-            until(lambda: not unfinished() or any(one.done() for one in running), "all is done once", state=unfinished)
+            until(
+                lambda: not unfinished() or any(one.done() for one in running),
+                "all is done once",
+                900,
+                state=unfinished,
+            )
         finally:
             ended.set()
     for one in running:

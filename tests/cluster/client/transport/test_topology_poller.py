@@ -2,6 +2,7 @@
 
 import asyncio
 from random import Random
+from typing import Any, cast
 
 from support.client_settings import client_settings
 from support.topologies import small_topology
@@ -25,7 +26,9 @@ def test_a_restart_of_the_router_is_no_warning_and_a_long_absence_is_one(monkeyp
                 raise Unavailable("it is away")
 
         view = View(small_topology(), now=lambda: 10.0 * len(warnings), random=Random(1), settings=client_settings())
-        poller = topology_poller.TopologyPoller(AbsentRouter(), view, None)
+        poller = topology_poller.TopologyPoller(
+            AbsentRouter(), view, cast(Any, None)
+        )  # no topology arrives for a carrier
         await enough.wait()
         await poller.stop()
 
