@@ -216,7 +216,7 @@ def rows(tiers: OpenTiers, prefix: bytes) -> list[int]:
 # ---- chores
 
 
-@pytest.mark.parametrize(("owner", "name"), [(Maintenance, "_purge"), (Maintenance, "_delete"), (Wipes, "_check")])
+@pytest.mark.parametrize(("owner", "name"), [(Maintenance, "_clear"), (Maintenance, "_delete"), (Wipes, "_check")])
 def test_a_purge_that_fails_everywhere_takes_out_its_timeline_until_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: Any, name: str
 ) -> None:
@@ -462,7 +462,7 @@ def test_an_error_of_the_node_is_no_reason_for_a_quarantine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     async def body(tiers: OpenTiers) -> None:
-        plant(monkeypatch, Maintenance, "_purge", error=error, replica=0)
+        plant(monkeypatch, Maintenance, "_clear", error=error, replica=0)
         await tiers.client.table("t").delete_timeline("bad")
         await wait_for(lambda: total(tiers, "lives_ended_by_errors")[0] > 0, "the life to end")
         monkeypatch.undo()
