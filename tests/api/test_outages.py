@@ -309,7 +309,7 @@ def test_the_headline_is_true_of_an_object_store(
             if STORE in actors:
                 assert ("the sink waits" in found["alarms"][0]["alarm"]) != sinks
             assert ("Recent items don't need it" in advice_on(STORE, found)) == (STORE in actors)
-            assert ("the sink too" in advice_on("cold group 0", found)) == bool(killed)
+            assert ("the sink too" in advice_on("cold group 0", found)) == ("cold group 0" in actors)
 
     loop.run(body())
 
