@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...cluster.support.formatting import count
+from ...cluster.support.formatting import count, size
 from .backup_list import list_command
 from .common import (
     ByteRate,
@@ -431,10 +431,10 @@ def _backup_text(report: BackupReport) -> str:
     )
     removed = f"; removed {count(len(report.removed), 'backup')} and {count(report.cold_files_removed, 'cold file')}"
     return (
-        f"backup {report.name} in {report.uri}: {_size(report.storage_bytes)} of the storage tier, "
-        f"{count(report.files, 'cold file')} ({_size(report.cold_bytes)}; "
+        f"backup {report.name} in {report.uri}: {size(report.storage_bytes)} of the storage tier, "
+        f"{count(report.files, 'cold file')} ({size(report.cold_bytes)}; "
         f"{report.files_copied:,} copied, {report.files_kept:,} kept){again}\n"
-        f"{report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s{removed if report.removed else ''}"
+        f"{report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s{removed if report.removed else ''}"
     )
 
 
@@ -443,7 +443,7 @@ def _restore_text(report: RestoreReport) -> str:
     return (
         f"restored backup {report.name}: the storage tier and {count(report.files, 'cold file')} "
         f"({report.files_written:,} written); every replica was read back and compared\n"
-        f"{_size(report.bytes)} in {report.seconds:.1f} s, {report.mb_per_s:.1f} MB/s"
+        f"{size(report.bytes)} in {report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s"
     )
 
 
@@ -478,11 +478,7 @@ def _check_text(report: CheckReport) -> str:
     verdict = "is intact" if report.ok else "is DAMAGED"
     lines = [
         f"backup {report.name} in {report.uri} {verdict}: the storage tier, {large}{cold}; "
-        f"{_size(report.bytes)} in {report.seconds:.1f} s",
+        f"{size(report.bytes)} in {report.seconds:.1f} s",
         *report.errors,
     ]
     return "\n".join(lines)
-
-
-def _size(nbytes: int) -> str:
-    return f"{nbytes / 1e6:,.1f} MB"

@@ -164,7 +164,8 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
         click.confirm("delete them for ever?", abort=True, err=True)
     with progress("dropping buckets") as advance:
         dropped, has_policy = run_async(_drop_table(cluster.namespace, name, advance))
-    lines = [f"table {name} is dropped: {dropped.timelines:,} timelines were deleted"]
+    verb = "was" if dropped.timelines == 1 else "were"
+    lines = [f"table {name} is dropped: {formatting.count(dropped.timelines, 'timeline')} {verb} deleted"]
     if has_policy:
         lines.append("it stays in the list, empty, as long as it has a policy of its own: see `timetier tables`")
     if dropped.expired_before is not None:

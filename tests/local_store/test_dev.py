@@ -91,7 +91,7 @@ def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp
             "token list": "dev",
             "backup copies": "1 cold file",
             "restore copies --table t --as u": "restored 1 timeline with 2 items",
-            "tables drop u --yes": "1 timelines were deleted",
+            "tables drop u --yes": "1 timeline was deleted",
         }
         for (line, wanted), (status, text) in zip(told.items(), shell.commands(*told), strict=True):
             assert status == 0 and wanted in text, (line, text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -66,6 +67,11 @@ def test_a_restore_of_nothing_fails_and_names_the_backup_that_has_the_items(
     ]
     assert "items-00001.arrow of the backup is missing" in run("backup list b")
     assert "there is no backup" in run("backup list none", 1)
+
+
+def test_a_small_backup_is_not_reported_as_empty(store: timetier.LocalStore, run: Run) -> None:
+    store.table("t").put("alice", "2024-01-15", b"hello")
+    assert re.search(r": [1-9][\d.]* k?B of the storage tier", run("backup b"))
 
 
 def test_a_folder_named_list_still_gets_its_backup(run: Run, tmp_path: Path) -> None:
