@@ -207,7 +207,7 @@ def test_a_real_prometheus_has_all_that_the_board_and_the_alerts_ask_for(
 
         deadline = time.monotonic() + 300
         while not found_all():
-            assert time.monotonic() < deadline, f"Prometheus has nothing for {sorted(missing)}; {server.targets()}"
+            assert time.monotonic() < deadline, f"errors of scrapes: {server.targets()}; nothing for {sorted(missing)}"
             WAIT.wait(0.5)
         check_metrics(server)
 

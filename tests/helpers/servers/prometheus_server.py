@@ -95,7 +95,7 @@ class Prometheus:
 
 @contextmanager
 def serve_prometheus(folder: Path, ray: Path) -> Iterator[Prometheus]:
-    """Run a server with the alerts that reads Ray's metrics every second. `ray`: the folder `ray` of a local Ray."""
+    """Run a server with the alerts that reads Ray's metrics. `ray`: the folder `ray` of a local Ray."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     scrape = {
@@ -103,7 +103,8 @@ def serve_prometheus(folder: Path, ray: Path) -> Iterator[Prometheus]:
         "authorization": {"credentials_file": str(ray / "token")},
         "file_sd_configs": [{"files": [str(ray / "targets.json")]}],
     }
-    times = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+    # A scrape may take no longer than its interval, and Ray's agent still has the series of all earlier clusters.
+    times = {"scrape_interval": "10s", "evaluation_interval": "1s"}
     config = {"global": times, "rule_files": [str(ALERTS)], "scrape_configs": [scrape]}
     (folder / "prometheus.yml").write_text(json.dumps(config))
     log_path = folder / "prometheus.log"
