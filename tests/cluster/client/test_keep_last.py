@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
+import math
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -145,6 +146,9 @@ def test_two_hundred_appenders_keep_a_timeline_short(tmp_path: Path, keep_last: 
 def test_shortening_is_exact_beside_two_hundred_appenders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hold_s: float
 ) -> None:
+    # The holds double. If they begin shorter, they need more passes to get as long as a slow machine's count.
+    further_passes = math.ceil(math.log2(shortening._HOLD_S / hold_s))
+    monkeypatch.setattr(shortening, "_MOST_PASSES", shortening._MOST_PASSES + further_passes)
     monkeypatch.setattr(shortening, "_HOLD_S", hold_s)
 
     async def body(tiers: ThreeTiers) -> None:
