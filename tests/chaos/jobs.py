@@ -51,6 +51,7 @@ class Jobs:
         self.wrong: list[str] = []
         self.may_begin = threading.Event()  # cleared during a fault that each job and move would hold up
         self.may_begin.set()
+        self.is_finishing = False  # after the last fault, kinds that have no verdict yet come first
         self._cluster = cluster
         self._table = store.table(PRIVATE)
         self._tell = tell
@@ -62,6 +63,8 @@ class Jobs:
     def repeat(self, ended: threading.Event, pause_s: float) -> None:
         """Run one job after the other until the run has `ended`."""
         for kind in itertools.cycle(KINDS):
+            if self.is_finishing and self.unfinished and kind not in self.unfinished:
+                continue
             if ended.wait(pause_s):
                 return
             self.may_begin.wait()

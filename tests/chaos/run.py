@@ -294,6 +294,7 @@ class _Run:
     def _finish(self, clients: Clients) -> str:
         """Go on without faults until everything has succeeded once. Returns what has not, or ""."""
         self._faults_ended.set()
+        self._jobs.is_finishing = True
         deadline = time.monotonic() + _FINISH_S
         while unfinished := [*clients.unfinished(), *([] if self._options.shared_only else self._jobs.unfinished)]:
             if time.monotonic() > deadline:
