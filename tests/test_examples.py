@@ -215,6 +215,7 @@ def test_the_examples_of_consumers_give_what_their_page_says(store: timetier.Sto
     run_examples(code.replace("timetier.connect()", "store"), store=store)
 
 
+@pytest.mark.release
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
     ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -258,6 +259,7 @@ def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -
         assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
+@pytest.mark.release
 def test_liked_answers_become_a_training_set(ray_store: timetier.Store, tmp_path: Path) -> None:
     example("training_set").main(ray_store, tmp_path)
     found = [json.loads(line) for path in tmp_path.iterdir() for line in path.read_text().splitlines() if line]

@@ -15,6 +15,7 @@ ROOT = Path(__file__).parent.parent
 
 
 @pytest.mark.own_ray
+@pytest.mark.release
 def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The reader has a home folder and a Ray of their own. Gateway and dashboard listen on any free ports."""
     config = tmp_path / "free-ports.yaml"

@@ -27,6 +27,7 @@ def short_folder() -> Iterator[Path]:
         yield Path(folder)
 
 
+@pytest.mark.release
 def test_prefilled_replicas_are_alike_and_serve_every_item_and_take_writes(short_folder: Path) -> None:
     shape = Shape(timelines=60, items=60 * 300)
     config = make_config(short_folder, shape)

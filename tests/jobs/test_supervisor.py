@@ -145,6 +145,7 @@ def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_af
 
 
 @pytest.mark.own_ray
+@pytest.mark.release
 def test_in_the_foreground_it_tells_systemd_outlives_a_raylet_and_stops_on_sigterm(machine: Machine) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0timetier-test-{os.getpid()}")

@@ -67,11 +67,22 @@ def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, re
     raised.match(reason)
 
 
+LEANING = [name for name in PLANS if name != "everything"]
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in PLANS if name != "everything"])
-def test_leaning_plans_violate_nothing(name: str) -> None:
+@pytest.mark.parametrize("name", LEANING)
+def test_a_leaning_plan_violates_nothing(name: str) -> None:
+    outcome = run_plan(PLANS[name](0))
+    assert not outcome.violations
+    assert outcome.operations
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", LEANING)
+def test_further_leaning_plans_violate_nothing(name: str) -> None:
     seeds = {"owners": 4, "large values": 5}.get(name, 3)  # these have few operations
-    outcomes = [run_plan(PLANS[name](seed)) for seed in range(seeds)]
+    outcomes = [run_plan(PLANS[name](seed)) for seed in range(1, seeds + 1)]
     assert not [violation for outcome in outcomes for violation in outcome.violations]
     assert sum(outcome.operations for outcome in outcomes) > 100
 

@@ -159,6 +159,7 @@ def test_a_program_over_ray_client_reads_writes_and_watches_and_prints_nothing_e
     assert run_over_ray_client(WATCHES, local_ray, NAMESPACE) == "b'x'\nb'z'\nb'y'\n"
 
 
+@pytest.mark.release
 def test_a_submitted_job_reads_writes_and_watches_and_ends(store: Store, local_ray: LocalRay) -> None:
     jobs = JobSubmissionClient(f"http://127.0.0.1:{local_ray.dashboard_port}")
     job = jobs.submit_job(entrypoint=shlex.join([sys.executable, "-c", WATCHES, NAMESPACE]))
@@ -188,6 +189,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.release
 def test_no_call_over_ray_spends_its_time_on_rays_imports_of_the_nodes(store: Store, local_ray: LocalRay) -> None:
     assert run(IMPORTS, local_ray.address, NAMESPACE).split() == ["storage", "cache", "connected", "b'x'"]
 

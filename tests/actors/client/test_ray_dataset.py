@@ -101,6 +101,7 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
     assert in_order(pa.Table.from_pylist(dataset.take_all())).equals(expected) and len(expected) < 1_000
 
 
+@pytest.mark.release
 def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
     as_expression: Any = udf(return_dtype=DataType.from_arrow(pa.bool_()))
     is_even = as_expression(lambda values: pc.ends_with(values, "2"))
@@ -137,7 +138,7 @@ def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None
         assert items.count() == 2
 
 
-@pytest.mark.parametrize("accident", ["error", "death"])
+@pytest.mark.parametrize("accident", [pytest.param("error", marks=pytest.mark.release), "death"])
 def test_a_repeated_task_gives_the_same_rows_though_the_table_has_changed(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accident: str
 ) -> None:

@@ -179,6 +179,7 @@ def test_a_lost_zone_is_survived_and_its_nodes_come_back_to_their_own_data(
     assert report.longest_s < 20.0, "a call may not wait for Ray, which takes that long to notice"
 
 
+@pytest.mark.release
 def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     zones: Zones, serving: ClusterStatus
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     assert call(zone_traffic.lost, NAMESPACE, written) == []
 
 
+@pytest.mark.release
 def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones, serving: ClusterStatus) -> None:
     before = zones.until(lambda now: len(now["router"]["copies"]["current"]) == 3, "each zone has a copy")
     zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)

@@ -259,6 +259,7 @@ def test_one_workload_is_shown_as_a_table(cluster: str, local_ray: LocalRay, tmp
     assert "fsyncs per replica" in out
 
 
+@pytest.mark.release
 def test_a_table_that_is_not_configured_is_told_in_one_line(cluster: str, local_ray: LocalRay, tmp_path: Path) -> None:
     status, out, errors = bench(local_ray, tmp_path)
     assert (status, out) == (1, "")
@@ -267,6 +268,7 @@ def test_a_table_that_is_not_configured_is_told_in_one_line(cluster: str, local_
     assert "scratch" in line
 
 
+@pytest.mark.release
 def test_a_workload_that_does_not_exist_is_told_with_those_that_do(tmp_path: Path, local_ray: LocalRay) -> None:
     status, _, errors = bench(local_ray, tmp_path, "--only", "fly")
     assert status == 2
