@@ -27,6 +27,7 @@ _HELLO_S = 3.0
 _RETRY_S = 0.1
 STOP_S = 15.0  # for an actor to stop in an orderly way, before it is killed
 CONCURRENT_CALLS = 10_000  # each long poll of the Router, and each call of a `ray://` client to a node, takes a slot
+_BEING_REPLACED = "the Router is being replaced: try again"
 
 _OPTIONS: dict[str, Any] = {
     "num_cpus": 0,
@@ -59,7 +60,7 @@ def cluster_python(namespace: str) -> str:
             return ""
         try:
             if router is None:
-                raise Unavailable("the Router is being replaced: try again")
+                raise Unavailable(_BEING_REPLACED)
             hello: RouterGreeting = call_actor(router, "hello")
             return hello.get("pinned_python", "")
         except Unavailable:
@@ -92,6 +93,8 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
     connect_ray(address)
     router = find_actor(ROUTER, namespace)
     if router is None:
+        if find_actor(CHANGE_LOCK, namespace) is not None:
+            raise Unavailable(_BEING_REPLACED)
         raise Unavailable(f"no cluster is running in the Ray namespace {namespace!r}: start one with `timetier up`")
     try:
         hello: RouterGreeting = call_actor(router, "hello", timeout_s=CALL_S if must_respond else _HELLO_S)

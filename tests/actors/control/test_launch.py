@@ -21,9 +21,10 @@ from click.testing import CliRunner
 from timetier import InvalidRequest, Unavailable
 from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.control import rebuild
+from timetier.actors.control.change_lock import change_lock
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.rebuild import is_refused
-from timetier.actors.lifecycle.actor_calls import find_actor, start_actor, wait_until_gone
+from timetier.actors.lifecycle.actor_calls import find_actor, running_router, start_actor, wait_until_gone
 from timetier.actors.lifecycle.node_lifecycle import wait_until_ready
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
@@ -351,6 +352,13 @@ def test_a_sink_that_fails_says_why(ray_session: None, namespace: str) -> None:
 def test_a_namespace_without_a_cluster_is_told_with_the_remedy(ray_session: None, namespace: str) -> None:
     with pytest.raises(Unavailable, match=r"no cluster .*: (pass namespace=|start one with `timetier up)"):
         asyncio.run(connect_async(namespace=namespace))
+
+
+def test_a_router_that_is_being_replaced_is_not_taken_for_a_stopped_cluster(ray_session: None, namespace: str) -> None:
+    with pytest.raises(Unavailable, match="start one with `timetier up`"):
+        running_router(namespace)
+    with change_lock(namespace), pytest.raises(Unavailable, match="the Router is being replaced: try again"):
+        running_router(namespace)
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nonsense"])
