@@ -344,6 +344,7 @@ def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path]
     assert (newest["owner"], newest["value"], newest["timestamp"]) == ("alice", "good morning", written["timestamp"])
 
 
+@pytest.mark.release
 def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
     made = shutil.ignore_patterns("node_modules", "dist", "api.d.ts")
     folder = shutil.copytree(ROOT / "examples" / "typescript", tmp_path / "example", ignore=made)

@@ -288,7 +288,7 @@ except timetier.Unavailable:
 """
 
 
-@pytest.mark.parametrize("over_ray_client", [False, True])
+@pytest.mark.parametrize("over_ray_client", [False, pytest.param(True, marks=pytest.mark.release)])
 def test_connecting_leaves_the_program_as_it_is_and_the_last_close_leaves_ray(
     over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
 ) -> None:

@@ -90,7 +90,14 @@ async def expect_writable(cluster: ScriptedCluster, expected: Pages) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("before", "after"), [((1, 1, 1), (1, 1, 2)), ((1, 1, 1), (2, 2, 2)), ((2, 2, 1), (1, 1, 1))])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param((1, 1, 1), (1, 1, 2), marks=pytest.mark.release),
+        pytest.param((1, 1, 1), (2, 2, 2), marks=pytest.mark.release),
+        ((2, 2, 1), (1, 1, 1)),
+    ],
+)
 def test_a_restored_cluster_has_every_timeline_as_it_was_whatever_its_groups(
     tmp_path: Path, before: tuple[int, int, int], after: tuple[int, int, int]
 ) -> None:
