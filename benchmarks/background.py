@@ -7,7 +7,7 @@ applications write them, one item an entry, in calls of 1,000 items, four at a t
 
 1. a table with half of the owners is written;
 2. on the idle cluster a wiped replica rejoins, and buckets move from one storage group to two;
-3. beside the hot mix of `beside.py` they move back;
+3. beside the mix of `harness/hot_mix.py` they move back;
 4. beside the hot mix the table sinks, until the storage nodes have deleted its rows;
 5. a table with all owners is written, which gives the rate of writes, and sinks on the idle cluster.
 
@@ -34,9 +34,9 @@ from timetier.actors.runtime.ray_session import connect_ray
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config, load_config
 
-from . import beside
-from .beside import FIRST_US, STEP_US, WINDOW_US, HotMix, Latencies, sink_before
+from .harness import hot_mix
 from .harness.command import Output, Report, output_options, progress
+from .harness.hot_mix import FIRST_US, STEP_US, WINDOW_US, HotMix, Latencies, sink_before
 from .harness.processes import ROOT
 from .harness.rejoins import POLL_S, WAIT_S, node_statuses, rejoin, until
 
@@ -56,7 +56,7 @@ class BackgroundRun:
         self._owners = [f"owner-{number}" for number in range(owners)]
         self._items = items
         self._quiet_s = quiet_s
-        self._size = replace(beside.FULL, per_hot=20)
+        self._size = replace(hot_mix.FULL, per_hot=20)
         self._mix = HotMix(store.table("hot"), self._size, 2)
 
     async def report(self) -> dict[str, Any]:
@@ -64,7 +64,7 @@ class BackgroundRun:
         half = self._owners[: len(self._owners) // 2]
         rows = len(half) * self._items
         await self._write("first", half)
-        await beside.load_hot(self._store, self._size, random.Random(1))
+        await hot_mix.load_hot(self._store, self._size, random.Random(1))
         stored = rows + self._size.hot * self._size.per_hot
         progress("a wiped replica rejoins")
         rates = {"rejoin": stored / await rejoin(self._store, self._folder), "move": stored / 2 / await self._move(2)}

@@ -27,11 +27,10 @@ import click
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.sample import SAMPLE, SAMPLE_COLUMNS
 
-from .. import beside
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine
 from ..harness.processes import Spinners
-from . import idle, object_store, reads, rebuild, scrub, sink
+from . import beside, idle, object_store, reads, rebuild, scrub, sink
 
 _SCRUB_READS_S = 3.0
 
@@ -57,8 +56,7 @@ def _sink(folder: Path, options: Options) -> dict[str, Any]:
 
 
 def _beside(folder: Path, options: Options) -> dict[str, Any]:
-    size = beside.QUICK if options.quick else beside.FULL
-    return asyncio.run(beside.measure(folder, size, options.turns, phases=(beside.QUIET, beside.SINK)))
+    return asyncio.run(beside.measure(folder, options.turns, quick=options.quick))
 
 
 def _reads(folder: Path, options: Options) -> dict[str, Any]:

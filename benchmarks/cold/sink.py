@@ -1,7 +1,7 @@
 """Sinks real events in full: items per second, CPU, bytes per item in each tier, and other programs that can read them.
 
 The sample that ships with the package is loaded into a cluster of processes and sinks as fast as possible:
-without pauses and limits, whose effect `benchmarks.beside` measures. The bytes of storage are those of RocksDB's files
+without pauses and limits, whose effect `beside.py` measures. The bytes of storage are those of RocksDB's files
 and write buffers of one replica, as reported by a storage node, including rows and log; the bytes of cold are one copy
 of the files.
 

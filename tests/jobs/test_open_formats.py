@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import tiers_in_thread
-from timetier.benchmarks.open_formats import COLUMNS, compare, in_order, readers, rows_of_file, sample_of
+from support.open_formats import COLUMNS, in_order, readers, rows_of_file, sample_of
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
@@ -26,6 +26,6 @@ def test_real_events_that_have_sunk_are_read_in_place_as_they_were_loaded(tmp_pa
         reads = readers(table)
         del reads["ray"]  # this cluster has no Ray; see tests/actors/client/test_ray_dataset.py
         expected = rows_of_file(path)
-        found = compare(reads, expected)
-        assert [(figures["rows"], figures["equal"]) for figures in found.values()] == [(ROWS, True)] * 3
+        assert expected.num_rows == ROWS
+        assert [in_order(read()).equals(expected) for read in reads.values()] == [True] * 3
         assert in_order(table.cold_dataset(text=True).to_table(columns=COLUMNS)).equals(expected)

@@ -21,6 +21,7 @@ from ray.data.datatype import DataType
 from ray.data.expressions import col, udf
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
+from support.open_formats import in_order, readers, rows_of_file, sample_of
 from support.page_examples import examples, fill, run_examples
 from support.waiting import until
 from timetier import Put, Store, connect
@@ -28,7 +29,6 @@ from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.benchmarks import whole_table
-from timetier.benchmarks.open_formats import compare, in_order, readers, rows_of_file, sample_of
 from timetier.cluster.client.table import access_to
 from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import wipe_of
@@ -71,8 +71,7 @@ def test_ray_data_reads_what_was_loaded_less_what_was_deleted_since(store: Store
     assert load_file(table, path, SAMPLE_COLUMNS).loaded == ROWS
     sink_all(SAMPLE_TABLE, ROWS)
     expected = rows_of_file(path)
-    found = compare({"ray": readers(table)["ray"]}, expected)["ray"]
-    assert (found["rows"], found["equal"]) == (ROWS, True)
+    assert expected.num_rows == ROWS and in_order(readers(table)["ray"]()).equals(expected)
 
     first = expected.slice(0, 1).to_pylist()[0]
     table.delete(first["owner"], first["timestamp"], id=first["id"])
@@ -101,7 +100,6 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
     assert in_order(pa.Table.from_pylist(dataset.take_all())).equals(expected) and len(expected) < 1_000
 
 
-@pytest.mark.release
 def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
     as_expression: Any = udf(return_dtype=DataType.from_arrow(pa.bool_()))
     is_even = as_expression(lambda values: pc.ends_with(values, "2"))
@@ -138,7 +136,7 @@ def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None
         assert items.count() == 2
 
 
-@pytest.mark.parametrize("accident", [pytest.param("error", marks=pytest.mark.release), "death"])
+@pytest.mark.parametrize("accident", ["error", "death"])
 def test_a_repeated_task_gives_the_same_rows_though_the_table_has_changed(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accident: str
 ) -> None:
@@ -196,7 +194,6 @@ def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
     run_examples(examples(ray=True), moments=moments)
 
 
-@pytest.mark.release
 def test_tasks_read_ranges_of_objects_themselves(
     ray_session: None, namespace: str, minio: Minio, minio_proxy: Proxy, tmp_path: Path
 ) -> None:
