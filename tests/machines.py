@@ -40,6 +40,7 @@ from .chaos.faults import stop_signals
 from .chaos.network import ZoneNetwork
 from .chaos.report import missing_writes
 from .chaos.workload import WRITE, Timing, has_gaps
+from .helpers.on_ray.worker_starts import with_forked_workers
 from .simulation.histories.history import load_history
 from .simulation.histories.linearizability import check_history
 
@@ -62,7 +63,7 @@ _WAIT = threading.Event()  # never set: its `wait` is a pause
 # most half a minute, to choose them.
 _RAY = """#!/bin/sh
 [ "$1" = start ] || exec {bin}/ray "$@"
-[ "$2" != --head ] || set -- "$@" --include-dashboard=false --no-monitor
+[ "$2" != --head ] || set -- "$@" --include-dashboard=false --bare
 exec {bin}/python -m timetier.actors.ray_head "$@" --temp-dir={here}/r --num-cpus=1 --object-store-memory=104857600 \\
   --disable-usage-stats --include-log-monitor=false --metrics-export-port=52363 --dashboard-agent-grpc-port=52364 \\
   --dashboard-agent-listen-port=52365 --runtime-env-agent-port=52366
@@ -214,12 +215,13 @@ class Machines:
 
     def _environment(self) -> dict[str, str]:
         return {
-            **{name: os.environ[name] for name in _INHERITED if name in os.environ},
+            **with_forked_workers({name: os.environ[name] for name in _INHERITED if name in os.environ}),
             "HOME": str(self._here / "home"),
             "TMPDIR": str(self._here / "tmp"),
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_USAGE_STATS_REPORT_URL": "file:///dev/null",
             "AWS_EC2_METADATA_DISABLED": "true",
+            "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
             **_PATIENCE,
             **_HEALTH_CHECKS,
         }

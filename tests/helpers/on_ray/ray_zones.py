@@ -38,6 +38,8 @@ from typing import Any, Self, TypeVar
 from timetier.actors.runtime.ports import free_ports
 from timetier.actors.runtime.processes import process_family, send_signal, start_time, wait_for_exit
 
+from .worker_starts import with_forked_workers
+
 R = TypeVar("R")
 
 HEAD = "head"
@@ -100,7 +102,10 @@ class RayZones:
             self.folder.mkdir(parents=True, exist_ok=True)
             (self.folder / "token").write_text(secrets.token_hex(32))
             self._watcher = subprocess.Popen(
-                [sys.executable, __file__, str(self._temp)], stdin=subprocess.PIPE, start_new_session=True
+                [sys.executable, "-m", "on_ray.ray_zones", str(self._temp)],
+                cwd=Path(__file__).parents[1],
+                stdin=subprocess.PIPE,
+                start_new_session=True,
             )
             self._start_head()
             for zone in self.zones:
@@ -155,7 +160,7 @@ class RayZones:
             return
         labels = ",".join(f"{name}={value}" for name, value in self._labels[zone].items())
         options = [f"--address={self.address}", f"--labels={labels}", f"--num-cpus={self._num_cpus}"]
-        self._start_ray(zone, options, self._wrap)
+        self._start_ray(zone, [*options, "--include-log-monitor=false"], self._wrap)
 
     @property
     def running(self) -> list[str]:
@@ -208,15 +213,9 @@ class RayZones:
     # ------------------------------------------------------------ machinery
 
     def _start_head(self) -> None:
-        ports = free_ports(2)
-        self.address = self.address or f"{self.addresses[HEAD]}:{ports[0]}"
-        options = [
-            "--head",
-            f"--port={self.address.rpartition(':')[2]}",
-            f"--ray-client-server-port={ports[1]}",
-            "--include-dashboard=false",
-            "--num-cpus=1",
-        ]
+        self.address = self.address or f"{self.addresses[HEAD]}:{free_ports(1)[0]}"
+        port = self.address.rpartition(":")[2]
+        options = ["--head", "--bare", f"--port={port}", "--include-dashboard=false", "--num-cpus=1"]
         self._start_ray(HEAD, options, lambda zone, command: command)
 
     def _start_ray(self, machine: str, options: list[str], wrap: Wrap) -> None:
@@ -279,6 +278,7 @@ class RayZones:
         environment = {
             **{name: value for name, value in self.environment.items() if name != "RAY_ADDRESS"},
             "TMPDIR": str(self._tmp_of(machine)),
+            "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
             "SPT_NOENV": "1",  # else Ray overwrites the environment that identifies its processes
             "RAY_health_check_period_ms": str(int(self._health_check_s * 1_000)),
         }
@@ -290,7 +290,7 @@ class RayZones:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
                 cwd=self.folder,
-                env={**_own_environment(), **environment},
+                env=with_forked_workers({**_own_environment(), **environment}),
             )
         self._leaders[machine] = (process.pid, start_time(process.pid))
         return log_path

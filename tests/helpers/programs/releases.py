@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from on_ray.worker_starts import with_forked_workers
+
 ROOT = Path(__file__).parents[3]
 COMMAND_S = 900
 
@@ -63,7 +65,7 @@ def earlier_release(commit: str, folder: Path, data: Path, proxy_url: str) -> In
     unpack(commit, packages / "timetier")
     variables = _offline(this_release(data).variables, folder, proxy_url)
     variables.pop("PYTHONPATH", None)
-    return Installation(str(folder / "bin/python"), variables)
+    return Installation(str(folder / "bin/python"), with_forked_workers(variables))
 
 
 def unpack(commit: str, package: Path) -> None:
