@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ..cluster.client.sync_store import Store
 from ..cluster.client.types import GatewayAccess
 from ..cluster.errors import Unavailable
+from .runtime.interrupts import signals_deferred
 from .runtime.local_ray import apply_settings, start_local_ray, stop_local_ray
 from .runtime.names import SERVING
 from .runtime.ray_guest import preserve_process_state
@@ -104,7 +105,7 @@ def running_cluster(
     try:
         if owns_ray:
             with starting_ray or contextlib.nullcontext():
-                whole = _signals_deferred()(meanwhile)  # an interrupted import may raise any error, or none
+                whole = signals_deferred()(meanwhile)  # an interrupted import may raise any error, or none
                 start_local_ray(folder, num_cpus=num_cpus, timeout_s=timeout_s, is_bare=is_bare, meanwhile=whole)
             os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
             _connect(folder, undo)
@@ -122,7 +123,7 @@ def running_cluster(
             stop_cluster(namespace)
     finally:
         os.chdir(home)
-        with undo, _signals_deferred():
+        with undo, signals_deferred():
             if owns_ray:
                 _stop_ray(folder)
             if data_dir is None:
@@ -147,20 +148,3 @@ def _stop_ray(folder: Path) -> None:
 
         ray.shutdown()
     stop_local_ray(folder, kill=True)  # the nodes have stopped, and the files of Ray itself are removed anyway
-
-
-@contextlib.contextmanager
-def _signals_deferred() -> Iterator[None]:
-    """Handle SIGINT and SIGTERM only after the block: a second Ctrl-C must not leave Ray running, for example."""
-    received: list[int] = []
-    try:
-        with contextlib.ExitStack() as undo:
-            if threading.current_thread() is threading.main_thread():  # only that thread handles signals
-                for number in (signal.SIGINT, signal.SIGTERM):
-                    if signal.getsignal(number) is not None:  # None: installed outside Python, so it can't be restored
-                        before = signal.signal(number, lambda number, _: received.append(number))
-                        undo.callback(signal.signal, number, before)
-            yield
-    finally:
-        if received:
-            signal.raise_signal(received[0])

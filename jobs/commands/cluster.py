@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from ...actors.runtime.endings import DOWN, note_start
+from ...actors.runtime.interrupts import signals_deferred
 from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
 from ...actors.runtime.local_stores import is_local_folder
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
@@ -118,7 +119,7 @@ def up(
         starts_ray = find_local_ray(folder) is None
         note(f"starting Ray in {folder}" if starts_ray else f"using the Ray of {folder}")
         client_address = start_local_ray(
-            folder, client_port=client_port, timeout_s=timeout_s, report=note
+            folder, client_port=client_port, timeout_s=timeout_s, report=note, meanwhile=_import_actors
         ).client_address
         note_start(folder)
     try:
@@ -177,6 +178,14 @@ def up(
         as_json=cluster.as_json,
     )
     return 0 if found["state"] == "serving" else RUNS_IN_PART if supervised else 1
+
+
+@signals_deferred()  # an interrupted import may raise any error, or none
+def _import_actors() -> None:
+    """Import Ray and the actors, which takes a second or more, while the start of Ray leaves a processor free."""
+    from ...actors.control import launch  # noqa: F401
+    from ...actors.nodes import cache, cold, storage  # noqa: F401
+    from ...actors.web import dashboard  # noqa: F401
 
 
 def _has_nodes(namespace: str) -> bool:
