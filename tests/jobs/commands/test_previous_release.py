@@ -14,7 +14,7 @@ from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.cluster.version import CLUSTER_VERSION
 
-from .test_upgrade import COMMAND_S, Release, assert_no_failure
+from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_for_line
 
 pytestmark = pytest.mark.own_ray
 
@@ -29,11 +29,12 @@ def both_releases(folder: Path) -> tuple[Release, Release]:
     return old, new
 
 
-@pytest.mark.parametrize("is_undone_once", [False, pytest.param(True, marks=pytest.mark.release)])
-def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path, is_undone_once: bool) -> None:
+def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_path: Path) -> None:
     old, new = both_releases(tmp_path)
     config = tmp_path / "config.yaml"
-    config.write_text("{buckets: 64, default_table: {}, sink: {every: null}, gateway: {port: 0}}")
+    config.write_text(
+        "{buckets: 64, default_table: {}, cache: {nodes: {min: 1, max: 2}}, sink: {every: null}, gateway: {port: 0}}"
+    )
     with contextlib.ExitStack() as stack:
         stack.callback(stop_local_ray, old.data, kill=True)
         url = old.run("up", "--config", str(config))["gateways"][0]["url"]
@@ -44,12 +45,22 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path, is_u
         ]
         assert_no_failure(loads)
         assert new.run("status")["alarms"] == []
-        if is_undone_once:
-            new.run("upgrade")
-            assert new.run("sink", "--before", "2", "--by-event-time")["rows"]  # the old Router will read its record
-            assert new.run("upgrade", "--undo")["python"] == old.python
-            assert {node["version"] for node in old.run("status")["nodes"]} == {old.version}
-            assert_no_failure(loads)
+
+        # The command is killed among the storage nodes, and the next one goes on.
+        with new.begin("upgrade") as command:
+            wait_for_line(command, "restarting storage-0-1")
+        assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
+        rest = set(new.run("upgrade")["restarted"])
+        assert {"storage-0-2", "gateway-0"} <= rest
+        assert not rest & {"router", "cold-0-0", "storage-0-0"}
+        assert new.runs() >= ACTORS
+        assert new.run("sink", "--before", "2", "--by-event-time")["rows"]  # the old Router will read its record
+
+        assert new.run("upgrade", "--undo")["python"] == old.python
+        assert {node["version"] for node in old.run("status")["nodes"]} == {old.version}
+        assert old.runs() >= ACTORS
+        assert_no_failure(loads)
+
         with new.begin("upgrade") as command:
             printed, told = command.communicate(timeout=COMMAND_S)
         assert command.returncode == 0, told
@@ -66,9 +77,9 @@ def test_the_previous_release_is_upgraded_and_no_call_fails(tmp_path: Path, is_u
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
 
 
-@pytest.mark.release
 def test_a_deleted_environment_is_named_and_no_command_hangs(tmp_path: Path) -> None:
-    _, new = both_releases(tmp_path)
+    new = Release(tmp_path / "new", __version__, tmp_path / "data")
+    new.install(ROOT)
     doomed = Release(tmp_path / "doomed", __version__, new.data)
     doomed.install(ROOT)
     try:

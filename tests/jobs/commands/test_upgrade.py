@@ -1,4 +1,4 @@
-"""`timetier upgrade` between two installed releases, under checked load from applications of both."""
+"""`timetier upgrade` to a made-up next release. `test_previous_release.py` interrupts an upgrade, and undoes it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import yaml
+from on_ray.worker_starts import with_forked_workers
 from programs import checked_load, next_release
 from support.waiting import until
 from timetier import __version__
@@ -46,11 +47,20 @@ class Release:
         (self.packages,) = folder.glob("lib/*/site-packages")
         (self.packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "PYTHONPATH"))}
-        self._variables = kept | {"TIMETIER_DATA": str(data)}
+        self._variables = with_forked_workers(kept) | {"TIMETIER_DATA": str(data)}
 
     def install(self, package: Path) -> None:
         (self.packages / "timetier").unlink(missing_ok=True)
         (self.packages / "timetier").symlink_to(package)
+        self._note_change()
+
+    def rewrite(self, file: str, old: str, new: str) -> None:
+        source = self.packages / "timetier" / file
+        source.write_text(source.read_text().replace(old, new))
+        self._note_change()
+
+    def _note_change(self) -> None:
+        os.utime(Path(self.python).parents[1])  # for the fork server
 
     def execute(self, code: str) -> None:
         subprocess.run([self.python, "-Pc", code], env=self._variables, cwd=self.data, timeout=COMMAND_S, check=True)
@@ -121,8 +131,7 @@ def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     stop_local_ray(data, kill=True)
 
 
-@pytest.mark.release
-def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
+def test_what_the_next_release_adds_waits_for_the_finish_and_no_call_fails(
     releases: tuple[Release, Release], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     old, new = releases
@@ -149,11 +158,9 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
         assert_no_failure(loads)
 
         # A release whose Router does not start changes nothing.
-        source = new.packages / "timetier/actors/router/actor.py"
-        whole = source.read_text()
-        source.write_text(whole.replace("self._removals = Removals()", "self._removals = 1 // 0"))
+        new.rewrite("actors/router/actor.py", "self._removals = Removals()", "self._removals = 1 // 0")
         assert "so the former one is back" in new.refusal("upgrade")
-        source.write_text(whole)
+        new.rewrite("actors/router/actor.py", "self._removals = 1 // 0", "self._removals = Removals()")
 
         # Forward, while a node is killed. Then jobs are new, whoever starts them, but new keys have to wait.
         old.execute(IDLE_MOVER)
@@ -165,20 +172,6 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
         assert new.runs() >= {*ACTORS, "mover", "sink"}
         assert "storage.motto" in new.refusal("restart", "--config", str(later))
         assert_no_failure(loads)
-
-        # Back, by the new release's command.
-        assert new.run("upgrade", "--undo")["python"] == old.python
-        assert old.runs() >= ACTORS
-        assert_no_failure(loads)
-
-        # Forward again: the command is killed among the storage nodes, and the next one goes on.
-        with new.begin("upgrade") as command:
-            wait_for_line(command, "restarting storage-0-1")
-        assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
-        rest = set(new.run("upgrade")["restarted"])
-        assert {"storage-0-2", "gateway-0"} <= rest
-        assert not rest & {"router", "cold-0-0", "storage-0-0"}
-        assert new.runs() >= ACTORS
 
         # It is finished only when all have answered.
         status = old.run("status")
@@ -200,7 +193,6 @@ def test_a_cluster_rolls_forward_back_and_forward_and_no_call_fails(
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
 
 
-@pytest.mark.release
 def test_restarts_take_the_release_that_is_due(releases: tuple[Release, Release], tmp_path: Path) -> None:
     old, new = releases
     config = tmp_path / "small.yaml"
