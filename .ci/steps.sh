@@ -1,72 +1,111 @@
-# Runs the steps of .ci/run, and keeps the time and the result of each in the folder $work.
-# A step is a name and a command, which may be a function. It runs in a subshell, and ends at its first error.
+# What each step of plans.py begins with: the environment in the folder $work, and the steps of several commands.
 
-background=()  # process groups
+export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_COMPILE=1 RAY_USAGE_STATS_ENABLED=0
+export UV_CACHE_DIR=$work/downloads UV_PYTHON_DOWNLOADS=never
 
-# Run a step and wait for it. After a failure the next steps still run, up to `stop_if_failed`.
-step() {  # NAME COMMAND ...
-  local began=$SECONDS status result=passed
-  echo "== $1"
-  set +e  # not `COMMAND || ...`: there bash would ignore errors within a function
-  (set -e; "${@:2}")
-  status=$?
-  set -e
-  if ((status)); then
-    result=FAILED
-    touch "$work/failed"
+# Hundreds of Python processes follow, and without bytecode each of them takes three times as long to start: keep it,
+# but only of what is imported, and outside the checkout.
+unset PYTHONDONTWRITEBYTECODE
+export PYTHONPYCACHEPREFIX=$work/bytecode
+machines_python=$(command -v python3)
+export PATH=$work/tests/bin:$PATH:$work/unpacked/usr/bin:$work/unpacked/usr/sbin:$work/minio/bin:$work/garage/bin
+
+# The dashboard is tested in a real browser, and the metrics with a real Prometheus. The latter is only unpacked, since
+# its package starts a service; so are etcd, beside which the gateway is measured, and nginx, behind which it is tested.
+install_from_debian() {
+  local pair packages=()
+  if hash chromium-headless-shell prometheus systemd-analyze curl git npm wrk etcd nginx ip strace 2>/dev/null; then return; fi
+  apt-get -qq update
+  # Each pair is PROGRAM:PACKAGE.
+  for pair in curl:curl git:git npm:npm wrk:wrk ip:iproute2 strace:strace systemd-analyze:systemd \
+    chromium-headless-shell:chromium-headless-shell; do
+    command -v "${pair%:*}" >/dev/null || packages+=("${pair#*:}")
+  done
+  if ((${#packages[@]})); then
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends "${packages[@]}" >/dev/null
   fi
-  printf '== %s in %4d s, at %4d s: %s\n' "$result" $((SECONDS - began)) "$SECONDS" "$1" | tee -a "$work/results"
+  cd "$work"
+  for pair in etcd:etcd-server nginx:nginx prometheus:prometheus; do
+    if ! command -v "${pair%:*}" >/dev/null; then
+      apt-get -qq -o APT::Sandbox::User=root download "${pair#*:}"
+      dpkg -x "${pair#*:}"_*.deb unpacked
+    fi
+  done
 }
 
-# Begin a step beside the next ones. Its output appears in one piece when it ends.
-beside() {  # NAME COMMAND ...
-  local log
-  log=$(mktemp "$work/step.XXXXXX")
-  set -m  # a process group of its own, so that all of it can be ended
-  {
-    renice -n 5 "$BASHPID" >/dev/null  # no lower: Ray gives up a start that takes too long
-    step "$@" >"$log" 2>&1
-    echo
-    cat "$log"
-  } </dev/null &
-  set +m
-  background+=($!)
+from_conda_forge() {  # FOLDER PACKAGE
+  micromamba create --quiet --yes --root-prefix "$work/mamba-$1" --prefix "$work/$1" \
+    --override-channels --channel conda-forge "$2"
 }
 
-# Like `beside`, for a program that gets only about a tenth of a processor while others want it.
-when_idle() {  # NAME PROGRAM ...
-  beside "$1" with_low_priority "${@:2}"
+# Object stores are tested with two real S3 servers.
+install_s3_servers() {
+  local pair
+  for pair in minio:minio-server=2025.01.20.14.49.07 garage:garage=2.2.0; do  # PROGRAM:PACKAGE
+    if command -v "${pair%:*}" >/dev/null; then continue; fi
+    if ! command -v micromamba >/dev/null; then
+      echo "Neither ${pair%:*} nor micromamba is in PATH. Install one: conda-forge has ${pair#*:}." >&2
+      return 1
+    fi
+    from_conda_forge "${pair%:*}" "${pair#*:}"
+  done
 }
 
-# Linux may share the processors among sessions first (autogroup), and each Ray is a session. So `nice` is not enough:
-# the program needs a session of its own, with a low priority.
-with_low_priority() {  # PROGRAM ...
-  trap 'kill -- "-$!"' TERM
-  python3 -c '
-import contextlib, os, sys
-os.setsid()
-os.nice(5)
-with contextlib.suppress(OSError), open("/proc/self/autogroup", "w") as group:
-    group.write("10")
-os.execvp(sys.argv[1], sys.argv[1:])' "$@" &
-  wait $!
+# A Python that was built without profile-guided optimization, as pyenv builds it, is slower. Then the tests get
+# conda-forge's build of the very same version, unless KEEP_PYTHON is set. uv takes a fifth of pip's CPU time.
+install_the_tests() {
+  local version options python=$machines_python
+  version=$("$python" -c 'import platform; print(platform.python_version())')
+  options=$("$python" -c 'import sysconfig; print(sysconfig.get_config_var("CONFIG_ARGS"))')
+  if [[ -z ${KEEP_PYTHON:-} && $options != *--enable-optimizations* ]] && command -v micromamba >/dev/null &&
+    from_conda_forge python "python=$version"; then
+    python=$work/python/bin/python
+  fi
+  "$python" -m venv "$work/tests"
+  pip install --quiet --upgrade pip uv
+  install_into tests -e ".[test]"
+  python -VV
 }
 
-wait_for_steps() {
-  local group
-  for group in "${background[@]}"; do wait "$group" || touch "$work/failed"; done
-  background=()
+install_into() {  # ENVIRONMENT ARGUMENT ...
+  uv pip install --quiet --python "$work/$1/bin/python" "${@:2}"
 }
 
-stop_if_failed() {
-  if [[ -e $work/failed ]]; then exit 1; fi
+# On the machine's own Python, and in a copy of the checkout, since a build writes into its folder.
+enter_new_environment() {  # NAME
+  rm -rf "${work:?}/$1" "$work/$1-source"
+  "$machines_python" -m venv --without-pip "$work/$1"
+  mkdir "$work/$1-source"
+  git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - |
+    tar -x -C "$work/$1-source"
+  cd "$work/$1-source"
+  source "$work/$1/bin/activate"
 }
 
-# End the steps that still run, and list the results.
-end_steps() {
-  local group
-  for group in "${background[@]}"; do kill -- "-$group" 2>/dev/null || true; done
-  wait
-  printf '\n== all steps, %d min %d s\n' $((SECONDS / 60)) $((SECONDS % 60))
-  if [[ -e $work/results ]]; then cat "$work/results"; fi
+# The README's first command.
+run_the_demo() {
+  enter_new_environment demo
+  pip --python "$work/demo/bin/python" install --quiet .
+  cd "$work"
+  timetier demo --json | tee demo.json
+  python - <<'PY'
+import json
+report = json.load(open("demo.json"))
+assert (report["lost"], report["different"]) == (0, 0), report
+assert report["events_loaded"] + report["events_rejected"] == 264_513, report
+PY
+}
+
+# A cluster runs, cold files are written and read, and quick tests of each part pass.
+test_the_lowest_versions() {
+  enter_new_environment lowest
+  python .ci/lowest_versions.py >"$work/lowest.txt"
+  install_into lowest --constraint "$work/lowest.txt" -e ".[test]"
+  pytest -qx -k "not macOS" tests/test_real_cluster.py tests/jobs/loading \
+    tests/jobs/test_open_formats.py tests/test_package.py \
+    tests/cluster/{config,blocks/test_block.py,blocks/test_ipc_file.py,cold/test_cached_reads.py,test_keys.py} \
+    tests/cluster/{carriers/test_direct_carrier,storage/test_engine,storage/test_service}.py \
+    tests/actors/client/test_ray_dataset.py::test_filters_skip_items_and_may_call_functions \
+    tests/actors/runtime/test_{ray_internals,proxies}.py \
+    tests/cluster/{client/test_frames,client/values/test_encodings,datasets/test_repeatable_reads}.py
 }

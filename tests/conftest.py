@@ -1,9 +1,9 @@
 """Which tests run, with which seeds, in how many processes; one Ray for all that need one.
 
 Plain `pytest` leaves out the long tests, `pytest -m long` runs those. Both use as many processes as the machine has
-CPUs, at most four; the long tests often wait, and use one more. Tests with the shared Ray are all in one process,
-those that start Rays of their own in another, and those of a file stay together. Tests that are named on the command
-line or chosen with `-k` run whether they are long or not, in one process unless `-n` says otherwise.
+CPUs, at most four. Tests with the shared Ray are all in one process, those that start Rays of their own in another, and
+those of a file stay together. Tests that are named on the command line or chosen with `-k` run whether they are long
+or not, in one process unless `-n` says otherwise.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ import signal
 import sys
 import tempfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
+from on_ray.worker_starts import with_forked_workers
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
-from support.run_report import RunReport
+from support.run_report import CpuMeter, RunReport
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.cluster.support.system_calls import usable_cpus
@@ -38,6 +39,7 @@ hypothesis.settings.load_profile("fixed")
 # Ray reads its settings at its first import, which is that of the first test module.
 _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
+os.environ.update(with_forked_workers(os.environ))
 
 # Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
 for _name in [name for name in os.environ if name.startswith("AWS_")]:
@@ -52,15 +54,14 @@ if sys.dont_write_bytecode:
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs the tests in the background: so would
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the commands that they start and interrupt
 
-_LONG = ("browser", "prometheus", "minio", "native", "release", "own_ray")
+_LONG = ("medium", "browser", "prometheus", "minio", "native", "soak", "shared_ray", "own_ray", "chaos")
+_SIMULATED = ("tests/simulation/", "tests/api/")
 # Groups of tests: what takes longest begins first.
 _FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
-# Their tests with the shared Ray wait for many starts of processes, which take far longer beside other tests.
-_ALONE = ("tests/chaos/", "tests/jobs/commands/", "tests/local_store/")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--file-durations", type=int, default=0, metavar="N", help="show the N slowest files of tests")
+    parser.addoption("--file-durations", type=int, default=0, metavar="N", help="show the N files that take most CPU")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -75,8 +76,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
         options.markexpr = "not long"
         os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -m 'not long'"
     if options.numprocesses is None and everything and not (options.usepdb or options.collectonly):
-        has_long_tests = "not long" not in options.markexpr
-        options.numprocesses = min(usable_cpus() + has_long_tests, 4)
+        options.numprocesses = min(usable_cpus(), 4)
     if options.numprocesses:
         options.dist = "loadgroup"
         # Each of them reads its options itself.
@@ -95,9 +95,22 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Report failures and times in the process that writes to the terminal."""
     config = session.config
+    if config.getoption("file_durations"):
+        config.pluginmanager.register(CpuMeter())
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if terminal is not None and not hasattr(config, "workerinput"):
         config.pluginmanager.register(RunReport(terminal, config.getoption("file_durations")))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Import the tests without the garbage collector, which would take a third of that time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -108,11 +121,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         with_ray = "local_ray" in getattr(item, "fixturenames", ())
         if {"minio", "s3_server"} & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.minio)
-        if with_ray or any(item.get_closest_marker(name) for name in _LONG):
+        if with_ray:
+            item.add_marker(pytest.mark.shared_ray)
+        if path.startswith(_SIMULATED):
+            item.add_marker(pytest.mark.simulated)
+        markers = {marker.name for marker in item.iter_markers()}
+        if markers.intersection(_LONG):
             item.add_marker(pytest.mark.long)
-        if with_ray and path.startswith(_ALONE):
-            item.add_marker(pytest.mark.alone)
-        group = "ray" if with_ray else "own_ray" if item.get_closest_marker("own_ray") else path
+        group = "ray" if with_ray else "own_ray" if markers & {"own_ray", "chaos"} else path
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))
         if item.config.pluginmanager.hasplugin("xdist"):
             item.add_marker(pytest.mark.xdist_group(group))

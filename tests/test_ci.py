@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.waiting import TIMEOUT_S, until
+from support.waiting import TIMEOUT_S
 from timetier.actors.runtime.processes import start_time
 
 pytestmark = pytest.mark.long
@@ -17,35 +17,62 @@ pytestmark = pytest.mark.long
 ROOT = Path(__file__).parent.parent
 
 
-def run_steps(folder: Path, lines: str) -> subprocess.CompletedProcess[str]:
-    script = f'set -euo pipefail; source "$0"; work=$PWD; trap end_steps EXIT; {lines}'
-    command = ["bash", "-c", script, str(ROOT / ".ci/steps.sh")]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+# Its parent ends at once, as that of Ray's processes does.
+DAEMON = "(setsid sh -c 'echo $$ >pid; exec sleep 900' &); until [[ -s pid ]]; do sleep 0.05; done"
+COMPUTES = "import time\nwhile time.process_time() < 1: pass"
 
 
-@pytest.mark.parametrize("how", ["step", "beside", "when_idle"])
-@pytest.mark.parametrize(("program", "status", "result"), [("true", 0, "passed"), ("false", 1, "FAILED")])
-def test_each_step_decides_the_status_and_later_ones_still_run(
-    tmp_path: Path, how: str, program: str, status: int, result: str
-) -> None:
-    done = run_steps(tmp_path, f"{how} one {program}; wait_for_steps; step two true; stop_if_failed")
-    assert done.returncode == status, done.stderr
-    listed = re.findall(r"== (\w+) in +\d+ s.*: (\w+)", done.stdout.partition("== all steps")[2])
-    assert listed == [(result, "one"), ("passed", "two")]
+def run_lanes(folder: Path, *lanes: list[tuple[object, ...]]) -> tuple[int, dict[str, str], str]:
+    """Return the exit status, the result of each step, and the output."""
+    (folder / "prelude").write_text('cd "$work"; both() { false; true; }')
+    program = f"""
+from lanes import *
+plan = [[Step(*step) for step in lane] for lane in {lanes}]
+sys.exit(run_plan(plan, prelude=Path(sys.argv[1], "prelude"), variables={{"work": sys.argv[1]}}))
+"""
+    command = [sys.executable, "-c", program, str(folder)]
+    done = subprocess.run(command, cwd=ROOT / ".ci", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    rows = re.findall(r"^(\w+)(?: +\d+){4}  (\w+)$", done.stdout, re.MULTILINE)
+    return done.returncode, {name: result for result, name in rows}, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("how", ["step", "beside"])
-def test_an_error_in_the_middle_of_a_function_fails_its_step(tmp_path: Path, how: str) -> None:
-    done = run_steps(tmp_path, f"both() {{ false; true; }}; {how} one both; wait_for_steps; stop_if_failed")
-    assert done.returncode == 1
-    assert "FAILED" in done.stdout
+def test_lanes_run_side_by_side_and_wait_where_they_say_so(tmp_path: Path) -> None:
+    status, results, output = run_lanes(
+        tmp_path,
+        [("last", "cat second", ("waits",))],
+        [("waits", "until [[ -e first ]]; do sleep 0.05; done; echo its output >second")],
+        [("first", "touch first")],
+    )
+    assert (status, results) == (0, dict.fromkeys(("first", "waits", "last"), "passed"))
+    assert "its output" in output
 
 
-@pytest.mark.parametrize("how", ["beside", "when_idle"])
-def test_steps_in_the_background_end_with_the_run(tmp_path: Path, how: str) -> None:
-    run_steps(tmp_path, f"{how} one sh -c 'echo $$ >pid; exec sleep 900'; until [[ -s pid ]]; do sleep 0.05; done")
-    pid = int((tmp_path / "pid").read_text())
-    until(lambda: not start_time(pid), "the end of the step")
+@pytest.mark.parametrize("command", ["false", "both", "false; true", "false | true", "kill -9 $$", "kill -9 $PPID"])
+def test_any_error_fails_its_step_and_the_run(tmp_path: Path, command: str) -> None:
+    assert run_lanes(tmp_path, [("one", command), ("two", "true")])[:2] == (1, {"one": "FAILED"})
+
+
+def test_a_failure_stops_the_other_lanes_which_clean_up_and_leave_no_process(tmp_path: Path) -> None:
+    endless = f"trap 'touch cleaned' EXIT; {DAEMON}; touch runs; while true; do sleep 0.05; done"
+    found = run_lanes(tmp_path, [("endless", endless)], [("red", "until [[ -e runs ]]; do sleep 0.05; done; false")])
+    assert found[:2] == (1, {"red": "FAILED", "endless": "stopped"})
+    assert (tmp_path / "cleaned").exists()
+    assert not start_time(int((tmp_path / "pid").read_text()))
+
+
+def test_a_step_that_can_never_begin_is_no_success(tmp_path: Path) -> None:
+    status, _, output = run_lanes(tmp_path, [("one", "true", ("misspelt",))])
+    assert status == 1 and "wait for ever" in output
+
+
+def test_the_cpu_time_of_a_step_includes_its_daemons(tmp_path: Path) -> None:
+    command = f"( ({sys.executable} -c '{COMPUTES}'; touch done) &); until [[ -e done ]]; do sleep 0.3; done"
+    assert re.search(r" [1-9]\d* s of CPU", run_lanes(tmp_path, [("one", command)])[2])
+
+
+def test_an_unknown_step_is_told_with_the_known_ones() -> None:
+    done = subprocess.run([ROOT / ".ci/run", "lnt"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert done.returncode == 2 and re.search("no step is called 'lnt': choose from .*lint", done.stderr)
 
 
 def test_a_failure_is_named_before_the_next_test_runs_and_files_have_times(tmp_path: Path) -> None:
@@ -56,4 +83,4 @@ def test_a_failure_is_named_before_the_next_test_runs_and_files_have_times(tmp_p
     command += ["-p", "_hypothesis_pytestplugin"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert re.search(r"FAILED in call: test_two.py::test_bad\n.*assert 1 == 2\nthe next one", done.stdout), done
-    assert re.search(r"\ds main test_two.py\n.*\ds main in all", done.stdout)
+    assert re.search(r"CPU s\n( +[\d.]+){2}  test_two.py\n( +[\d.]+){2}  in all", done.stdout)

@@ -18,7 +18,6 @@ ROOT = Path(__file__).parent.parent
 
 
 @pytest.mark.native
-@pytest.mark.release
 def test_its_steps_install_the_modules_in_c_and_its_command_serves(tmp_path: Path) -> None:
     recipe = (ROOT / "Dockerfile").read_text()
     assert f"timetier:{timetier.__version__}" in recipe

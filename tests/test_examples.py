@@ -215,7 +215,6 @@ def test_the_examples_of_consumers_give_what_their_page_says(store: timetier.Sto
     run_examples(code.replace("timetier.connect()", "store"), store=store)
 
 
-@pytest.mark.release
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
     ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -259,7 +258,6 @@ def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -
         assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
-@pytest.mark.release
 def test_liked_answers_become_a_training_set(ray_store: timetier.Store, tmp_path: Path) -> None:
     example("training_set").main(ray_store, tmp_path)
     found = [json.loads(line) for path in tmp_path.iterdir() for line in path.read_text().splitlines() if line]
@@ -344,7 +342,6 @@ def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path]
     assert (newest["owner"], newest["value"], newest["timestamp"]) == ("alice", "good morning", written["timestamp"])
 
 
-@pytest.mark.release
 def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
     made = shutil.ignore_patterns("node_modules", "dist", "api.d.ts")
     folder = shutil.copytree(ROOT / "examples" / "typescript", tmp_path / "example", ignore=made)

@@ -132,6 +132,8 @@ def test_no_files_import_each_other_in_a_circle() -> None:
 
 def test_no_import_is_hidden_from_the_contracts() -> None:
     def imports_by_name(path: Path) -> bool:
+        if not re.search("importlib|__import__|import_module", path.read_text()):
+            return False  # without the time of parsing it
         used = {name for name in imported_names(ast.parse(path.read_text())) if name.split(".")[0] == "importlib"}
         reads_only = all(name.startswith(("importlib.metadata", "importlib.resources")) for name in used)
         return not reads_only or re.search(r"\b(__import__|import_module)\(", path.read_text()) is not None

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from on_ray.worker_starts import without_forked_workers
 from servers.recording_proxy import recording
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
@@ -26,7 +27,7 @@ del select.epoll, socket.SO_PEERCRED
 
 
 @pytest.mark.parametrize(
-    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.release)]
+    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.own_ray)]
 )
 def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(
     tmp_path: Path, prelude: str
@@ -35,7 +36,7 @@ def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_n
     home.mkdir()
     bare = {
         name: value
-        for name, value in os.environ.items()
+        for name, value in without_forked_workers(os.environ).items()
         if not name.startswith("RAY_") and not name.lower().endswith("_proxy")
     }
     if prelude:

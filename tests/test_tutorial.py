@@ -9,13 +9,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from on_ray.worker_starts import without_forked_workers
 from timetier.cluster.config.model import LOCAL_CONFIG
 
 ROOT = Path(__file__).parent.parent
 
 
 @pytest.mark.own_ray
-@pytest.mark.release
 def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The reader has a home folder and a Ray of their own. Gateway and dashboard listen on any free ports."""
     config = tmp_path / "free-ports.yaml"
@@ -27,6 +27,7 @@ def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.Cap
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT / "tests/helpers"), os.environ.get("PYTHONPATH")])),
     }
+    environment = without_forked_workers(environment)
     folder = tmp_path / "timetier-tutorial"
     reader = [sys.executable, "-m", "programs.tutorial_reader", str(ROOT / "docs/tutorial.md"), str(config)]
     try:

@@ -111,7 +111,7 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalChecked]:
         session._end()
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 12))])
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of timestamps at the edges
 def test_random_steps(api: LocalChecked, seed: int) -> None:

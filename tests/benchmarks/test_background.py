@@ -12,7 +12,7 @@ from timetier.benchmarks.background import text
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_gives_the_three_ratios(local_ray: LocalRay, ray_folder: Path) -> None:
     report = quick_report("background", ray_folder=ray_folder)
     assert all(report[ratio] > 0 for ratio in ("sink_to_writes", "move_to_rejoin", "p99_to_quiet"))

@@ -18,7 +18,7 @@ def report() -> dict[str, Any]:
     return quick_report("cold", *(f"--part={part}" for part in PARTS))
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs(report: dict[str, Any]) -> None:
     sink, reads, idle = report["sink"], report["reads"], report["idle"]
     assert sink["items"] >= 10_000
@@ -37,7 +37,7 @@ def test_a_small_run_reports_the_sink_reads_scrubbing_a_rebuild_and_idle_runs(re
     assert [part.split()[0] for part in text(report).split("\n\n")] == PARTS
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_counts_the_requests_to_an_object_store(report: dict[str, Any]) -> None:
     found = report["objects"]
     assert found["sink"]["requests"]["PUT"] >= found["sink"]["files"] > 0

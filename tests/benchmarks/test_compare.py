@@ -44,7 +44,7 @@ def without_peers(folder: Path) -> dict[str, str]:
     return {**os.environ, "PATH": str(programs), "PYTHONPATH": str(modules)}
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_without_the_peers_the_comparison_says_which_columns_are_missing_and_goes_on(
     ray_session: None, ray_folder: Path, tmp_path: Path
 ) -> None:
@@ -68,7 +68,7 @@ def test_without_the_peers_the_comparison_says_which_columns_are_missing_and_goe
     assert "<svg" in plot.read_text()
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_many_owners_are_measured_in_the_states_that_the_workloads_name(
     ray_session: None, ray_folder: Path, tmp_path: Path
 ) -> None:
@@ -119,7 +119,7 @@ def test_a_ratio_pairs_slices_of_the_same_round_even_if_one_has_failed() -> None
     assert within_rounds(samples, ("put1", "timetier"), ("put1", "etcd")) is None
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_an_interrupted_comparison_leaves_nothing_behind() -> None:
     # A socket's path is short, so pytest's folder can't be the one for temporary files.
     with tempfile.TemporaryDirectory(prefix="tt", dir="/tmp") as scratch:

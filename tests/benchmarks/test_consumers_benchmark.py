@@ -6,7 +6,7 @@ import pytest
 from support.benchmark_run import quick_report
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_rates_delays_and_a_return_are_measured() -> None:
     report = quick_report("consumers")
     assert all(report["backlog"][way]["1"] > 0 for way in ("no_wait", "tasks", "plain"))

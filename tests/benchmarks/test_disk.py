@@ -110,7 +110,7 @@ def test_the_slow_disk_delays_and_counts_reads_and_flushes_of_its_own_files(tmp_
 
 
 @pytest.mark.long
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_measures_each_system_that_is_installed_and_the_next_uses_its_data(tmp_path: Path) -> None:
     report = quick_report("disk", "--template", str(tmp_path))
     measured = [name for name in SYSTEMS if name not in report["missing"]]

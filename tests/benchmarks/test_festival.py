@@ -40,7 +40,7 @@ def test_quantiles_are_right_within_five_percent() -> None:
     assert quantile_ms(Counter(), 0.99) == 0.0
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_festival_adds_a_node_and_fails_no_read(local_ray: LocalRay, ray_folder: Path, tmp_path: Path) -> None:
     plot = tmp_path / "curves.svg"
     report = quick_report("festival", "--plot", str(plot), ray_folder=ray_folder)

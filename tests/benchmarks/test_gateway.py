@@ -14,7 +14,7 @@ from timetier.benchmarks.gateway import QUICK, VALUE, Requests, run_wrk, text
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_measures_both_systems_streams_and_both_clients(ray_session: None, ray_folder: Path) -> None:
     report = quick_report("gateway", ray_folder=ray_folder)
     print(text(report))

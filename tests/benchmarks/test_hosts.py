@@ -16,7 +16,7 @@ from timetier.benchmarks.hosts.__main__ import text
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_sends_fewer_bytes_with_compression() -> None:
     try:
         with network.Hosts(1.0, 1_000):

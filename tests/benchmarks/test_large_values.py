@@ -14,7 +14,6 @@ pytestmark = pytest.mark.long
 VALUE_MB = MAX_LARGE_VALUE_BYTES / 1e6
 
 
-@pytest.mark.release
 def test_a_gateway_holds_no_raw_value_and_those_in_json_once(ray_session: None, ray_folder: Path) -> None:
     report = quick_report("large_values", ray_folder=ray_folder)
     print(text(report))

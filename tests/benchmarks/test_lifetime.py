@@ -38,7 +38,7 @@ def test_the_saving_compares_both_tiers_with_all_copies_on_ssds() -> None:
     assert summary(report_with(0, 0))["saving"] == pytest.approx(1 - (10 * 0.1 + 100 * 0.02) / (300 * 0.1))
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_short_feed_is_sampled_saved_and_drawn_again(local_ray: LocalRay, ray_folder: Path, tmp_path: Path) -> None:
     saved, plot = tmp_path / "run.json", tmp_path / "run.svg"
     report = quick_report("lifetime", "--save", str(saved), ray_folder=ray_folder)
@@ -52,7 +52,7 @@ def test_a_short_feed_is_sampled_saved_and_drawn_again(local_ray: LocalRay, ray_
     assert "storage tier</text>" in plot.read_text()
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_table_sinks_as_a_whole() -> None:
     report = quick_report("lifetime", "--part", "table")
     before, after = report["before"], report["after"]
@@ -61,7 +61,7 @@ def test_a_small_table_sinks_as_a_whole() -> None:
     assert after["tiers_cold_bytes"] == pytest.approx(after["cold_bytes"], rel=0.1)
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_bucket_is_built_read_and_sunk() -> None:
     report = quick_report("lifetime", "--part", "bucket")
     assert report["link_bytes"] > 16 * report["owners"]

@@ -6,7 +6,7 @@ import pytest
 from support.benchmark_run import quick_report
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_each_workload_is_measured_on_both_loops() -> None:
     workloads = quick_report("own_loop")["workloads"]
     assert len(workloads) == 5

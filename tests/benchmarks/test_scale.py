@@ -27,7 +27,7 @@ def short_folder() -> Iterator[Path]:
         yield Path(folder)
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_prefilled_replicas_are_alike_and_serve_every_item_and_take_writes(short_folder: Path) -> None:
     shape = Shape(timelines=60, items=60 * 300)
     config = make_config(short_folder, shape)
@@ -51,7 +51,7 @@ def test_prefilled_replicas_are_alike_and_serve_every_item_and_take_writes(short
         asyncio.run(work(nodes))
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_measures_a_configuration_and_every_start(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -12,7 +12,7 @@ from timetier.benchmarks.size import text
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) -> None:
     report = quick_report("size", ray_folder=ray_folder)
     phases = report["runs"][0]["phases"]

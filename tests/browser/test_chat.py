@@ -156,7 +156,6 @@ def test_a_picture_is_shown_and_a_page_is_not_run(folder: Path, tmp_path: Path) 
         assert "at most 5000000 bytes" in ann.locator("#problem:not(:empty)").inner_text()
 
 
-@pytest.mark.release
 def test_text_is_shown_as_text_and_under_its_true_author(chat: Chat, browser: Browser) -> None:
     markup = "<b>bob</b> <img src=x> &amp; ж"
     ann = join(browser, chat.url, "ann")
@@ -178,7 +177,6 @@ def test_text_is_shown_as_text_and_under_its_true_author(chat: Chat, browser: Br
     assert shown(ann, 1) == [("bob", "good morning")]
 
 
-@pytest.mark.release
 def test_every_message_comes_once_while_gateways_are_killed_and_a_token_ends(chat: Chat, browser: Browser) -> None:
     pages = {name: join(browser, chat.url, name) for name in ("carol", "dave")}
     sent: list[tuple[str, str]] = []

@@ -169,14 +169,8 @@ def reload_until(page: Page, found: Locator) -> None:
         page.reload()
 
 
-@pytest.mark.parametrize(
-    ("width", "scheme"),
-    [
-        pytest.param(width, scheme, marks=[pytest.mark.release] * ((width == min(WIDTHS)) != (scheme == "dark")))
-        for width in WIDTHS
-        for scheme in ("light", "dark")
-    ],
-)
+@pytest.mark.parametrize("width", WIDTHS)
+@pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: Any) -> None:
     page.set_viewport_size({"width": width, "height": 800})
     page.emulate_media(color_scheme=scheme)
@@ -272,7 +266,6 @@ def test_a_keyboard_is_enough(page: Page) -> None:
     expect(page.locator("#where")).to_have_text("Where the items of alice are")
 
 
-@pytest.mark.release
 def test_a_run_of_the_sink_can_be_followed(page: Page) -> None:
     ray.get(find_actor("router", NAMESPACE).start_sink.remote(SinkOptions(table="archive", by_event_time=True)))
     page.goto("jobs")

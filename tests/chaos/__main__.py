@@ -32,7 +32,9 @@ from .run import FAILED, PASSED, TOO_SLOW, Options, run
 @click.option("--shared-only", is_flag=True, help="No scenarios, jobs or moves: for the latencies of faults alone.")
 @click.option("--grow", is_flag=True, help="Go from one to three, two and one storage groups all the time.")
 @click.option("--ballast", default=80, type=click.IntRange(20), show_default=True, help="Timelines of 48 kB to read.")
-@click.option("--least-faults", default=0, type=click.IntRange(0), help="Go on until there were so many faults.")
+@click.option(
+    "--each-once", is_flag=True, help="Each kind of fault once, briefly, and one move; in place of --seconds."
+)
 @click.option("--object-store", "objects", is_flag=True, help="Keep the cold tier in a MinIO, which can lose files.")
 @click.option("--list", "as_list", is_flag=True, help="List the kinds of faults.")
 def main(
@@ -44,7 +46,7 @@ def main(
     shared_only: bool,
     grow: bool,
     ballast: int,
-    least_faults: int,
+    each_once: bool,
     objects: bool,
     as_list: bool,
 ) -> None:
@@ -63,12 +65,15 @@ def main(
     os.dup2(2, 1)
     chosen = random.randrange(1 << 32) if seed is None else seed
     options = Options(seconds, chosen, only, folder=folder, shared_only=shared_only, ballast=ballast)
-    options = replace(options, least_faults=least_faults, objects=objects)
+    options = replace(options, objects=objects)
     options = replace(options, is_paced=True) if per_second is None else replace(options, per_second=per_second)
     if grow:
         options = replace(options, groups=(3, 2, 1), between_moves_s=15.0)
     elif not shared_only:
         options = replace(options, groups=(2, 1))
+    if each_once:
+        options = replace(options, is_each_once=True, seconds=0, healthy_s=0.5, warm_up_s=0.0, clients=2)
+        options = replace(options, between_moves_s=86_400.0, turns_back=0.0)
     try:
         report = run(options)
     except KeyboardInterrupt:

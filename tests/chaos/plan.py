@@ -8,12 +8,12 @@ most valuable kinds come first, in an order drawn from the seed.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 REPLICAS = 3  # of each tier, one in each zone
 BUSY = (4, 8, 16)  # processes that take the machine's processor time, by the number of the target
-LONGEST_FLAP_S = 60.0
+SHORTEST_FLAP_S, LONGEST_FLAP_S = 6.0, 60.0
 FLAP_SHARE = 0.2  # of a run
 
 
@@ -104,7 +104,19 @@ def plan(
     if not kinds:
         raise ValueError("this machine can't cut a network, and other faults were not asked for")
     random = Random(seed)
-    return _faults(kinds, random, min(LONGEST_FLAP_S, max(6.0, seconds * FLAP_SHARE)))
+    return _faults(kinds, random, min(LONGEST_FLAP_S, max(SHORTEST_FLAP_S, seconds * FLAP_SHARE)))
+
+
+def each_once(faults: Iterator[Fault]) -> list[Fault]:
+    """Return the first fault of each kind in a plan, as short as its kind allows.
+
+    Those of the whole cluster come last: they have to wait for moves and jobs, and hold up the next ones.
+    """
+    found: dict[Kind, Fault] = {}
+    while (fault := next(faults)).kind not in found:
+        is_flap = fault.kind.name.startswith("flap")
+        found[fault.kind] = replace(fault, hold_s=SHORTEST_FLAP_S if is_flap else fault.kind.shortest_s)
+    return sorted(found.values(), key=lambda fault: fault.kind.tier == "cluster")
 
 
 def _faults(kinds: list[Kind], random: Random, flap_s: float) -> Iterator[Fault]:

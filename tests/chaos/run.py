@@ -30,7 +30,7 @@ from .jobs import Jobs
 from .notices import Notices
 from .outcomes import excusing_lost_files
 from .pace import SLOWEST, Pace, load_now
-from .plan import Fault, plan
+from .plan import Fault, each_once, plan
 from .report import figures, load_timings, missing_writes
 from .scenarios.runner import scenario_names
 from .system import System
@@ -57,7 +57,7 @@ class Options:
     `clients`: processes; every second one goes through the gateways, if there are any. `per_second`: operations of all
     of them together; with `is_paced`, at most. `warm_up_s`, `healthy_s`: rest before the run, and before each fault.
     `groups`: numbers of storage groups that the cluster is to have in turn.
-    `least_faults`: so many happen even if the seconds are over.
+    `is_each_once`: each kind of fault happens once, however many seconds that takes.
     `between_moves_s`: a purge can succeed only then. `turns_back`: the chance, each second, that a move does.
     `ballast`: timelines that fill the caches. `shared_only`: no scenarios, and no jobs but the sink of `kill-cold`.
     `objects`: the cold tier is in an object store.
@@ -73,7 +73,7 @@ class Options:
     shared_only: bool = False
     clients: int = 4
     groups: Sequence[int] = ()
-    least_faults: int = 0
+    is_each_once: bool = False
     between_moves_s: float = 90.0
     turns_back: float = 0.05
     ballast: int = 80
@@ -117,8 +117,9 @@ class Observed:
 def observe(system: System, options: Options) -> Observed:
     """Let clients work and faults happen on a cluster that has been started."""
     faults = plan(options.seed, options.seconds, only=options.only, cuts=not system.no_network, objects=options.objects)
+    chosen = each_once(faults) if options.is_each_once else _bounded(faults, options.seconds)
     with timetier.connect(namespace=system.namespace) as store, excusing_lost_files(Notices(system.folder)):
-        return _Run(options, system, Jobs(system, store, tell)).carry_out(_bounded(faults, options.seconds))
+        return _Run(options, system, Jobs(system, store, tell)).carry_out(chosen)
 
 
 def judge(options: Options, observed: Observed) -> dict[str, Any]:
@@ -267,7 +268,7 @@ class _Run:
         if options.groups:
             self._start("a move of buckets", self._grow_and_shrink)
         for fault in plans:
-            if time.monotonic() + fault.hold_s >= ends and len(self._windows) >= options.least_faults:
+            if time.monotonic() + fault.hold_s >= ends and not options.is_each_once:
                 continue  # a shorter one may fit
             self._now = fault.describe()
             tell(f"fault: {self._now}")

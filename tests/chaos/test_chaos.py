@@ -1,21 +1,21 @@
-"""The chaos run itself: a short one on real processes, and that it would notice what it is there to notice."""
+"""The chaos run itself: one on real processes, and that it would notice what it is there to notice."""
 
 from __future__ import annotations
 
-import asyncio
 import itertools
+import json
 import math
+import re
 import resource
+import subprocess
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from timetier import Corrupt, connect_async
-from timetier.actors.control.launch import stop_cluster
-from timetier.actors.runtime.local_ray import LocalRay
-from timetier.actors.runtime.processes import process_family
+from programs import next_release
+from timetier import Corrupt
 
 from ..simulation.histories.history import (
     Conflict,
@@ -32,74 +32,37 @@ from ..simulation.histories.history import (
     erase,
     put,
 )
+from .clients import ROOT
 from .faults import Faults, Window
-from .in_process import sink_all_tables
 from .network import NoNetwork, ZoneNetwork
 from .notices import Notices
 from .outcomes import excusing_lost_files, is_transient
 from .pace import OVERLOAD, SLOWEST, Pace, load_now
 from .plan import BUSY, KINDS, Fault, plan
 from .report import figures, missing_writes
-from .run import Observed, Options, judge, observe
+from .run import Observed, Options, judge
 from .system import System
 from .workload import ALL, Timing
 
 pytestmark = pytest.mark.long
 
 
-class LocalSystem(System):
-    """A cluster in the Ray of the tests."""
-
-    buckets = 128
-
-    def __init__(self, folder: Path, namespace: str, ray: LocalRay) -> None:
-        super().__init__(folder, namespace, {"RAY_ADDRESS": ray.address})
-        self._ray = ray
-
-    def owns(self, pid: int) -> bool:
-        return pid in process_family(self._ray.pid, self._ray.started, f"TMPDIR={self._ray.temp_dir}/t")
-
-    def sink(self, purge: bool) -> dict[str, Any]:
-        """Run the sink in this process: the start of a Ray job takes longer than a fault of this short run."""
-
-        async def run() -> dict[str, Any]:
-            async with await connect_async(namespace=self.namespace) as store:
-                return await sink_all_tables(store, purge)
-
-        return asyncio.run(run())
-
-
-SHORT = Options(
-    seconds=9,
-    seed=4,
-    only=("kill-storage", "pause-storage", "kill-gateway", "pause-gateway"),
-    least_faults=4,
-    per_second=40,
-    healthy_s=0.5,
-    warm_up_s=0.0,
-    clients=2,
-    groups=(2, 1),
-    between_moves_s=600,
-    turns_back=0.0,
-)
-
-
-def test_every_call_is_right_while_replicas_and_gateways_fail_and_jobs_run_and_buckets_move(
-    ray_session: None, local_ray: LocalRay, namespace: str, tmp_path: Path
-) -> None:
-    system = LocalSystem(tmp_path, namespace, local_ray)
-    try:
-        system.start(cold={"replicas": 1}, gateway={"count": 2, "port": 0}).open_gateways()
-        observed = observe(system, SHORT)
-    finally:
-        system.let_go()
-        stop_cluster(namespace)
-    report = judge(SHORT, observed)
+@pytest.mark.chaos
+@pytest.mark.minio
+def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_buckets_move() -> None:
+    command = [sys.executable, "-m", "tests.chaos", "--each-once", "--object-store", "--seed=1"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as run:
+        try:
+            report = json.loads(run.communicate()[0])
+        finally:
+            run.wait()  # after Ctrl-C too: it removes its network namespaces
     print(report)
-    assert report["told"] == []
+    assert (report["told"], report["too_slow"], run.returncode) == ([], [], 0)
     assert (report["violations"], report["undecided"], report["acknowledged_missing"]) == (0, 0, 0)
     assert report["verify"]["ok"], report["verify"]
-    assert set(report["faults"]) == set(SHORT.only)
+    assert set(report["faults"]) == set(KINDS), report["left_out"]
+    assert report["faults"]["upgrade"]["notes"] == [f"cluster: to {next_release.RELEASE}"]
+    assert re.match(r"cluster: [1-9]\d* of \d+ lost files were put back", report["faults"]["lose-files"]["notes"][0])
     assert set(report["calls"]) == {"ray", "http"}, "a call that either has not made would be among the violations"
     for kind in ("sink", "backup", "purge"):
         assert any(outcome.startswith("succeeded") for outcome in report["jobs"][kind]), report["jobs"]
@@ -199,7 +162,7 @@ def test_clients_ease_off_under_overload_and_only_a_lasting_one_makes_the_machin
 )
 def test_a_slow_machine_excuses_a_missed_deadline_and_nothing_else(wrong, late, was_too_slow, verdict, violations):
     timings = [Timing(kind, kind, 1.0, 2.0, "ok") for kind in ("read", "write")]
-    report = judge(SHORT, Observed([], [], timings, [], wrong, {}, late, was_too_slow))
+    report = judge(Options(seconds=9, seed=4), Observed([], [], timings, [], wrong, {}, late, was_too_slow))
     assert (report["verdict"], report["violations"], report["ok"]) == (verdict, violations, verdict == "passed")
     assert report["too_slow"] == (late if was_too_slow else [])
 

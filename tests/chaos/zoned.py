@@ -30,13 +30,13 @@ class ZonedSystem(System):
     def __init__(self, folder: Path | None = None, *, objects: bool = False) -> None:
         """`folder`: for data, logs and histories, kept at the end; None = a temporary one.
 
-        `objects`: keep the cold tier in a MinIO. Zones can't be cut off then.
+        `objects`: keep the cold tier in a MinIO.
         """
         self._kept = folder is not None
         made = (folder or Path(tempfile.mkdtemp(prefix="tt-chaos-"))).absolute()
         made.mkdir(parents=True, exist_ok=True)
         super().__init__(made, f"chaos-{made.name}".replace("_", "-"), {})
-        self.no_network = "the object store listens on loopback" if objects else ""
+        self.no_network = ""
         self._has_objects = objects
         self._servers = contextlib.ExitStack()
         self._zones: RayZones | None = None
@@ -44,11 +44,11 @@ class ZonedSystem(System):
     def __enter__(self) -> Self:
         try:
             os.environ.update(_RAY_SETTINGS)
-            cold = self._start_object_store() if self._has_objects else {}
             try:
-                self.network = None if self.no_network else ZoneNetwork(ZONES, self.folder)
+                self.network = ZoneNetwork(ZONES, self.folder)
             except NoNetwork as error:
                 self.no_network = str(error)
+            cold = self._start_object_store() if self._has_objects else {}
             self._zones = self._make_zones()
             self._zones.__enter__()
             self._zones.use()
@@ -76,7 +76,8 @@ class ZonedSystem(System):
         for name in [name for name in os.environ if name.startswith("AWS_")]:
             del os.environ[name]
         os.environ.update(ENVIRONMENT, AWS_EC2_METADATA_DISABLED="true")
-        self.object_store = store = self._servers.enter_context(serve_minio(self.folder))
+        host = self.network.gateway if self.network else "127.0.0.1"
+        self.object_store = store = self._servers.enter_context(serve_minio(self.folder, host))
         self.data_folders.append(self.folder / "objects" / BUCKET)
         # Without a cache in the cold nodes, clients notice a lost file.
         return {"url": COLD_URL, "endpoint": store.endpoint, "region": store.region, "block_cache_mb": 0}
@@ -97,9 +98,9 @@ class ZonedSystem(System):
             ray.shutdown()
         if self._zones is not None:
             self._zones.close()
+        self._servers.close()
         if self.network is not None:
             self.network.close()
-        self._servers.close()
         if not self._kept:
             shutil.rmtree(self.folder, ignore_errors=True)
 

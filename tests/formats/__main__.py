@@ -9,6 +9,7 @@ See docs/internals/changing-formats.md.
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -46,4 +47,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    gc.disable()  # it would scan the syntax trees over and over
     sys.exit(main())

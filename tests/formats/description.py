@@ -13,6 +13,7 @@ import pkgutil
 import struct
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType, UnionType
@@ -48,12 +49,17 @@ def _modules() -> Iterator[ModuleType]:
                 yield import_module(found.name)
 
 
+@cache
+def _statements(module: ModuleType) -> list[ast.stmt]:
+    return ast.parse(inspect.getsource(module)).body
+
+
 class _Describer:
     def __init__(self, cluster_version: int) -> None:
         self._version = cluster_version
 
     def module(self, module: ModuleType) -> Iterator[str]:
-        for statement in ast.parse(inspect.getsource(module)).body:
+        for statement in _statements(module):
             match statement:
                 case ast.ClassDef(name=name):
                     yield from self._class(getattr(module, name))

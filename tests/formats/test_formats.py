@@ -25,7 +25,6 @@ def test_formats_are_as_recorded():
 
 
 @pytest.mark.long
-@pytest.mark.release
 def test_changes_behind_gates_belong_to_the_next_cluster_version(tmp_path):
     package = next_release.write(tmp_path, with_tests=True)
     status, output = compare(package, "--record")

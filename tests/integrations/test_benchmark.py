@@ -6,7 +6,7 @@ import pytest
 from timetier.benchmarks.checkpoints import measure, text
 
 
-@pytest.mark.release
+@pytest.mark.soak
 def test_each_saver_is_timed_or_said_to_be_missing(ray_session: None) -> None:
     report = measure(threads=1, turns=2)
     assert {*report["ms"]} == {"memory", "TimeTier", "TimeTier by HTTP", *([] if report["missing"] else ["PostgreSQL"])}

@@ -93,7 +93,6 @@ async def sink_all(table: str) -> None:
         await wait_for(has_sunk, "all items have sunk")
 
 
-@pytest.mark.release
 def test_a_graph_is_interrupted_resumed_and_forked_across_a_sink_and_a_killed_node(ways: Ways) -> None:
     large = "x" * (1 << 20)
     with timetier.connect(**ways["ray"]) as direct, timetier.connect(**ways["http"]) as remote:

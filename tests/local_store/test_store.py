@@ -266,7 +266,6 @@ def allocated_mb() -> int:
 
 
 @pytest.mark.long
-@pytest.mark.release
 def test_a_hundred_stores_leave_no_thread_file_or_memory() -> None:
     def use(times: int) -> tuple[int, int, int]:
         for number in range(times):

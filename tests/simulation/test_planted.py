@@ -26,14 +26,13 @@ EASY, ITS_CHECK = "flush in place left out", "answers after the fsync"  # found 
 MAJORITY = "majority = self._replicas // 2 + 1"
 
 
-def test_bugs_have_distinct_names() -> None:
+def test_bugs_have_distinct_names_and_known_plans() -> None:
     assert len(BUGS) == len(BY_NAME) >= 150
+    assert {bug.plans for bug in BUGS} <= set(PLANS)
 
 
-@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-@pytest.mark.long
-def test_every_bug_can_be_planted_and_is_taken_back(bug: Bug) -> None:
-    assert bug.plans in PLANS
+def test_a_bug_is_taken_back() -> None:
+    bug = BY_NAME[EASY]
     with bug.planted():
         with_bug = {function: function.__code__ for function in bug.sources()}
     before = {function: function.__code__ for function in with_bug}
@@ -67,24 +66,17 @@ def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, re
     raised.match(reason)
 
 
-LEANING = [name for name in PLANS if name != "everything"]
+RUN_AS_CONTROLS = {bug.plans for bug in BUGS if not bug.schedule}  # by `--planted`, without their bug
+SEEDS = [(name, 0) for name in PLANS if name not in RUN_AS_CONTROLS]
+FURTHER_SEEDS = [pytest.param(name, seed, marks=pytest.mark.soak) for name in PLANS for seed in (1, 2, 3)]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", LEANING)
-def test_a_leaning_plan_violates_nothing(name: str) -> None:
-    outcome = run_plan(PLANS[name](0))
+@pytest.mark.parametrize(("name", "seed"), [*SEEDS, *FURTHER_SEEDS])
+def test_a_plan_violates_nothing(name: str, seed: int) -> None:
+    outcome = run_plan(PLANS[name](seed))
     assert not outcome.violations
     assert outcome.operations
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("name", LEANING)
-def test_further_leaning_plans_violate_nothing(name: str) -> None:
-    seeds = {"owners": 4, "large values": 5}.get(name, 3)  # these have few operations
-    outcomes = [run_plan(PLANS[name](seed)) for seed in range(1, seeds + 1)]
-    assert not [violation for outcome in outcomes for violation in outcome.violations]
-    assert sum(outcome.operations for outcome in outcomes) > 100
 
 
 # ---------------------------------------------------------------- what counts as found
@@ -138,10 +130,10 @@ def test_a_run_with_too_many_steps_finds_nothing(monkeypatch: pytest.MonkeyPatch
     assert "more than 100 steps" in trial.how
 
 
-def test_a_seed_that_fails_without_the_bug_finds_nothing() -> None:
+def test_a_seed_that_fails_without_the_bug_finds_nothing_and_ends_the_search() -> None:
     with BY_NAME[EASY].planted():
-        finding = find(BY_NAME["read from one replica"], [0])
-    assert finding.record is None
+        finding = find(BY_NAME["read from one replica"], [0, 1])
+    assert (finding.record, finding.runs) == (None, 1)
     assert "fails without a bug" in finding.how
 
 

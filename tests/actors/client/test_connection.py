@@ -159,7 +159,6 @@ def test_a_program_over_ray_client_reads_writes_and_watches_and_prints_nothing_e
     assert run_over_ray_client(WATCHES, local_ray, NAMESPACE) == "b'x'\nb'z'\nb'y'\n"
 
 
-@pytest.mark.release
 def test_a_submitted_job_reads_writes_and_watches_and_ends(store: Store, local_ray: LocalRay) -> None:
     jobs = JobSubmissionClient(f"http://127.0.0.1:{local_ray.dashboard_port}")
     job = jobs.submit_job(entrypoint=shlex.join([sys.executable, "-c", WATCHES, NAMESPACE]))
@@ -189,7 +188,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.release
 def test_no_call_over_ray_spends_its_time_on_rays_imports_of_the_nodes(store: Store, local_ray: LocalRay) -> None:
     assert run(IMPORTS, local_ray.address, NAMESPACE).split() == ["storage", "cache", "connected", "b'x'"]
 
@@ -243,7 +241,6 @@ def test_a_forked_process_connects_again_and_so_does_its_child(store: Store, loc
     assert run(FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
 
 
-@pytest.mark.release
 def test_a_forked_process_connects_again_over_ray_client(store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
     assert run_over_ray_client(FORKS, local_ray, NAMESPACE, "1", quiet=False) == "True True True\n"
@@ -288,7 +285,7 @@ except timetier.Unavailable:
 """
 
 
-@pytest.mark.parametrize("over_ray_client", [False, pytest.param(True, marks=pytest.mark.release)])
+@pytest.mark.parametrize("over_ray_client", [False, True])
 def test_connecting_leaves_the_program_as_it_is_and_the_last_close_leaves_ray(
     over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
 ) -> None:
@@ -355,7 +352,6 @@ print(during, child_works())
 """
 
 
-@pytest.mark.release
 def test_a_forked_process_finds_the_token_also_after_its_parent_has_left_ray(
     store: Store, bare: dict[str, str | None]
 ) -> None:

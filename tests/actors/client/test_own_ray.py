@@ -18,8 +18,6 @@ from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, start_lo
 from timetier.actors.runtime.processes import process_family, wait_for_exit
 from timetier.actors.runtime.ray_session import RayLocation, get_actor, locate_ray, ray_location
 
-pytestmark = pytest.mark.own_ray
-
 PROGRAM_S = 600
 
 
@@ -148,7 +146,7 @@ def kill_and_clean_up(head: LocalRay, data_dir: Path) -> None:
     assert not (data_dir / "ray" / "head.json").exists()
 
 
-@pytest.mark.release
+@pytest.mark.own_ray
 def test_a_program_outlives_its_killed_ray_of_which_nothing_is_left_and_finds_the_next_one(tmp_path: Path) -> None:
     """A new local Ray has other ports."""
     unset = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN_PATH")

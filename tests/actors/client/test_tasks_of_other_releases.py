@@ -60,7 +60,7 @@ def this(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize(
     ("sender", "with_ray_data"),
-    [("this", True), ("previous", False), pytest.param("previous", True, marks=pytest.mark.release)],
+    [("this", True), ("previous", False), ("previous", True)],
 )
 def test_between_this_release_and_the_previous_one(
     address: str, this: Path, tmp_path: Path, sender: str, with_ray_data: bool

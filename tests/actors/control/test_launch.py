@@ -212,7 +212,7 @@ def test_a_ray_client_needs_no_open_ports(cluster: None, local_ray: LocalRay) ->
     assert done.stdout == "hello\n"
 
 
-@pytest.mark.parametrize("node", [pytest.param("storage-0-1", marks=pytest.mark.release), "cache-0-0"])
+@pytest.mark.parametrize("node", ["storage-0-1", "cache-0-0"])
 def test_nothing_acknowledged_is_lost_when_an_actor_is_killed_under_load(cluster: None, node: str) -> None:
     async def work(store: ClusterStore) -> tuple[NodeStatus, int]:
         table = store.table("moments")

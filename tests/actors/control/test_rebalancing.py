@@ -153,7 +153,6 @@ def test_a_group_whose_nodes_did_not_start_is_taken_back(cluster: Config) -> Non
     assert cluster_status(NAMESPACE)["state"] == "serving"
 
 
-@pytest.mark.release
 def test_a_group_comes_and_goes_while_everything_is_read_and_written(cluster: Config, folder: Path) -> None:
     with Load() as load:
         load.goes_on()

@@ -75,13 +75,7 @@ class Zones:
 def zones(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zones]:
     folder = tmp_path_factory.mktemp("zones")
     labels = {machine: {"zone": zone, "host": machine} for machine, zone in MACHINES.items()}
-
-    def without_log_monitor(machine: str, command: list[str]) -> list[str]:
-        return [*command, "--include-log-monitor=false"]  # that of the head is enough for all that are on one machine
-
-    rays = RayZones(
-        folder / "ray", MACHINES, labels=labels, health_check_s=0.3, wrap=without_log_monitor, durable_head=True
-    )
+    rays = RayZones(folder / "ray", MACHINES, labels=labels, health_check_s=0.3, durable_head=True)
     with rays as ray, contextlib.ExitStack() as drivers:
         yield Zones(folder, ray, lambda: drivers.enter_context(ZoneDriver(ray)))
 
@@ -179,7 +173,6 @@ def test_a_lost_zone_is_survived_and_its_nodes_come_back_to_their_own_data(
     assert report.longest_s < 20.0, "a call may not wait for Ray, which takes that long to notice"
 
 
-@pytest.mark.release
 def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     zones: Zones, serving: ClusterStatus
 ) -> None:
@@ -202,7 +195,6 @@ def test_a_cluster_starts_again_with_a_zone_missing_and_the_zone_joins_later(
     assert call(zone_traffic.lost, NAMESPACE, written) == []
 
 
-@pytest.mark.release
 def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones, serving: ClusterStatus) -> None:
     before = zones.until(lambda now: len(now["router"]["copies"]["current"]) == 3, "each zone has a copy")
     zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
@@ -222,7 +214,6 @@ def test_a_router_that_loses_its_folder_recovers_it_from_the_zones(zones: Zones,
     assert (report.wrong, report.failed) == ([], [])
 
 
-@pytest.mark.release
 def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_node_or_a_failed_call(
     zones: Zones, serving: ClusterStatus
 ) -> None:

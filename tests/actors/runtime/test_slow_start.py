@@ -24,7 +24,7 @@ from timetier.cluster.support.system_calls import has_lost_a_child
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
-pytestmark = pytest.mark.own_ray
+pytestmark = pytest.mark.long
 
 SLOW = """
 import fcntl, pathlib, signal, sys

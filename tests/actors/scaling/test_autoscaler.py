@@ -81,7 +81,6 @@ def test_a_node_is_added_under_load_and_removed_afterwards_also_when_the_autosca
     assert "autoscaler" not in alarming()
 
 
-@pytest.mark.release
 def test_without_room_in_ray_the_number_stays_and_an_alarm_says_so(cluster: Config) -> None:
     class Tenant:
         def ping(self) -> None:
@@ -105,7 +104,6 @@ def test_without_room_in_ray_the_number_stays_and_an_alarm_says_so(cluster: Conf
             ray.kill(one)
 
 
-@pytest.mark.release
 def test_a_number_set_by_hand_stays_within_the_bounds(cluster: Config) -> None:
     follow(STILL)
     assert scale_cluster(NAMESPACE, cache_nodes=2, timeout_s=600.0)["added"] == ["cache-0-1"]

@@ -93,8 +93,8 @@ async def expect_writable(cluster: ScriptedCluster, expected: Pages) -> None:
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        pytest.param((1, 1, 1), (1, 1, 2), marks=pytest.mark.release),
-        pytest.param((1, 1, 1), (2, 2, 2), marks=pytest.mark.release),
+        ((1, 1, 1), (1, 1, 2)),
+        ((1, 1, 1), (2, 2, 2)),
         ((2, 2, 1), (1, 1, 1)),
     ],
 )

@@ -85,7 +85,7 @@ async def walk(writers: Writers, owner: str, limit: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.release)])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_a_walk_of_any_page_size_finds_every_item_once_while_rows_sink_and_others_come_and_go(
     tmp_path: Path, seed: int
 ) -> None:

@@ -33,7 +33,6 @@ def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_
     assert all(row.rows for row in rows if row.what in ("check the epoch", "copy to cold-0-0"))
 
 
-@pytest.mark.parametrize("s3_server", ["minio", pytest.param("garage", marks=pytest.mark.release)], indirect=True)
 def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(
     s3_server: S3Server,
 ) -> None:
@@ -43,7 +42,6 @@ def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_l
     assert ({row.what for row in rows}, {row.accident for row in rows}) == (set(steps), set(ACCIDENTS))
 
 
-@pytest.mark.release
 def test_on_a_real_object_store_a_sink_that_is_killed_loses_nothing_and_the_next_one_cleans_up(minio: Minio) -> None:
     rows = list(kill_matrix(STORE_KILLS, minio))
     assert [row for row in rows if row.wrong] == []

@@ -36,7 +36,7 @@ def in_object_store(topology: Topology, prefix: ObjectPrefix = PREFIX) -> Topolo
 
 def small_config() -> StorageConfig:
     """Return the configuration of a storage node that needs little memory."""
-    return StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4)
+    return StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4, version_cache_mb=1)
 
 
 class InProcessCluster:

@@ -1,4 +1,4 @@
-"""A real S3 server, MinIO, on 127.0.0.1: one bucket, and keys with all rights or with some."""
+"""A real S3 server, MinIO, on this machine: one bucket, and keys with all rights or with some."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ class S3Server:
     key_id = KEY_ID
     secret = SECRET
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, host: str = "127.0.0.1") -> None:
+        self.host = host
         self.port = port
-        self.endpoint = f"http://127.0.0.1:{port}"
+        self.endpoint = f"http://{host}:{port}"
         self.region = REGION
 
     def new_url(self) -> str:
@@ -96,7 +97,7 @@ class S3Server:
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         path, parameters = quote(path), urlencode(sorted((query or {}).items()), quote_via=quote)
         digest = hashlib.sha256(body).hexdigest()
-        headers = {"host": f"127.0.0.1:{self.port}", "x-amz-content-sha256": digest, "x-amz-date": now}
+        headers = {"host": f"{self.host}:{self.port}", "x-amz-content-sha256": digest, "x-amz-date": now}
         names, lines = ";".join(headers), "".join(f"{name}:{value}\n" for name, value in headers.items())
         request = "\n".join((method, path, parameters, lines, names, digest))
         scope = (now[:8], REGION, service, "aws4_request")
@@ -110,7 +111,7 @@ class S3Server:
         )
         if service == "sts":
             headers["content-type"] = "application/x-www-form-urlencoded"
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_START_S)
+        connection = http.client.HTTPConnection(self.host, self.port, timeout=_START_S)
         try:
             connection.request(method, f"{path}?{parameters}".rstrip("?"), body, headers)
             answer = connection.getresponse()
@@ -149,16 +150,16 @@ class Minio(S3Server):
 
 
 @contextmanager
-def serve_minio(folder: Path) -> Iterator[Minio]:
+def serve_minio(folder: Path, host: str = "127.0.0.1") -> Iterator[Minio]:
     """Run a server with an empty `BUCKET` until the end of the block."""
     program = shutil.which("minio")
     assert program, "minio is not in PATH: it is in the package `minio-server` of conda-forge"
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        server = Minio(free.getsockname()[1])
+    with socket.create_server((host, 0)) as free:
+        server = Minio(free.getsockname()[1], host)
     log_path = folder / "minio.log"
     with log_path.open("w") as log:
         process = subprocess.Popen(
-            [program, "server", "--quiet", f"--address=127.0.0.1:{server.port}", str(folder / "objects")],
+            [program, "server", "--quiet", f"--address={host}:{server.port}", str(folder / "objects")],
             env={**_SETTINGS, "HOME": str(folder)},
             stdin=subprocess.DEVNULL,
             stdout=log,

@@ -1,4 +1,4 @@
-"""A real browser: Debian's package `chromium`, or the one of TIMETIER_CHROMIUM."""
+"""A real browser: Debian's package `chromium-headless-shell` or `chromium`, or the one of TIMETIER_CHROMIUM."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ FLAGS = [
 
 
 def launch_chromium(playwright: Playwright) -> Browser:
-    program = os.environ.get("TIMETIER_CHROMIUM") or shutil.which("chromium")
+    program = os.environ.get("TIMETIER_CHROMIUM") or shutil.which("chromium-headless-shell") or shutil.which("chromium")
     assert program, "no browser: install Debian's package `chromium`, or set TIMETIER_CHROMIUM to the path of one"
     return playwright.chromium.launch(executable_path=program, args=FLAGS, chromium_sandbox=os.geteuid() != 0)

@@ -30,6 +30,12 @@ NEW = Dataset("new-", 1_000, 1_000_000, 10, per_owner=1)
 MIX = Dataset("mix-", 10, 1_000_000, 10)
 
 
+@pytest.fixture(autouse=True)
+def _keep_pytest_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the garbage collection before each measurement would scan all tests."""
+    monkeypatch.setattr("gc.unfreeze", lambda: None)
+
+
 class DictSubject:
     """A store in memory; `blocking` says how it is called. It forgets `lost` items, and counts calls."""
 
@@ -137,7 +143,7 @@ def test_a_mix_reads_only_what_was_written_and_new_items_most() -> None:
 
 @pytest.mark.parametrize("blocking", [False, True])
 @pytest.mark.parametrize("name", WORKLOADS)
-@pytest.mark.release
+@pytest.mark.long
 def test_every_workload_does_its_calls_and_is_timed(name: str, blocking: bool) -> None:
     workload = WORKLOADS[name]
     subject = DictSubject(blocking=blocking)
@@ -226,7 +232,6 @@ def bench(local_ray: LocalRay, tmp_path: Path, *arguments: str) -> tuple[int, st
     return status, out.getvalue(), errors.getvalue()
 
 
-@pytest.mark.release
 def test_a_cluster_is_measured_and_nothing_stays_in_its_table(
     cluster: str, local_ray: LocalRay, tmp_path: Path
 ) -> None:
@@ -250,7 +255,6 @@ def test_a_cluster_is_measured_and_nothing_stays_in_its_table(
         assert any(page.version for page in pages), "the owners are those that were written to"
 
 
-@pytest.mark.release
 def test_one_workload_is_shown_as_a_table(cluster: str, local_ray: LocalRay, tmp_path: Path) -> None:
     arguments = ["--table", "scratch", "--items", "100", "--seconds", "0.02", "--repeats", "1", "--only", "put1000"]
     status, out, errors = bench(local_ray, tmp_path, *arguments)
@@ -259,7 +263,6 @@ def test_one_workload_is_shown_as_a_table(cluster: str, local_ray: LocalRay, tmp
     assert "fsyncs per replica" in out
 
 
-@pytest.mark.release
 def test_a_table_that_is_not_configured_is_told_in_one_line(cluster: str, local_ray: LocalRay, tmp_path: Path) -> None:
     status, out, errors = bench(local_ray, tmp_path)
     assert (status, out) == (1, "")
@@ -268,7 +271,6 @@ def test_a_table_that_is_not_configured_is_told_in_one_line(cluster: str, local_
     assert "scratch" in line
 
 
-@pytest.mark.release
 def test_a_workload_that_does_not_exist_is_told_with_those_that_do(tmp_path: Path, local_ray: LocalRay) -> None:
     status, _, errors = bench(local_ray, tmp_path, "--only", "fly")
     assert status == 2

@@ -25,7 +25,6 @@ default_table: {cold_after: 1s}
 """
 
 
-@pytest.mark.release
 def test_overdue_items_raise_an_alarm_and_down_ends_a_running_sink_and_the_local_ray(tmp_path: Path) -> None:
     data = tmp_path / "data"
     (tmp_path / "cluster.yaml").write_text(CONFIG)

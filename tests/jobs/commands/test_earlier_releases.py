@@ -22,8 +22,8 @@ pytestmark = pytest.mark.own_ray
 
 RELEASES = [  # commit, version, and keys of the configuration that earlier ones lack
     pytest.param("4277f46e3700", "0.1.0", ""),  # its data pass all migrations
-    pytest.param("da30ab8e55e3", "0.1.0", "", marks=pytest.mark.release),
-    pytest.param("98103f644ec6", "0.2.1", "gateway: {port: 0}", marks=pytest.mark.release),
+    pytest.param("da30ab8e55e3", "0.1.0", ""),
+    pytest.param("98103f644ec6", "0.2.1", "gateway: {port: 0}"),
 ]
 CONFIG = """
 buckets: 64

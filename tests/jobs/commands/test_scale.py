@@ -158,7 +158,6 @@ def folders_with_files(minio: Minio, url: str) -> set[str]:
 
 
 @pytest.mark.long
-@pytest.mark.release
 def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(
     folder: Path, minio: Minio, minio_proxy: Proxy
 ) -> None:

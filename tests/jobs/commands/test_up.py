@@ -11,7 +11,6 @@ from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 pytestmark = pytest.mark.own_ray
 
 
-@pytest.mark.release
 def test_the_right_key_of_the_object_store_works_after_a_wrong_one(minio: Minio, tmp_path: Path) -> None:
     data, config = tmp_path / "data", tmp_path / "cluster.yaml"
     cold = {"url": minio.new_url(), "endpoint": minio.endpoint, "region": minio.region, "replicas": 1}

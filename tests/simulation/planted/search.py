@@ -1,7 +1,8 @@
 """Replays the record of each planted bug: the check that must fail, and the seed or directed schedule that makes it.
 
-A finding counts only if the same run passes without the bug. Any change of the product may change what a seed does, so
-a seed that no longer finds its bug is merely stale: the seeds from 0 are then searched for the same check.
+A finding counts only if the same run passes without the bug. These controls are the simulation's fixed seeds, so one
+that fails is not replaced by another seed. Any change of the product may change what a seed does, so a seed that no
+longer finds its bug is merely stale: the seeds from 0 are then searched for the same check.
 """
 
 from __future__ import annotations
@@ -79,9 +80,9 @@ def _by_seeds(bug: Bug, seeds: Sequence[int], check: str, clean: Container[int])
             continue
         if seed in clean or (without := try_plan(plan)).passed:
             finding.record = Record(trial.check, bug.plans, seed)
-            break
-        finding.how = f"seed {seed} of the plans {bug.plans!r} fails without a bug: {without.how}"
-        print(_one_line(finding.how), flush=True)
+        else:
+            finding.how = f"seed {seed} of the plans {bug.plans!r} fails without a bug: {without.how}"
+        break
     return finding
 
 
@@ -141,7 +142,7 @@ def run_planted(
         if record:  # at once, so that an interrupted search is not lost
             records[one.bug] = one.record
             _write_records(records)
-    if (stale or unrecorded) and not record and base_seed is None:
+    if (stale or unrecorded or missed) and not record and base_seed is None:
         print("Renew the records: python -m tests.simulation --planted --record")
     found = [bug for bug in bugs if bug.name not in (*outdated, *missed)]
     counts = {"planted": len(bugs), "found": len(found), "directed": sum(bool(bug.schedule) for bug in found)}

@@ -109,7 +109,7 @@ def test_a_value_that_looks_like_a_head_is_a_value_at_any_key(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("count", [4, pytest.param(10_000, marks=pytest.mark.release)])
+@pytest.mark.parametrize("count", [4, 10_000])
 def test_a_batch_takes_256_mib_however_it_is_divided(tmp_path, count):
     async def steps(cluster):
         table, body = cluster.table, large("body", 256 * MIB // count - 4)

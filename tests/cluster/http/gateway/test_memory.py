@@ -86,8 +86,6 @@ LOADS = {
     "batch": Load("applyBatch", "new", body=lambda: batch("operations", 4, op="put")),
     "deletions": Load("deleteMany", body=MANY_KEYS),
 }
-# These fill the same quotas as another load does.
-REPEATS = {"item", "page", "span", "posted feed", "pages", "fan-out", "put", "puts", "appends"}
 # All other routes have short bodies and results. What they can fill are the buffers of connections.
 SHORT = [route for route in ROUTES if route.name not in {load.route for load in LOADS.values()}]
 
@@ -191,9 +189,7 @@ class Crowd:
             await asyncio.sleep(0.05 * (speed == SLOW))
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.release] * (name in REPEATS)) for name in LOADS]
-)
+@pytest.mark.parametrize("name", LOADS)
 def test_memory_stays_within_the_bound(site: Site, name: str) -> None:
     load = LOADS[name]
     crowd = Crowd(site, load)

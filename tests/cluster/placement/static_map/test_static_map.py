@@ -151,7 +151,6 @@ def test_neighbouring_buckets_do_not_move_together_more_often_than_by_chance() -
 
 
 @pytest.mark.long
-@pytest.mark.release
 def test_the_generator_makes_the_shipped_file() -> None:
     assert build(SHIPPED_BUCKETS).to_bytes() == SHIPPED_FILE.read_bytes()
 

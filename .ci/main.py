@@ -1,0 +1,53 @@
+"""The command line of `.ci/run` and `.ci/soak`."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from lanes import ROOT, Plan, run_plan
+from plans import INSTALLATION, PLANS
+
+
+def main() -> int:
+    """Run a whole plan in a new environment, or the named steps in a kept one. Return the exit status."""
+    script, *arguments = sys.argv[1:]
+    steps = {step.name: step for lane in PLANS[script] for step in lane}
+    parser = argparse.ArgumentParser(prog=f".ci/{script}", epilog=f"steps: {', '.join(steps)}")
+    parser.add_argument("names", nargs="*", metavar="STEP", help="run only these, in an environment that is kept")
+    names = parser.parse_args(arguments).names
+    if unknown := [name for name in names if name not in steps]:
+        parser.error(f"no step is called {unknown[0]!r}: choose from {', '.join(steps)}")
+    if not names:
+        with tempfile.TemporaryDirectory(prefix="ci") as folder:
+            return _run(PLANS[script], Path(folder))
+    return _run([[steps[name]._replace(after=()) for name in dict.fromkeys(names)]], _kept_folder())
+
+
+def _run(plan: Plan, work: Path) -> int:
+    return run_plan(plan, prelude=ROOT / ".ci/steps.sh", variables={"work": str(work)})
+
+
+def _kept_folder() -> Path:
+    """Return the environment for single steps. It is installed anew if that would give another result."""
+    work = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "timetier-ci"
+    sources = [ROOT / "pyproject.toml", ROOT / ".ci/steps.sh", *sorted(ROOT.glob("cluster/**/*.[ch]"))]
+    setting = f"{ROOT} {sys.version} {os.environ.get('KEEP_PYTHON')}".encode()
+    stamp = work / hashlib.sha256(b"".join([setting, *map(Path.read_bytes, sources)])).hexdigest()
+    print(f"== the environment is kept in {work}", flush=True)
+    if not stamp.exists():
+        shutil.rmtree(work, ignore_errors=True)
+        work.mkdir(parents=True)
+        if status := _run([INSTALLATION], work):
+            sys.exit(status)
+        stamp.touch()
+    return work
+
+
+if __name__ == "__main__":
+    sys.exit(main())
