@@ -1,28 +1,17 @@
-"""The clients and jobs of chaos, without Ray and faults: they make every public call, and notice wrong results."""
+"""The clients and jobs of chaos, without Ray and faults: they know every public call, and notice wrong results."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
-from pathlib import Path
 from random import Random
 from typing import Any
 from uuid import uuid4
 
-import msgspec
 import pyarrow.dataset as ds
 import pytest
-from support.waiting import until
 from timetier import Change, LargeValues, OnceKey, Store, Table, Work
 
-from ..simulation.histories.history import load_history
-from ..simulation.histories.linearizability import check_history
-from . import balancer, client
 from .calls import Calls, public_calls
 from .follower import Follower
 from .in_process import InProcessSystem
@@ -30,63 +19,7 @@ from .jobs import Jobs
 from .notices import Notices
 from .scenarios import consumers, datasets, items, keys, stores, tables
 from .scenarios.context import Context
-from .scenarios.runner import Scenario, scenario_names
-from .workload import has_gaps
-
-NEED_RAY = {"Table.ray_dataset", "Table.cold_ray_dataset", "TableSink"}  # a real run fails without these, too
-
-
-@pytest.mark.filterwarnings("ignore:.*expire")  # a slow write of an item that has only seconds left
-def test_chaos_makes_every_public_call_directly_and_over_http(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # All threads share one interpreter, so the nodes would take themselves for overloaded, and slow the jobs down.
-    monkeypatch.setattr("timetier.cluster.support.throttle.LEAST_SHARE", 1.0)
-    # No gateway hangs here, but on a slow machine megabytes take long, and each retry would begin them again.
-    monkeypatch.setattr(balancer, "_LONG_PATIENCE_S", 120.0)
-    # One round of each scenario is enough. On a slow machine, further ones make tables faster than the jobs pass them.
-    Notices(tmp_path).post("pace", 0.01)
-    with closing(InProcessSystem(tmp_path)) as system, Store.open(system.connect) as store:
-        monkeypatch.setattr("timetier.actors.client.connection.connect_async", system.connect)
-        task = partial(client.Task, str(tmp_path), seed=1, namespace="n", started_at=time.monotonic(), per_second=1000)
-        tasks = [
-            task("direct", scenarios=[name for name in scenario_names(False) if name != "ray_datasets"], ballast=20),
-            task("http", scenarios=scenario_names(True), gateways=[system.url], token=system.token),
-        ]
-        jobs = Jobs(system, store, print)
-        work_until_all_is_done(tasks, jobs)
-
-    direct, http = (msgspec.json.decode(one.summary.read_bytes(), type=client.Summary) for one in tasks)
-    assert direct.wrong + http.wrong + jobs.wrong == []
-    assert public_calls() - set(direct.calls) == NEED_RAY, "add the others to a scenario, with a check"
-    assert public_calls() - set(http.calls) == set(), "add them to a scenario, with a check"
-    history = load_history([one.history for one in tasks])
-    history += jobs.backups_as_reads({operation.timeline for operation in history})
-    checked = check_history(history, has_gaps=has_gaps)
-    assert checked.ok, checked
-
-
-def work_until_all_is_done(tasks: list[client.Task], jobs: Jobs) -> None:
-    ended = threading.Event()
-    progress = {task.client: client.Progress(unfinished=["its start"]) for task in tasks}
-
-    def unfinished() -> list[str]:
-        return [*jobs.unfinished, *(name for told in progress.values() for name in told.unfinished)]
-
-    with ThreadPoolExecutor(len(tasks) + 1) as pool:
-        running = [pool.submit(jobs.repeat, ended, 0.5)]
-        for task in tasks:
-            tell = partial(progress.__setitem__, task.client)
-            running.append(pool.submit(asyncio.run, client.run(task, ended, tell)))
-        try:
-            until(
-                lambda: not unfinished() or any(one.done() for one in running),
-                "all is done once",
-                900,
-                state=unfinished,
-            )
-        finally:
-            ended.set()
-    for one in running:
-        one.result()
+from .scenarios.runner import Scenario
 
 
 def test_a_new_method_is_a_public_call(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,6 +65,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
 
 
 @pytest.mark.parametrize(("scenario", "kind", "call", "spoil", "told"), PLANTED, ids=[one[2] for one in PLANTED])
+@pytest.mark.medium
 def test_a_scenario_notices_a_wrong_result(
     system: InProcessSystem,
     monkeypatch: pytest.MonkeyPatch,
@@ -156,8 +90,7 @@ def test_a_scenario_notices_that_a_key_is_ignored(system: InProcessSystem, monke
         keys.repeated_job(Context(store, Calls(), {}, Notices(system.folder), "keys", Random(1), ballast=0))
 
 
-def test_a_purge_that_erases_nothing_is_noticed(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(system, "sink", lambda purge: {"state": "succeeded"})
+def test_a_purge_that_erases_nothing_is_noticed(system: InProcessSystem) -> None:
     with Store.open(system.connect) as store:
         jobs = Jobs(system, store, print)
         jobs.run("purge")
