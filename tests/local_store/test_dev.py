@@ -55,7 +55,7 @@ class Shell:
         return [tuple(one) for one in json.loads(done.stdout)]
 
     @contextlib.contextmanager
-    def dev(self, *arguments: str, end: int = signal.SIGINT) -> Iterator[dict[str, Any]]:
+    def dev(self, *arguments: str, end: int = signal.SIGINT, has_old_client: bool = False) -> Iterator[dict[str, Any]]:
         command = ["timetier", "dev", "--port=0", "--json", *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **self._options) as process:
             try:
@@ -64,8 +64,8 @@ class Shell:
             finally:
                 process.send_signal(end)
                 output = process.communicate(timeout=TIMEOUT_S)
-            # A client of an earlier process may call once with that one's secret, which is logged.
-            logged = [line for line in output[1].splitlines() if not line.endswith("wrong secret")]
+            # A client of an earlier process tries that one's secret until its next poll of the topology.
+            logged = [line for line in output[1].splitlines() if not (has_old_client and line.endswith("wrong secret"))]
             assert (process.returncode, output[0], logged) == (-end if end == signal.SIGKILL else 0, "", [])
 
 
@@ -113,7 +113,7 @@ def test_a_folder_and_a_client_outlive_a_kill(shell: Shell, monkeypatch: pytest.
         ((status, text),) = shell.commands("dev data --port 0")
         assert status == 1 and f"is open already in process {first['pid']}" in text
     assert find_local_store(shell.default) is None
-    with store, shell.dev("data", end=signal.SIGTERM) as second:
+    with store, shell.dev("data", end=signal.SIGTERM, has_old_client=True) as second:
         assert (second["token"], second["is_default"]) == (first["token"], True)
 
         def is_back() -> bool:
