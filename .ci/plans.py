@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lanes import Plan, Step
 
-_LOW, _IDLE = 3, 15  # an idle cluster costs CPU too, so the tests on Ray go first
+_LOW = 3  # about half the share of other steps
 _INSTALLED = ("programs", "environment")
 _SIMULATION = "python -m tests.simulation"
 _FOR_MACOS = "--platform darwin -p timetier.actors -p timetier.cluster -p timetier.jobs"
@@ -23,8 +23,7 @@ INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MANUAL]
 GATE: Plan = [
     [  # real processes on Ray, one cluster at a time
         _PROGRAMS,
-        Step("machines", "python -m tests.machines", after=_INSTALLED),
-        Step("shared-ray", _pytest("shared_ray and not soak")),
+        Step("shared-ray", _pytest("shared_ray and not soak"), after=_INSTALLED),
         Step("own-ray", _pytest("own_ray and not soak")),
         Step("chaos", _pytest("chaos")),
     ],
@@ -42,9 +41,10 @@ GATE: Plan = [
         ),
         Step("client", "bash .ci/client"),
     ],
-    [  # only computes, in the CPU time that the others leave
-        Step("types", 'mypy --cache-dir "$work/mypy"', ("environment",), _IDLE),
-        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_IDLE),
+    [  # what mostly waits, and what only computes and so can take the CPU time that the others leave
+        Step("types", 'mypy --cache-dir "$work/mypy"', after=("environment",)),
+        Step("machines", "python -m tests.machines", after=_INSTALLED),
+        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_LOW),
         Step("simulated", _pytest("long and simulated and not soak"), niceness=_LOW),
         Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", niceness=_LOW),
         Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', niceness=_LOW),

@@ -13,6 +13,7 @@ from timetier.cluster.errors import TimeTierError
 
 _WORKERS = 8
 _PAUSE_S = 0.06  # of a worker between two operations, since the machine also has to start Ray nodes
+_IDLE_PAUSE_S = 0.5  # while the test waits for Ray, and not for writes
 _READ_AT_ONCE = 10_000
 _END_S = 300.0
 
@@ -34,6 +35,7 @@ class Report:
 class _Traffic:
     def __init__(self, namespace: str) -> None:
         self.report = Report()
+        self.counted_at = time.monotonic()
         self.stopping = threading.Event()
         self.thread = threading.Thread(target=lambda: asyncio.run(self._run(namespace)), daemon=True)
         self.thread.start()
@@ -49,7 +51,7 @@ class _Traffic:
         for at in itertools.count(1):
             if self.stopping.is_set():
                 return
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_PAUSE_S if time.monotonic() < self.counted_at + 3 else _IDLE_PAUSE_S)
             owner = f"{worker}-{at % 40}"
             try:
                 begun = time.monotonic()
@@ -95,6 +97,7 @@ def begin_traffic(namespace: str) -> None:
 
 def acknowledged(namespace: str) -> int:
     """Return the number of writes acknowledged so far."""
+    _running[namespace].counted_at = time.monotonic()
     return len(_running[namespace].report.acknowledged)
 
 

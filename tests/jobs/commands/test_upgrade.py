@@ -52,14 +52,6 @@ class Release:
     def install(self, package: Path) -> None:
         (self.packages / "timetier").unlink(missing_ok=True)
         (self.packages / "timetier").symlink_to(package)
-        self._note_change()
-
-    def rewrite(self, file: str, old: str, new: str) -> None:
-        source = self.packages / "timetier" / file
-        source.write_text(source.read_text().replace(old, new))
-        self._note_change()
-
-    def _note_change(self) -> None:
         os.utime(Path(self.python).parents[1])  # for the fork server
 
     def execute(self, code: str) -> None:
@@ -158,9 +150,11 @@ def test_what_the_next_release_adds_waits_for_the_finish_and_no_call_fails(
         assert_no_failure(loads)
 
         # A release whose Router does not start changes nothing.
-        new.rewrite("actors/router/actor.py", "self._removals = Removals()", "self._removals = 1 // 0")
+        source = new.packages / "timetier/actors/router/actor.py"
+        whole = source.read_text()
+        source.write_text(whole.replace("self._removals = Removals()", "self._removals = 1 // 0"))
         assert "so the former one is back" in new.refusal("upgrade")
-        new.rewrite("actors/router/actor.py", "self._removals = 1 // 0", "self._removals = Removals()")
+        source.write_text(whole)
 
         # Forward, while a node is killed. Then jobs are new, whoever starts them, but new keys have to wait.
         old.execute(IDLE_MOVER)
