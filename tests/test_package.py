@@ -105,6 +105,7 @@ def test_requests_does_not_warn_of_our_chardet() -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", "import chardet, requests"], check=True, timeout=600)
 
 
+@pytest.mark.medium
 def test_each_file_is_imported_under_one_name() -> None:
     """Else every class in it would exist twice, and `isinstance` and `except` would miss."""
     code = (
@@ -116,6 +117,7 @@ def test_each_file_is_imported_under_one_name() -> None:
     subprocess.run([sys.executable, "-c", code, f"{ROOT}{os.sep}"], check=True, timeout=600)
 
 
+@pytest.mark.medium
 def test_the_import_contracts_are_kept() -> None:
     code = "from importlinter.cli import lint_imports; raise SystemExit(lint_imports(no_cache=True))"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=600, capture_output=True, text=True)
@@ -159,6 +161,7 @@ def test_the_protocol_is_pure(path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", ["timetier", "timetier.actors.client.connection", "timetier.actors.temporary"])
+@pytest.mark.medium
 def test_ray_is_not_imported_before_its_settings_are_known(module: str) -> None:
     code = f"import sys, {module}; assert 'ray' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=600)
@@ -180,6 +183,7 @@ def loaded_by(code: str, *arguments: str) -> set[str]:
     return set(subprocess.run(command, check=True, timeout=600, capture_output=True, text=True).stdout.split())
 
 
+@pytest.mark.medium
 def test_a_storage_node_imports_only_what_it_needs() -> None:
     """Each node is a process, so what it imports costs time at each start."""
     modules = loaded_by(
@@ -204,6 +208,7 @@ def test_a_storage_node_imports_only_what_it_needs() -> None:
     }
 
 
+@pytest.mark.medium
 def test_the_class_of_the_router_imports_no_client() -> None:
     """Ray imports it in every process that looks up the Router, and so in every node."""
     modules = loaded_by("import timetier.actors.router.actor")

@@ -73,6 +73,7 @@ def search(
 
 
 @both_ways
+@pytest.mark.medium
 def test_short_sequences(over_http: bool) -> None:
     search(0, 30, over_http=over_http)
 

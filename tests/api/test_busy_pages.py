@@ -82,6 +82,7 @@ def test_a_search_that_runs_out_of_time_ends_in_an_empty_page_with_a_token(monke
         assert table.timeline("q", after=page.next, oldest_first=True).items[0].value == b"next"
 
 
+@pytest.mark.medium
 def test_a_value_in_chunks_is_read_beside_writers_that_never_pause() -> None:
     with running() as api:
         table = api.store.table(TABLE).asynchronous

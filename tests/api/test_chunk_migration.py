@@ -99,6 +99,7 @@ def earlier_release() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("api", [Shape(groups=2), Shape(buckets=2, object_store=True)], indirect=True)
+@pytest.mark.medium
 def test_the_first_run_finds_chunks_in_every_tier(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_search, "SLICES_PER_ANSWER", 1)
     table = api.table
@@ -222,6 +223,7 @@ class Crash(Exception):
 
 
 @pytest.mark.parametrize("event", ["put", "delete", "commit", "load", "crash"])
+@pytest.mark.medium
 def test_whatever_happens_between_two_steps_is_kept(api: Upgraded, event: str) -> None:
     table, value = api.table, LARGE if event == "put" else SHORT
 

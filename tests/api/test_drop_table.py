@@ -278,6 +278,7 @@ def test_a_timeline_that_is_written_all_the_time_is_dropped_too() -> None:
 
 
 @pytest.mark.parametrize("table", ["plain", TABLE])
+@pytest.mark.medium
 def test_the_parts_of_a_dropped_table_neither_list_it_nor_answer_a_pop(table: str) -> None:
     with checked(SMALL) as api:
         api.put_many(table, [("a", DAY_NS + at, bytes(2 << 20)) for at in range(2)])

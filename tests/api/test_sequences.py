@@ -20,6 +20,7 @@ EXPIRED_MS = (START_S - 30 * DAY_S) * 1_000
 
 @pytest.mark.parametrize("span", [{"before": LEAST}, {"after": GREATEST}], ids=str)
 @both_ways
+@pytest.mark.medium
 def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any], over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.put_run("plain", "a", LEAST, 1, 3)
@@ -96,6 +97,7 @@ def test_a_watch_reports_no_expired_item(over_http: bool) -> None:
 
 @pytest.mark.parametrize("keep", ["follow", "mark"])
 @both_ways
+@pytest.mark.medium
 def test_a_watcher_begins_anew_after_a_restore(keep: str, over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.put("plain", "a", NOW_US, b"saved")

@@ -236,6 +236,7 @@ def test_request_ids_in_memory_are_bounded_and_a_retry_is_found_in_the_log() -> 
         assert again == (OK, 3), "applied once"
 
 
+@pytest.mark.medium
 def test_an_answer_too_large_for_a_frame_is_refused_before_it_fills_memory(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path) as cluster:
@@ -262,6 +263,7 @@ def test_an_answer_too_large_for_a_frame_is_refused_before_it_fills_memory(tmp_p
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.medium
 def test_answers_of_a_cache_node_are_bounded_together_and_it_recovers(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path) as cluster:

@@ -100,6 +100,7 @@ def test_the_clock_of_kept_data_is_not_moved(tmp_path: Path) -> None:
         store.advance_clock("1d")
 
 
+@pytest.mark.medium
 def test_a_purge_erases_a_deleted_value_from_all_files() -> None:
     secret = os.urandom(32)
     with timetier.local(config=FEW_BUCKETS) as store:
@@ -197,6 +198,7 @@ def test_a_lost_part_of_the_folder_is_not_taken_for_an_empty_store(tmp_path: Pat
         timetier.local(tmp_path)
 
 
+@pytest.mark.medium
 def test_a_second_process_is_refused_and_a_copy_is_another_store(tmp_path: Path) -> None:
     with timetier.local(tmp_path / "data") as store:
         store.table("t").append("a", b"x")

@@ -11,6 +11,7 @@ from .runner import Outcome
 
 
 @pytest.mark.parametrize("loops", [False, True])
+@pytest.mark.medium
 def test_only_a_run_that_computes_for_too_long_is_interrupted(monkeypatch, loops):
     finished = []
 

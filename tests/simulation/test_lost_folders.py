@@ -58,6 +58,7 @@ class Lab:
         self.world.close()
 
 
+@pytest.mark.medium
 def test_a_learners_folder_from_the_past_is_found_out_and_copied_again() -> None:
     for seed in range(3):
         lab = Lab(seed)

@@ -153,6 +153,7 @@ def _summary(capsys: pytest.CaptureFixture[str]) -> Any:
     return json.loads(capsys.readouterr().out.splitlines()[-1])
 
 
+@pytest.mark.medium
 def test_a_bug_without_a_record_fails_until_it_is_recorded(records: Path, capsys: pytest.CaptureFixture[str]) -> None:
     records.write_text('{"a bug that is gone": {"check": "linearizable", "plans": "everything", "seed": 1}}')
     assert run_planted([EASY]) == 1
@@ -162,6 +163,7 @@ def test_a_bug_without_a_record_fails_until_it_is_recorded(records: Path, capsys
     assert run_planted([EASY], max_seeds=0) == 0
 
 
+@pytest.mark.medium
 def test_a_stale_seed_is_followed_by_a_search(
     records: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +180,7 @@ def test_a_stale_seed_is_followed_by_a_search(
     assert read_records()[EASY] == Record(ITS_CHECK, "everything", 0)
 
 
+@pytest.mark.medium
 def test_another_check_counts_only_on_request(records: Path, capsys: pytest.CaptureFixture[str]) -> None:
     records.write_text(json.dumps({EASY: {"check": "garbage goes", "plans": "everything", "seed": 0}}))
     assert run_planted([EASY], max_seeds=2, record=True) == 1

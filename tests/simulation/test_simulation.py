@@ -108,6 +108,7 @@ def test_leaving_out_a_part_of_a_plan_keeps_the_rest() -> None:
 
 
 @pytest.mark.usefixtures("forgets_fsync")
+@pytest.mark.medium
 def test_a_planted_bug_is_found_and_shrunk() -> None:
     plan = next(plan for plan in (make_plan(seed, 40) for seed in range(20)) if run_plan(plan).violations)
     told: list[str] = []
@@ -117,6 +118,7 @@ def test_a_planted_bug_is_found_and_shrunk() -> None:
     assert told
 
 
+@pytest.mark.medium
 def test_a_plan_without_violation_is_not_shrunk() -> None:
     plan = make_plan(1, 20)
     assert shrink(plan) == (plan, None)
@@ -132,6 +134,7 @@ def test_the_command_ends_with_one_line_of_json(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.usefixtures("forgets_fsync")
+@pytest.mark.medium
 def test_the_command_names_failing_seeds_and_how_to_replay_them(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from .runner import run_plan
     ("owner", "name", "told"),
     [(Acceptor, "accept", "is in quarantine"), (ChosenNotices, "send", "reopens its database")],
 )
+@pytest.mark.medium
 def test_one_exception_is_a_violation(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, told: str) -> None:
     def fail_once(*_: Any) -> None:
         monkeypatch.undo()

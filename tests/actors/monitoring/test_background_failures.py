@@ -28,6 +28,7 @@ def alarms(cluster: StorageCluster, kind: str = "") -> dict[str, str]:
     return {one["actor"]: one["alarm"] for one in found if one["actor"].startswith(kind)}
 
 
+@pytest.mark.medium
 def test_a_bug_in_erasure_catch_up_or_copying_is_an_alarm_and_is_logged_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -91,6 +92,7 @@ def test_a_node_that_was_down_beyond_the_deadline_has_a_grace_and_then_an_alarm(
     fast_forward.run(body())
 
 
+@pytest.mark.medium
 def test_tasks_only_wait_while_peers_are_down_and_in_a_rejoin(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, erase_within_s=8.0) as cluster:

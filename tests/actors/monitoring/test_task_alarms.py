@@ -51,6 +51,7 @@ def subjects(found: ClusterStatus) -> set[str]:
 
 
 @pytest.mark.parametrize("in_object_store", [False, True])
+@pytest.mark.medium
 def test_each_task_of_a_service_fails_in_turn_and_has_its_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, in_object_store: bool
 ) -> None:

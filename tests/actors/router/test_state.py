@@ -135,6 +135,7 @@ def test_no_group_is_added_beyond_those_of_a_change_that_lasts(state: RouterStat
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
+@pytest.mark.medium
 def test_the_latest_published_state_counts_in_any_order(tmp_path: Path, order: tuple[int, ...]) -> None:
     state = open_state(tmp_path, config_in(tmp_path))
     state.scaling.admit_storage_groups(2, [])

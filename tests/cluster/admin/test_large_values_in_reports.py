@@ -29,6 +29,7 @@ async def fill(cluster: ClockedCluster) -> None:
     await cluster.sink(before=100)
 
 
+@pytest.mark.medium
 def test_tables_tiers_and_verify(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         view = cluster.store.view
@@ -59,6 +60,7 @@ def test_tables_tiers_and_verify(tmp_path: Path) -> None:
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_explain_has_the_true_length_and_the_parts_that_are_still_to_be_erased(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         table = cluster.table

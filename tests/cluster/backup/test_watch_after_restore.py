@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
 from timetier.cluster.backup.reader import find_backup
@@ -102,6 +103,7 @@ def test_what_was_kept_of_the_lost_cluster_leads_to_a_restart(tmp_path: Path) ->
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_each_restore_begins_another_history(tmp_path: Path) -> None:
     async def main() -> None:
         await lose(tmp_path)

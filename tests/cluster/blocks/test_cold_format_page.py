@@ -105,6 +105,7 @@ def test_the_reader_in_the_page_recovers_all_items_of_a_cold_folder(sunk: tuple[
     assert found == rows
 
 
+@pytest.mark.medium
 def test_the_reader_in_the_page_joins_large_values_and_names_those_without_parts(tmp_path: Path) -> None:
     rows = {(b"a", -1, b""): large(1), (b"a", 2, b"x"): MARKER.ljust(HEAD_BYTES), (b"a", 3, b""): b"small"}
 
@@ -120,6 +121,7 @@ def test_the_reader_in_the_page_joins_large_values_and_names_those_without_parts
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_duckdb_reads_the_files_as_the_page_says(sunk: tuple[Path, Rows]) -> None:
     folder, _ = sunk
     (example,) = re.findall(r"<!-- duckdb -->\n```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
@@ -133,6 +135,7 @@ def test_duckdb_reads_the_files_as_the_page_says(sunk: tuple[Path, Rows]) -> Non
     assert counts
 
 
+@pytest.mark.medium
 def test_a_window_that_begins_where_one_has_expired_hides_nothing_and_is_not_hidden(tmp_path: Path) -> None:
     """The table's `window` was changed, and the block of the expired one lies on in a file with others."""
     for name, end, generation, timestamps in (("old", 10, 5, [3, 4]), ("new", 100, 1, [20, 30])):

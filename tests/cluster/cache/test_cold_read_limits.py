@@ -206,6 +206,7 @@ def test_a_cold_node_does_not_read_what_nobody_waits_for_any_more(tmp_path: Path
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_an_owner_that_no_block_holds_costs_no_read_of_a_block(tmp_path: Path) -> None:
     async def main() -> None:
         async with open_tiers(tmp_path) as tiers:

@@ -314,6 +314,7 @@ def test_a_block_that_was_read_serves_all_its_owners_without_another_disk_read(t
     run(tmp_path, body, cold_cache_bytes=16 << 20)
 
 
+@pytest.mark.medium
 def test_pages_of_one_owner_come_from_one_message_to_a_cold_node(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         tiers.open_cache(block_cache_bytes=64 << 20)
@@ -336,6 +337,7 @@ def neighbours(tiers: Tiers) -> list[bytes]:
     return max(shared.values(), key=len)
 
 
+@pytest.mark.medium
 def test_a_block_is_read_while_the_version_is_still_being_confirmed(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         first, second, *_ = neighbours(tiers)

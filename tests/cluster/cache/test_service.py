@@ -383,6 +383,7 @@ def test_stop_answers_whoever_waits_and_status_says_so() -> None:
 
 
 @pytest.mark.parametrize("budget_bytes", [0, 1 << 20])
+@pytest.mark.medium
 def test_reads_through_real_replicas_are_never_older_than_acknowledged_writes(
     tmp_path: Path, budget_bytes: int
 ) -> None:

@@ -88,6 +88,7 @@ def check_both_ends(table: Table, owners: list[str]) -> None:
         assert whole(table, owners, 50, pair) == [one for one in items if (one.timestamp, one.id) > pair]
 
 
+@pytest.mark.medium
 def test_a_feed_ends_exactly_at_its_bound_in_every_tier_and_without_cache_nodes(tiers: TiersInThread) -> None:
     table = tiers.table()
     owners = write_feed(table)

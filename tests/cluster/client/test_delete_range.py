@@ -78,6 +78,7 @@ def test_the_next_run_of_the_sink_removes_the_rows_from_the_blocks(tmp_path: Pat
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_random_deletions_in_all_tiers_leave_what_a_dictionary_would(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table, chance = tiers.table, random.Random(5)

@@ -35,6 +35,7 @@ def whole(table: Any, owners: list[str], limit: int) -> list[FeedItem]:
             return found
 
 
+@pytest.mark.medium
 def test_a_feed_has_every_item_once_and_in_order(tmp_path: Path) -> None:
     """Half of the items have sunk to the cold tier; at the end the cache node is gone."""
     rng = random.Random(1)

@@ -92,6 +92,7 @@ def frame_with(make: Any, name: str, column: Any) -> Any:
     [(pa.table, ARROW), (pd.DataFrame, PANDAS), (pl.DataFrame, POLARS), (pl.LazyFrame, POLARS)],
     ids=["Arrow", "pandas", "Polars", "lazy"],
 )
+@pytest.mark.medium
 def test_each_type_is_read_or_refused_by_the_name_of_its_column(make: Any, columns: list[Any], name: str) -> None:
     for column, taken in columns:
         frame = frame_with(make, name, column)

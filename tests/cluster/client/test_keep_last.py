@@ -97,6 +97,7 @@ def test_what_is_written_during_a_count_is_counted(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("keep_last", [1, 10])
+@pytest.mark.medium
 def test_an_append_and_what_it_deletes_have_one_version(tmp_path: Path, keep_last: int) -> None:
     async def body(tiers: ThreeTiers) -> None:
         for version in range(40):
@@ -128,6 +129,7 @@ def test_any_number_of_clients_leave_at_most_a_tenth_more_and_count_seldom(tmp_p
 
 
 @pytest.mark.parametrize("keep_last", [1, 100])
+@pytest.mark.medium
 def test_two_hundred_appenders_keep_a_timeline_short(tmp_path: Path, keep_last: int) -> None:
     async def body(tiers: ThreeTiers) -> None:
         async def append() -> list[int]:
@@ -243,6 +245,7 @@ def test_requests_that_cannot_keep_anything_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("outcome", [UNAVAILABLE, CORRUPT])
+@pytest.mark.medium
 def test_appends_succeed_while_older_items_cannot_be_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: int
 ) -> None:
@@ -268,6 +271,7 @@ def test_appends_succeed_while_older_items_cannot_be_read(
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_random_calls_in_all_tiers_leave_what_a_list_would(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table, chance, keys = tiers.table, random.Random(3), list[tuple[int, bytes]]()

@@ -372,6 +372,7 @@ def test_a_store_asks_once_whether_it_may_trust_plain_versions() -> None:
 
 @pytest.mark.parametrize("timeout_s", [0, 0.01])
 @pytest.mark.parametrize("pause_s", [0.001, 5.0])
+@pytest.mark.medium
 def test_a_time_out_that_is_shorter_than_a_read_loses_nothing_and_gets_on(
     timeout_s: float, pause_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def without_retention(tiers: ThreeTiers) -> None:
 
 
 @pytest.mark.parametrize("retention", ["known", "taken back", "set unnoticed"])
+@pytest.mark.medium
 def test_an_item_that_is_written_with_an_expired_time_does_not_come(
     retention: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

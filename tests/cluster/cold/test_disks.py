@@ -298,6 +298,7 @@ def test_the_number_of_disks_of_a_node_is_fixed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.ENODEV, errno.EACCES, errno.EUCLEAN])
+@pytest.mark.medium
 def test_a_disk_that_fails_is_taken_out_and_the_others_serve(tmp_path: Path, number: int) -> None:
     async def body(group: ColdGroup) -> None:
         await group.write("a", 0)

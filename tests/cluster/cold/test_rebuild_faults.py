@@ -199,6 +199,7 @@ def test_a_disk_that_fails_while_it_is_filled_is_taken_out_and_may_be_replaced_a
 
 
 @pytest.mark.parametrize("damage", ["block", "footer", "gone"])
+@pytest.mark.medium
 def test_two_disks_that_are_filled_at_once_do_not_wait_for_each_other_s_copy_of_a_damaged_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:

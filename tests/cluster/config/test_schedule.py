@@ -62,6 +62,7 @@ def test_a_time_zone_moves_the_hour_also_over_the_change_to_winter_time() -> Non
 @pytest.mark.parametrize(
     "cron", ["30 2 * * *", "15 0 * * *", "30 1 * * *", "0 23 * * *", "*/20 * * * *", "45 */2 * * *"]
 )
+@pytest.mark.medium
 def test_the_next_time_lies_ahead_whatever_the_clocks_do(zone: str, cron: str) -> None:
     """Asked every half hour around each change of the clocks; a fixed hour comes once a day."""
     schedule = Schedule(cron=cron, zone=zone)

@@ -56,6 +56,7 @@ def wait_until_evicted(tiers: TiersInThread, rows: int) -> None:
     tiers.wait_for(lambda: min(tiers.evicted()) >= rows, "eviction on all replicas")
 
 
+@pytest.mark.medium
 def test_a_dataset_has_what_has_sunk_and_nothing_that_was_replaced_deleted_or_wiped_since(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         table = tiers.table()
@@ -149,6 +150,7 @@ async def _called(what: Any) -> None:
     what()
 
 
+@pytest.mark.medium
 def test_expired_rows_do_not_show(tmp_path: Path) -> None:
     policy = TablePolicy(per_second=1_000_000, cold_after=DAY_US, window=10 * DAY_US, retention=100 * DAY_US)
     with tiers_in_thread(tmp_path, tables={"t": policy}) as tiers:
@@ -213,6 +215,7 @@ def test_a_filter_on_time_reads_no_block_of_another_time(tmp_path: Path) -> None
         assert read == len(wanted) < len(every) / 2
 
 
+@pytest.mark.medium
 def test_duckdb_and_polars_read_a_dataset_in_place(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)
@@ -251,6 +254,7 @@ def test_columns_can_be_text_and_times_where_the_table_allows_it(tmp_path: Path)
         assert tiers.table("s").cold_dataset().count_rows() == 2
 
 
+@pytest.mark.medium
 def test_a_dataset_whose_files_were_replaced_says_that_it_is_to_be_taken_again(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)
@@ -271,6 +275,7 @@ def test_a_dataset_whose_files_were_replaced_says_that_it_is_to_be_taken_again(t
         assert set(rows_of(table.cold_dataset()).values()) == {b"again"}
 
 
+@pytest.mark.medium
 def test_damaged_copies_are_passed_over_and_if_all_are_damaged_the_error_names_file_and_block(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)

@@ -99,6 +99,7 @@ def test_the_keys_of_a_profile_go_to_its_endpoint(
     assert client.endpoint_of(StoreAddress("s3", BUCKET)) == ""
 
 
+@pytest.mark.medium
 def test_boto3_assumes_the_role_of_a_profile_or_is_asked_for(
     keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

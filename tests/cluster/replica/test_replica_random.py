@@ -435,11 +435,13 @@ def _settled(group: Watched, timeline: bytes) -> int:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
 def test_one_history_that_every_answer_agrees_with(seed: int) -> None:
     print(f"seed {seed}")
     schedule(seed, 120)
 
 
+@pytest.mark.medium
 def test_the_schedules_reach_every_kind_of_answer() -> None:
     """Else the checks above would pass for want of anything to check."""
     counts: dict[str, int] = {}

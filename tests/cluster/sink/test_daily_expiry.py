@@ -24,6 +24,7 @@ async def fill(cluster: ClockedCluster, *, is_cold: bool) -> None:
 
 
 @pytest.mark.parametrize(("days", "is_cold"), [(365, False), (365, True), (3_650, True)])
+@pytest.mark.medium
 def test_items_expire_with_the_first_daily_run_after_their_time(tmp_path: Path, days: int, is_cold: bool) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await fill(cluster, is_cold=is_cold)
@@ -36,6 +37,7 @@ def test_items_expire_with_the_first_daily_run_after_their_time(tmp_path: Path, 
 
 
 @pytest.mark.parametrize(("days", "rewritten_on"), [(100, [4, 8, 12, 16]), (1_000, [12])])
+@pytest.mark.medium
 def test_a_window_is_rewritten_once_in_a_hundredth_of_the_retention_and_by_a_purge(
     tmp_path: Path, days: int, rewritten_on: list[int]
 ) -> None:

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from random import Random
 
+import pytest
 from clusters.storage_cluster import POLICY, StorageCluster
 from fakes.small_disk import LimitedFiles, SmallDisk, small_disk
 from support.client_settings import client_settings
@@ -74,6 +75,7 @@ def half_written(folder: Path) -> list[Path]:
     return list(folder.rglob("*.part"))
 
 
+@pytest.mark.medium
 def test_a_sink_that_meets_a_full_cold_disk_fails_cleanly_and_the_next_run_moves_everything(tmp_path: Path) -> None:
     async def body() -> None:
         with small_disk(tmp_path / "cold-0-1" / "disk-0", 16 * MIB) as disk:

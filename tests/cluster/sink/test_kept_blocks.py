@@ -41,6 +41,7 @@ def sunk(counts: dict[bytes, int]) -> tuple[WindowPlan, list[OldBlock]]:
 
 
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.medium
 def test_kept_blocks_and_merged_rows_are_what_merging_all_gives(seed: int) -> None:
     choose = random.Random(seed)
     window, blocks = sunk({name(number): choose.choice([1, 1, 2, 3, 20]) for number in range(2, 60, 2)})

@@ -46,6 +46,7 @@ def record_answers(cluster: ScriptedCluster, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("fit", [True, False])
+@pytest.mark.medium
 def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fit: bool
 ) -> None:

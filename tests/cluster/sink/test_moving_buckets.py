@@ -53,6 +53,7 @@ async def all_sunk(cluster: RebalancingCluster) -> None:
     raise AssertionError(f"{sum(table.storage_items) + table.sunk_items} items did not sink")
 
 
+@pytest.mark.medium
 def test_links_of_buckets_that_have_moved_are_found_in_their_new_group(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from clusters.storage_cluster import topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from timetier.cluster.scripting.drive import drive
@@ -15,6 +16,7 @@ YEAR_US = 365 * 86_400_000_000
 OLD = NOW_US - YEAR_US
 
 
+@pytest.mark.medium
 def test_a_run_leaves_the_newest_items_of_each_timeline_in_whatever_tier_they_are(tmp_path: Path) -> None:
     policy = POLICY.__class__(POLICY.per_second, POLICY.cold_after, POLICY.window, POLICY.retention, keep_last=5)
 

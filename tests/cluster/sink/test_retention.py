@@ -55,6 +55,7 @@ def test_a_run_whose_clock_is_ahead_expires_nothing_that_storage_nodes_hold_for_
 
 
 @pytest.mark.parametrize("rows", [0, 3])
+@pytest.mark.medium
 def test_items_expire_while_a_cold_node_is_down(tmp_path: Path, rows: int) -> None:
     policy = TablePolicy(per_second=1, cold_after=100, window=50, retention=1_000)
 

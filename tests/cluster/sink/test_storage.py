@@ -126,6 +126,7 @@ async def live_files(tiers: Tiers) -> set[str]:
     return found
 
 
+@pytest.mark.medium
 def test_two_runs_at_once_do_no_harm_to_real_services(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path) as storage:

@@ -76,6 +76,7 @@ def chosen_of(replica: Replica) -> list[int]:
     return [replica.core.timeline(timeline).chosen for timeline in TIMELINES]
 
 
+@pytest.mark.medium
 def test_everything_that_was_missed_comes_and_never_much_at_once() -> None:
     group = group_with_one_away(dict.fromkeys(TIMELINES, EACH))
     driver = Driver(group)
@@ -92,6 +93,7 @@ def test_a_timeline_that_lacks_more_than_is_asked_for_at_once_comes_too() -> Non
     assert chosen_of(group.replica(AWAY))[:2] == [2 * ENTRIES_UNDER_WAY, 3]
 
 
+@pytest.mark.medium
 def test_what_does_not_come_holds_nothing_up_for_ever() -> None:
     group = group_with_one_away(dict.fromkeys(TIMELINES, EACH))
     group.cut.add(frozenset((0, AWAY)))

@@ -94,6 +94,7 @@ def outcome_of(work: Callable[[], object]) -> str:
     return found
 
 
+@pytest.mark.medium
 def test_no_shortage_of_open_files_is_ever_taken_for_damage(tmp_path: Path) -> None:
     """Wherever it strikes in the midst of opening, and whatever RocksDB and rocksdict make of it."""
     folder = stored(tmp_path / "engine")

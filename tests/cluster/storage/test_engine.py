@@ -266,6 +266,7 @@ def test_a_scan_that_an_ended_life_has_left_in_a_cycle_keeps_no_later_one_out(tm
 
 
 @pytest.mark.parametrize("batch_kib", [100, 250, 2_000])
+@pytest.mark.medium
 def test_write_buffers_stay_within_their_budget_whatever_the_size_of_batches(tmp_path: Path, batch_kib: int) -> None:
     engine = engine_in(tmp_path)
     value, most = random.Random(1).randbytes(batch_kib << 10), 0

@@ -80,6 +80,7 @@ def test_folders_with_an_entry_that_overflowed_open_and_heal(tmp_path: Path) -> 
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_every_part_takes_spans_at_the_ends_of_time(tmp_path: Path) -> None:
     owners = [f"owner-{number}" for number in range(len(SPANS))]
     left = [[item for item, key in zip(ITEMS, KEYS, strict=True) if not span.covers(key)] for span in SPANS]
@@ -116,6 +117,7 @@ def test_every_part_takes_spans_at_the_ends_of_time(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_a_backup_keeps_spans_at_the_ends_of_time(tmp_path: Path) -> None:
     async def main() -> None:
         target = Target.of(str(tmp_path / "backups"))

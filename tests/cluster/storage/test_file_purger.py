@@ -35,6 +35,7 @@ async def stored(group: ErasingGroup) -> None:
 
 
 @pytest.mark.parametrize("place", ["log", "last level"])
+@pytest.mark.medium
 def test_a_purge_erases_deleted_and_replaced_values(tmp_path: Path, place: str) -> None:
     async def scenario() -> None:
         async with ErasingGroup(tmp_path) as group:

@@ -276,6 +276,7 @@ def test_visits_of_old_entries_wait_for_the_disk_off_the_loop(tmp_path: Path) ->
     ],
     ids=lambda scan: type(scan).__name__,
 )
+@pytest.mark.medium
 def test_a_long_answer_waits_for_the_disk_off_the_loop(tmp_path: Path, scan: Message) -> None:
     async def test(node: Node, disk: Disk) -> None:
         disk.held.update((COLD, HOT, OTHER))
@@ -295,6 +296,7 @@ def test_a_long_answer_waits_for_the_disk_off_the_loop(tmp_path: Path, scan: Mes
 
 
 @pytest.mark.parametrize(("limit", "value"), [("PATIENCE_S", 0), ("MAX_MESSAGES", 1), ("MAX_BYTES", 1)])
+@pytest.mark.medium
 def test_beyond_a_limit_the_oldest_message_is_handled_without_its_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:

@@ -255,6 +255,7 @@ def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
     fast_forward.run(run())
 
 
+@pytest.mark.medium
 def test_a_learner_votes_only_after_a_whole_comparison_with_one_peer(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         *peers, lost = cluster.names

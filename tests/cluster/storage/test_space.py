@@ -223,6 +223,7 @@ def test_a_sweep_in_pieces_erases_from_all_levels_while_rows_are_written(tmp_pat
 
 
 @pytest.mark.parametrize("place", ["log", "last level"])
+@pytest.mark.medium
 def test_deleted_timelines_leave_the_disks_of_an_idle_group(tmp_path: Path, place: str) -> None:
     async def scenario() -> None:
         async with ErasingGroup(tmp_path) as group:

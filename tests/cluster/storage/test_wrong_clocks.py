@@ -19,6 +19,7 @@ SECOND_US = 1_000_000
 
 
 @pytest.mark.parametrize("skew_us", [-26 * YEAR_US, -60 * SECOND_US, 60 * SECOND_US, 10 * YEAR_US])
+@pytest.mark.medium
 def test_one_wrong_clock_is_outvoted_and_named(tmp_path: Path, skew_us: int) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         owner = next(name for name in map(str, range(100)) if cluster.first_replica(name) == 0)
@@ -104,6 +105,7 @@ def test_an_append_is_never_given_an_expired_time(tmp_path: Path) -> None:
 @pytest.mark.filterwarnings("ignore:an item was appended")
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("skew_us", [-26 * YEAR_US, 10 * YEAR_US])
+@pytest.mark.medium
 def test_a_jump_of_all_clocks_deletes_nothing(tmp_path: Path, replicas: int, skew_us: int) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.append("alice", b"before")
@@ -119,6 +121,7 @@ def test_a_jump_of_all_clocks_deletes_nothing(tmp_path: Path, replicas: int, ske
     play(tmp_path, steps, replicas=replicas, retention=YEAR_US, idle_after=DAY_US)
 
 
+@pytest.mark.medium
 def test_only_an_operator_confirms_a_jump(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.append("alice", b"")
@@ -143,6 +146,7 @@ def test_only_an_operator_confirms_a_jump(tmp_path: Path) -> None:
     [(3, 25, YEAR_US), (1, 1_000, YEAR_US), (3, 1_000, 0)],
     ids=["all for a day", "one replica for weeks", "no table deletes by time"],
 )
+@pytest.mark.medium
 def test_ordinary_stops_need_no_confirmation(tmp_path: Path, stopped: int, hours: int, retention: int) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.stop_nodes(*cluster.names[:stopped])

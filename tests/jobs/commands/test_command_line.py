@@ -573,6 +573,7 @@ def test_a_wrong_call_is_told_in_one_line(tmp_path: Path, arguments: list[str], 
     assert_one_error_line(in_this_process(tmp_path).run(*arguments), 2, *words)
 
 
+@pytest.mark.medium
 def test_without_a_cluster_commands_say_how_to_start_one(tmp_path: Path) -> None:
     shell = offline(tmp_path)
     assert_one_error_line(shell.run("get", "alice", "1"), 1, "timetier up", str(tmp_path))
@@ -581,12 +582,14 @@ def test_without_a_cluster_commands_say_how_to_start_one(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "ray://127.0.0.1:1", "nonsense"])
+@pytest.mark.medium
 def test_an_address_where_no_ray_listens_is_told_at_once(tmp_path: Path, address: str) -> None:
     shell = Shell(["--data-dir", str(tmp_path)], environment(RAY_ADDRESS=address), tmp_path)
     assert_one_error_line(shell.run("status", timeout_s=20), 1, "can't connect to Ray", address)
 
 
 @pytest.mark.parametrize("command", ["up", "demo"])
+@pytest.mark.medium
 def test_a_folder_that_can_not_be_written_is_told_in_one_line(tmp_path: Path, command: str) -> None:
     done = subprocess.run(
         [*COMMAND, command, "--data-dir", "/proc/timetier"], capture_output=True, env=environment(), timeout=600

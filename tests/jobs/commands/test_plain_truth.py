@@ -39,6 +39,7 @@ def run(
     return command
 
 
+@pytest.mark.medium
 def test_a_restore_of_nothing_fails_and_names_the_backup_that_has_the_items(
     store: timetier.LocalStore, run: Run, tmp_path: Path
 ) -> None:
@@ -91,6 +92,7 @@ def test_a_deletion_says_each_time_what_was_there(store: timetier.LocalStore, ru
         assert f"deleted {said} version" in run(f"delete --table t alice {what} --must-exist")
 
 
+@pytest.mark.medium
 def test_an_erasure_ends_with_where_the_data_are_gone_and_where_not(store: timetier.LocalStore, run: Run) -> None:
     secret = b"a secret of Alice's"
     store.table("without").put("bob", 1, b"x")
@@ -112,6 +114,7 @@ def test_an_erasure_ends_with_where_the_data_are_gone_and_where_not(store: timet
     assert "sink --purge" not in run("explain posts alice")
 
 
+@pytest.mark.medium
 def test_a_short_retention_needs_no_second_option_and_the_sink_tells_of_expiry(
     store: timetier.LocalStore, run: Run
 ) -> None:

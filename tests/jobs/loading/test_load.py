@@ -196,6 +196,7 @@ def test_a_file_that_can_not_be_read_is_answered_with_what_to_do(tmp_path: Path)
 
 @pytest.mark.parametrize("count", [10, 20_000])  # 20,000: repeats lie in one chunk and in different ones
 @pytest.mark.parametrize("keep_bytes", [0, 1 << 30])
+@pytest.mark.medium
 def test_the_last_row_of_a_key_counts_and_its_repeats_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep_bytes: int, count: int
 ) -> None:
@@ -317,6 +318,7 @@ def test_a_store_that_stays_away_ends_the_load_and_the_next_goes_on(
     assert table.puts == 10
 
 
+@pytest.mark.medium
 def test_calls_stay_below_the_limits_of_a_batch(tmp_path: Path) -> None:
     count = 60
     rows = {"who": ["a"] * count, "at": range(count), "id": [""] * count, "v": ["x" * 1_000_000] * count}

@@ -83,6 +83,7 @@ async def check_all_reads(tiers: ThreeTiers, left: list[int]) -> None:
 
 @pytest.mark.parametrize("step", [1, DAY_US], ids=["one window", "many windows"])
 @pytest.mark.parametrize("how", ["newest", "oldest", "middle", "adjoining spans", "wipe"])
+@pytest.mark.medium
 def test_blocks_inside_a_deleted_span_are_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str, step: int
 ) -> None:
@@ -116,6 +117,7 @@ def test_blocks_inside_a_deleted_span_are_not_read(
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_expired_blocks_of_a_window_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     costs = Costs(monkeypatch)
 
@@ -130,6 +132,7 @@ def test_expired_blocks_of_a_window_are_not_read(tmp_path: Path, monkeypatch: py
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_blocks_that_were_rewritten_without_an_owner_are_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,6 +161,7 @@ def test_blocks_that_were_rewritten_without_an_owner_are_not_read(
 
 
 @pytest.mark.parametrize("how", ["tombstones", "small spans"])
+@pytest.mark.medium
 def test_rows_that_have_to_be_looked_at_are_merged_once_and_in_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
@@ -184,6 +188,7 @@ def test_rows_that_have_to_be_looked_at_are_merged_once_and_in_steps(
 
 @pytest.mark.parametrize("oldest_first", [False, True])
 @pytest.mark.parametrize("wipe", [False, True])
+@pytest.mark.medium
 def test_rows_of_a_deleted_span_are_skipped_before_they_are_purged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, oldest_first: bool, wipe: bool
 ) -> None:
@@ -210,6 +215,7 @@ def test_rows_of_a_deleted_span_are_skipped_before_they_are_purged(
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.medium
 def test_no_visible_item_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(merged_range, "HIDDEN_AT_ONCE", 1)

@@ -63,6 +63,7 @@ def random_read(bench: ModelReader, timeline: bytes) -> Read:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
 def test_reads_are_linearizable_whatever_replicas_lag_accept_evict_or_sink_meanwhile(seed: int) -> None:
     print(f"seed {seed}")
     bench = ModelReader(seed, budget_bytes=random.Random(seed).choice((0, 8_000, 1 << 20)))

@@ -101,11 +101,13 @@ def test_a_dropped_table_has_no_horizon_in_the_future(tmp_path: Path) -> None:
     play(tmp_path, steps, retention=YEAR_US)
 
 
+@pytest.mark.medium
 def test_the_deletion_of_an_overtaken_reset_hits_nothing_new(tmp_path: Path) -> None:
     overtake_a_reset(tmp_path, "deletion")
 
 
 @pytest.mark.parametrize("step", ["lowering", "release"])
+@pytest.mark.medium
 def test_the_later_steps_of_an_overtaken_reset_do_no_harm(tmp_path: Path, step: str) -> None:
     overtake_a_reset(tmp_path, step)
 
@@ -126,6 +128,7 @@ def overtake_a_reset(tmp_path: Path, step: str) -> None:
     play(tmp_path, steps, retention=YEAR_US)
 
 
+@pytest.mark.medium
 def test_a_replica_that_lags_behind_a_reset_keeps_new_rows(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)

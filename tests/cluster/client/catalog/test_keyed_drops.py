@@ -41,6 +41,7 @@ def wipes_a_version(effect: Any) -> bool:
     return any(isinstance(one, Write) and WIPE in one.kinds and unpack_i64(one.if_version) != [-1] for one in messages)
 
 
+@pytest.mark.medium
 def test_an_attempt_of_a_drop_that_is_overtaken_at_any_step_spares_later_writes(tmp_path: Path) -> None:
     async def overtake(cluster: ClockedCluster, at: int) -> bool:
         key, numbers = f"key {at}", itertools.count()

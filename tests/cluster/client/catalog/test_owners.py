@@ -48,6 +48,7 @@ async def listed(
         after = page.next
 
 
+@pytest.mark.medium
 def test_owners_of_all_tiers_are_listed_with_what_is_visible(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table

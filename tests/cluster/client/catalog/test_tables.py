@@ -108,6 +108,7 @@ async def figures(tiers: ThreeTiers) -> tuple[int, int, bool]:
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.medium
 def test_figures_that_include_hidden_cold_rows_are_not_exact(tmp_path: Path, change: str) -> None:
     async def body(tiers: ThreeTiers) -> None:
         items = [("alice", OLD + n, b"x") for n in range(200)]

@@ -122,6 +122,7 @@ def working(table: timetier.Table[Any], handle: Callable[[timetier.Work[Any]], N
 # ------------------------------------------------------------ one worker
 
 
+@pytest.mark.medium
 def test_all_kinds_of_changes_come_once_in_order_and_a_group_goes_on_where_it_was(store: timetier.Store) -> None:
     table = store.table("t")
     table.put_many([("a", 1, b"1"), ("a", 2, b"2", "x"), (b"\xff", 1, b"\xfe")])
@@ -141,6 +142,7 @@ def test_all_kinds_of_changes_come_once_in_order_and_a_group_goes_on_where_it_wa
     assert list(consumer) == []
 
 
+@pytest.mark.medium
 def test_a_group_from_now_skips_what_is_there_and_groups_are_independent(
     store: timetier.Store, local: timetier.Store
 ) -> None:
@@ -154,6 +156,7 @@ def test_a_group_from_now_skips_what_is_there_and_groups_are_independent(
     assert [(lag["group"], lag["owners"]) for lag in run_script(local, measure_groups)] == [("all", 0), ("new", 0)]
 
 
+@pytest.mark.medium
 def test_a_failing_owner_holds_up_only_itself_and_pauses_ever_longer(
     store: timetier.Store, local: timetier.Store
 ) -> None:
@@ -249,6 +252,7 @@ def test_the_key_of_a_change_makes_its_effect_happen_once(store: timetier.Store)
     assert [item.value for item in answers.iterate("room", oldest_first=True)] == ["yes", "maybe", "or not"]
 
 
+@pytest.mark.medium
 def test_large_values_come_whole_and_expired_items_not_at_all(store: timetier.Store, local: Any) -> None:
     local.set_policy("t", retention="10d")
     table, large = store.table("t"), os.urandom(3 << 20)
@@ -364,6 +368,7 @@ def state_of(local: timetier.LocalStore) -> bytes:
 # ------------------------------------------------------------ several workers
 
 
+@pytest.mark.medium
 def test_workers_that_come_and_go_share_the_owners_and_do_nothing_twice(store: timetier.Store) -> None:
     table, done, by = store.table("t"), list[Change[Any]](), Counter[str]()
     rounds = 0
@@ -392,6 +397,7 @@ def test_workers_that_come_and_go_share_the_owners_and_do_nothing_twice(store: t
     assert list(values_by_owner(done).values()) == [[b"%d" % number for number in range(rounds)]] * 30
 
 
+@pytest.mark.medium
 def test_a_slow_owner_holds_up_only_itself(store: timetier.Store) -> None:
     table, done = store.table("t"), list[Change[Any]]()
     table.append("slow", b"1")

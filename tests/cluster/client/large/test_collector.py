@@ -71,6 +71,7 @@ def stored(folder, values):
 
 @pytest.mark.parametrize("kind", ["put", "append"])
 @pytest.mark.parametrize("goes_on", [False, True])
+@pytest.mark.medium
 def test_a_writer_that_is_taken_for_dead_at_any_step_leaves_all_or_nothing(tmp_path, kind, goes_on):
     async def steps(cluster):
         outcomes = set()
@@ -128,6 +129,7 @@ def test_the_head_of_a_later_upload_does_not_show_that_a_commit_is_over(tmp_path
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_a_put_if_absent_ends_although_the_log_is_shorter_than_its_upload(tmp_path, monkeypatch):
     async def steps(cluster):
         add, uploads = Upload.add, []
@@ -232,6 +234,7 @@ def test_a_purge_erases_a_large_value_however_it_was_removed(tmp_path, is_sunk):
     play(tmp_path, steps, retention=20 * DAY_US, idle_after=5 * DAY_US, keep_last=3, window=DAY_US)
 
 
+@pytest.mark.medium
 def test_replaced_values_leave_neither_rows_nor_links(tmp_path):
     async def steps(cluster):
         await cluster.table.put("x", 0, VALUE)
@@ -259,6 +262,7 @@ async def pass_days(cluster, days):
     await asyncio.sleep(7)
 
 
+@pytest.mark.medium
 def test_a_purge_erases_what_dead_writers_have_left_and_no_row_stays(tmp_path):
     async def steps(cluster):
         values = {name: large(name) for name in ("unfinished", "committed")}
@@ -274,6 +278,7 @@ def test_a_purge_erases_what_dead_writers_have_left_and_no_row_stays(tmp_path):
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_on_full_disks_a_long_manifest_is_rewritten_as_one_of_the_stores_own_records(tmp_path):
     async def steps(cluster):
         await cluster.table.put_many([("album", number, bytes(64 << 10)) for number in range(700)])

@@ -156,6 +156,7 @@ async def values_after_a_collection(cluster: ScriptedCluster, table: str = "t") 
 
 
 @pytest.mark.parametrize(("release", "is_incremental"), [("this", True), ("0.4", False)])
+@pytest.mark.medium
 def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_restore(
     tmp_path: Path, release: str, is_incremental: bool
 ) -> None:
@@ -220,6 +221,7 @@ async def reset_that_uncovers_a_value(cluster: ClockedCluster, owner: str, *, is
 
 
 @pytest.mark.parametrize("is_located", [True, False])
+@pytest.mark.medium
 def test_a_reset_that_ends_at_any_step_of_a_collection_leaves_all_or_nothing(tmp_path: Path, is_located: bool) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         outcomes, count, has_ended = set(), 0, False

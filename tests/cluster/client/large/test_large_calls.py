@@ -42,6 +42,7 @@ def before_next_join(cluster, action):
     whole.join = join
 
 
+@pytest.mark.medium
 def test_every_read_gives_whole_values_in_both_tiers(tmp_path):
     async def steps(cluster):
         table = cluster.table

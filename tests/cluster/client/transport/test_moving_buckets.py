@@ -73,6 +73,7 @@ def test_no_call_fails_while_its_bucket_moves(tmp_path: Path) -> None:
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_only_calls_to_a_sealed_batch_wait_and_those_that_time_out_write_nothing(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:
@@ -98,6 +99,7 @@ def test_only_calls_to_a_sealed_batch_wait_and_those_that_time_out_write_nothing
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_a_client_that_slept_through_a_move_reads_and_writes_with_its_first_map(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path, batch=64) as cluster:

@@ -48,6 +48,7 @@ async def stall(model: ModelStore, table: AsyncTable, seconds: float) -> None:
 
 @pytest.mark.parametrize("stall_s", [0.7, 1.5, 3.0])
 @pytest.mark.parametrize("call", CALLS)
+@pytest.mark.medium
 def test_a_paused_node_leaves_time_for_the_next_one_after_a_stall(call: str, stall_s: float) -> None:
     async def scenario() -> float:
         model = ModelStore(make_topology())
@@ -84,6 +85,7 @@ def test_a_read_passes_a_paused_cache_node_and_a_paused_replica(stall_s: float) 
 
 
 @pytest.mark.parametrize("call", CALLS)
+@pytest.mark.medium
 def test_a_node_that_is_paused_after_it_has_worked_for_long_leaves_time_for_the_next_one(call: str) -> None:
     async def scenario() -> None:
         model = ModelStore(make_topology())

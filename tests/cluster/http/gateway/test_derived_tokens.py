@@ -234,6 +234,7 @@ def test_rows_go_by_age_and_no_clock_revives_a_token(
         assert statuses(gateway, revoked, later) == statuses(second, revoked, later) == [401, 200]
 
 
+@pytest.mark.medium
 def test_rows_are_bounded_and_read_once(
     gateway: ServedGateway, parent: Parent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,6 +28,7 @@ def values_in(body: bytes, size: int | None) -> list[tuple[object, bytes]] | Non
         return None
 
 
+@pytest.mark.medium
 def test_valid_and_damaged_bodies_are_read_as_msgspec_reads_them() -> None:
     random = Random(1)
     for _ in range(300):

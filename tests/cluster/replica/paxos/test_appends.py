@@ -110,6 +110,7 @@ def test_deleted_items_do_not_hold_the_time() -> None:
 @pytest.mark.parametrize("items", [200, 5_000])
 @pytest.mark.parametrize("kind", [DELETE, ERASE, WIPE])
 @pytest.mark.parametrize("replica", [FIRST, SECOND])
+@pytest.mark.medium
 def test_no_number_of_deleted_items_holds_the_time_or_hides_a_live_one(
     items: int, kind: int, replica: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

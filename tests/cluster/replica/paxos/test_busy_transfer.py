@@ -65,6 +65,7 @@ class BusyGroup:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.medium
 def test_a_large_timeline_gets_across_while_it_is_written(seed: int) -> None:
     busy = BusyGroup(seed)
     group = busy.group
@@ -131,6 +132,7 @@ def digest_of(group: ReplicaGroup, number: int, at: int) -> bytes | None:
 
 
 @pytest.mark.parametrize("writing", [False, True])
+@pytest.mark.medium
 def test_a_large_timeline_is_mended_also_while_it_is_written(writing: bool) -> None:
     busy = BusyGroup(5)
     group = busy.group

@@ -12,6 +12,7 @@ from timetier.cluster.messages import PUT
 from timetier.cluster.timelines.fences import new_fence_id
 
 
+@pytest.mark.medium
 def test_a_guard_is_outdated_by_a_fence_or_a_short_log_and_by_nothing_else(tmp_path):
     async def steps(cluster):
         def put(**options):

@@ -110,6 +110,7 @@ def with_one_behind(count=COUNT, **options):
 
 
 @pytest.mark.parametrize("is_mended", [False, True])
+@pytest.mark.medium
 def test_a_transfer_ends_while_uploads_go_on(is_mended):
     group = UploadingGroup() if is_mended else with_one_behind()
     if is_mended:

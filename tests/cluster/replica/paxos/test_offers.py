@@ -182,6 +182,7 @@ def test_a_reader_does_not_wait_for_an_offer_that_the_peers_ignore():
 
 
 @pytest.mark.parametrize("cluster_version", [1, 2])
+@pytest.mark.medium
 def test_a_node_offers_once_it_has_caught_up_if_the_gate_is_open(tmp_path, cluster_version):
     async def run():
         async with StorageCluster(tmp_path) as cluster:

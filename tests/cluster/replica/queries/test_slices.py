@@ -113,6 +113,7 @@ def test_a_scan_passes_many_timelines_that_are_too_young_in_slices() -> None:
     assert steps >= len(young) * scans._SEEK_ROWS // SLICE_ROWS // 2
 
 
+@pytest.mark.medium
 def test_answers_to_the_sink_end_in_time_on_a_slow_disk() -> None:
     group = ReplicaGroup(1, settings=ReplicaSettings(slice_rows=SLICE_ROWS, request_id_entries=8, log_keep_entries=8))
     keys = [key_of(f"owner-{n}") for n in range(1_000)]

@@ -234,6 +234,7 @@ def test_the_sink_finds_every_table_that_has_rows() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.medium
 def test_hot_rows_and_links_always_cover_all_items_while_replicas_come_and_go(seed: int) -> None:
     """Every replica, at every moment, has for each item it should know either the row or a link that covers it."""
     print(f"seed {seed}")

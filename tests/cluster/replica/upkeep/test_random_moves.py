@@ -9,6 +9,7 @@ from timetier.tests.simulation.planted.bugs import BY_NAME
 QUICK = ("buckets move without a seal", "one sealed replica suffices", "open entries left behind")
 
 
+@pytest.mark.medium
 def test_moves_lose_and_repeat_nothing() -> None:
     for seed in range(20):
         Schedule(seed).run()
