@@ -17,7 +17,7 @@ def _pytest(markers: str, options: str = "-n 0") -> str:
 
 _PROGRAMS = Step("programs", "install_s3_servers; install_from_debian")
 _ENVIRONMENT = Step("environment", "install_the_tests")
-_MANUAL = Step("manual", 'install_into tests -r pyproject.toml --extra docs; mkdocs build -qs -d "$work/site"')
+_MANUAL = Step("manual", 'install_into tests -r pyproject.toml --extra docs; mkdocs build --strict -d "$work/site"')
 INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MANUAL]
 
 GATE: Plan = [
