@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import signal
 import sys
@@ -79,7 +80,9 @@ def main(arguments: list[str] | None = None) -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, _end)  # the default action would leave running what a command has started
-    sys.exit(run_command(commands, arguments))
+    status = run_command(commands, arguments)
+    gc.freeze()  # else Python's exit scans all objects of Ray and Arrow: a fifth of a short command's CPU time
+    sys.exit(status)
 
 
 def _end(number: int, frame: FrameType | None) -> None:
