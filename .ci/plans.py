@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lanes import Plan, Step
 
-_LOW = 3  # about half the share of other steps
+_LOW, _LOWER = 3, 8  # a half and a sixth of the share of other steps
 _INSTALLED = ("programs", "environment")
 _SIMULATION = "python -m tests.simulation"
 _FOR_MACOS = "--platform darwin -p timetier.actors -p timetier.cluster -p timetier.jobs"
@@ -39,13 +39,13 @@ GATE: Plan = [
             "without-c",
             "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
         ),
-        Step("client", "bash .ci/client"),
     ],
     [  # what mostly waits, and what only computes and so can take the CPU time that the others leave
         Step("types", 'mypy --cache-dir "$work/mypy"', after=("environment",)),
         Step("machines", "python -m tests.machines", after=_INSTALLED),
-        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_LOW),
+        Step("client", "bash .ci/client"),
         Step("simulated", _pytest("long and simulated and not soak"), niceness=_LOW),
+        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_LOWER),
         Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", niceness=_LOW),
         Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', niceness=_LOW),
     ],

@@ -71,10 +71,10 @@ install_into() {  # ENVIRONMENT ARGUMENT ...
   uv pip install --quiet --python "$work/$1/bin/python" "${@:2}"
 }
 
-# On the machine's own Python, and in a copy of the checkout, since a build writes into its folder.
-enter_new_environment() {  # NAME
+# In a copy of the checkout, since a build writes into its folder.
+enter_new_environment() {  # NAME PYTHON
   rm -rf "${work:?}/$1" "$work/$1-source"
-  "$machines_python" -m venv --without-pip "$work/$1"
+  "$2" -m venv --without-pip "$work/$1"
   mkdir "$work/$1-source"
   git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - |
     tar -x -C "$work/$1-source"
@@ -84,7 +84,7 @@ enter_new_environment() {  # NAME
 
 # The README's first command.
 run_the_demo() {
-  enter_new_environment demo
+  enter_new_environment demo "$machines_python"
   pip --python "$work/demo/bin/python" install --quiet .
   cd "$work"
   timetier demo --json | tee demo.json
@@ -98,7 +98,7 @@ PY
 
 # A cluster runs, cold files are written and read, and quick tests of each part pass.
 test_the_lowest_versions() {
-  enter_new_environment lowest
+  enter_new_environment lowest python
   python .ci/lowest_versions.py >"$work/lowest.txt"
   install_into lowest --constraint "$work/lowest.txt" -e ".[test]"
   pytest -qx -k "not macOS" tests/test_real_cluster.py tests/jobs/loading \

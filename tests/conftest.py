@@ -40,6 +40,7 @@ hypothesis.settings.load_profile("fixed")
 _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
 os.environ.update(with_forked_workers(os.environ))
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin after each import of NumPy
 
 # Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
 for _name in [name for name in os.environ if name.startswith("AWS_")]:

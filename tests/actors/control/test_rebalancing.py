@@ -58,7 +58,7 @@ until = partial(waiting.until, state=lambda: (rebalancing_status(NAMESPACE), col
 
 
 class Load(BackgroundLoad):
-    """Reads and writes without a pause from a thread, until the end of the block.
+    """Reads and writes from a thread, until the end of the block.
 
     Each worker has owners of its own, so it knows what every read must find. `failed`: errors, and wrong results.
     """
@@ -98,6 +98,7 @@ class Load(BackgroundLoad):
                 self.failed.append(error)
             at += 1
             self.rounds += 1
+            await asyncio.sleep(0.05)  # else the nodes throttle the move to a tenth
 
     async def _round(self, store: ClusterStore, owner: str, at: int) -> None:
         """Write an item, replace it on condition, fail to do so again, and read all of the timeline."""
