@@ -228,6 +228,7 @@ def test_a_sink_that_has_read_the_table_before_the_drop_links_nothing() -> None:
 
 
 @both_ways
+@pytest.mark.medium
 def test_links_keep_their_versions_while_a_replica_lacks_the_wipes(over_http: bool) -> None:
     with checked(SMALL, over_http=over_http) as api:
         fill(api)

@@ -43,6 +43,7 @@ def expect_deleted(api: Checked, *owners: str) -> None:
     api.read_all()
 
 
+@pytest.mark.medium
 def test_the_time_of_the_last_write_decides_and_a_timeline_is_deleted_once() -> None:
     with checked(SMALL) as api:
         api.put_many(TABLE, [(owner, START_S, b"") for owner in ("sunk", "again", "deleted from")])
@@ -112,6 +113,7 @@ def test_a_restored_timeline_is_idle_from_the_restore_on() -> None:
 
 
 @pytest.mark.parametrize("is_conditional", [True, False], ids=["as it is", "planted: no condition"])
+@pytest.mark.medium
 def test_a_write_between_listing_and_deletion_keeps_the_timeline(
     is_conditional: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ def test_a_span_beyond_all_items_harms_nothing(span: dict[str, Any], over_http: 
 
 @pytest.mark.parametrize("oldest_first", [False, True])
 @both_ways
+@pytest.mark.medium
 def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool, over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.put_run("plain", "a", NOW_US, 1, 300)
@@ -62,6 +63,7 @@ def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
 
 
 @both_ways
+@pytest.mark.medium
 def test_batches_and_conditions_on_items_that_are_cold_or_expired(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         now = START_S * 1_000
@@ -151,6 +153,7 @@ def test_an_owner_of_the_greatest_length_is_explained(over_http: bool) -> None:
 
 @pytest.mark.parametrize(("byte", "timestamp"), [(b"~", None), (b"~", 2 * NOW_US), (b"\xff", None)])
 @both_ways
+@pytest.mark.medium
 def test_an_append_comes_behind_an_id_of_the_greatest_length(
     byte: bytes, timestamp: int | None, over_http: bool
 ) -> None:

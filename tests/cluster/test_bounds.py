@@ -94,6 +94,7 @@ def refusals(answers: list[Message]) -> list[Failure]:
     return found
 
 
+@pytest.mark.medium
 def test_ten_times_what_may_wait_for_a_hanging_disk_is_refused_and_what_was_taken_is_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def test_a_temporary_store_is_empty_and_leaves_nothing() -> None:
         store.sink()
 
 
+@pytest.mark.medium
 def test_a_folder_keeps_items_versions_keys_policies_and_configuration(tmp_path: Path) -> None:
     large = os.urandom(3 << 20)
     with timetier.local(tmp_path / "new" / "data", config=FEW_BUCKETS | {"tables": {"s": {"keep_last": 7}}}) as store:
@@ -116,6 +117,7 @@ def test_a_purge_erases_a_deleted_value_from_all_files() -> None:
         assert files_with_it() == []
 
 
+@pytest.mark.medium
 def test_the_gateway_issues_tokens_and_its_own_outlives_a_stop(tmp_path: Path) -> None:
     with timetier.local(tmp_path) as store:
         url, token = store.gateway()

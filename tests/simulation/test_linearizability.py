@@ -484,6 +484,7 @@ def small_histories(count: int, size: int, base: int) -> list[tuple[int, list[Op
     return histories
 
 
+@pytest.mark.medium
 def test_it_agrees_with_detangle_on_random_histories() -> None:
     verdicts = []
     for seed, operations in small_histories(400, 12, base=0):
@@ -502,6 +503,7 @@ def test_it_agrees_with_brute_force_on_random_histories() -> None:
     assert verdicts.count(True) > 20 and verdicts.count(False) > 20
 
 
+@pytest.mark.medium
 def test_it_agrees_with_detangles_own_model_of_a_map() -> None:
     """Use single items without versions, in the operations that `detangle` supports."""
     verdicts = []

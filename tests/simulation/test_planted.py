@@ -117,6 +117,7 @@ def test_an_assertion_of_the_product_is_a_check() -> None:
     assert try_plan(make_plan(1, 20), bug).check == "assertion in reads.py: check"
 
 
+@pytest.mark.medium
 def test_an_interrupted_run_finds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trials, "HANG_S", 0.3)
     endless = _before("Votes.verdict", MAJORITY, "all(True for _ in iter(int, 1))")

@@ -54,6 +54,7 @@ def test_a_bug_in_erasure_catch_up_or_copying_is_an_alarm_and_is_logged_once(
     fast_forward.run(body())
 
 
+@pytest.mark.medium
 def test_erasure_that_waits_beyond_its_deadline_is_an_alarm_until_it_has_caught_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,7 @@ def test_the_router_reaches_a_node_that_registers_later(tmp_path: Path, monkeypa
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At first it can't connect to the cluster. Then it meets a bug, which is an alarm while it lasts."""
 

@@ -10,6 +10,7 @@ from timetier.actors.runtime import ports
 from timetier.cluster.errors import Unavailable
 
 
+@pytest.mark.medium
 def test_neither_the_kernel_nor_ray_gives_them_to_another_socket() -> None:
     for _ in range(200):
         found = ports.free_ports(7)

@@ -104,6 +104,7 @@ def test_totals_are_those_of_du_before_and_after_a_sink_and_a_deletion(tmp_path:
     asyncio.run(asyncio.wait_for(main(), 600))
 
 
+@pytest.mark.medium
 def test_what_has_sunk_waits_to_be_freed_and_saves_nothing_until_then(tmp_path: Path) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path, topology(tables={"t": POLICY}, buckets=4)) as tiers:

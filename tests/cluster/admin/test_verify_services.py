@@ -130,6 +130,7 @@ async def writing(writer: Writer, timelines: list[bytes]) -> AsyncIterator[list[
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.medium
 def test_equal_replicas_are_found_equal_while_writes_go_on(tmp_path: Path) -> None:
     async def body() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:

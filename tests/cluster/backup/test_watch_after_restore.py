@@ -84,6 +84,7 @@ async def lose(tmp_path: Path) -> Followed:
         return await follow(table, None, 0)
 
 
+@pytest.mark.medium
 def test_what_was_kept_of_the_lost_cluster_leads_to_a_restart(tmp_path: Path) -> None:
     async def main() -> None:
         lost = await lose(tmp_path)

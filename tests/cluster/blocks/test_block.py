@@ -72,6 +72,7 @@ ITEMS = st.dictionaries(
 
 @settings(max_examples=50)
 @given(ITEMS, st.integers(1, 12), st.binary(max_size=10), st.binary(max_size=10), st.integers(0, 5))
+@pytest.mark.medium
 def test_a_lone_block_gives_back_exactly_the_rows_of_an_owner_in_range(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]], block_rows: int, low: bytes, before: bytes, limit: int
 ) -> None:
@@ -129,6 +130,7 @@ def test_a_block_ends_between_two_owners_where_that_leaves_it_at_least_half() ->
 
 @settings(max_examples=50)
 @given(ITEMS, st.integers(1, 12), st.integers(1, 200))
+@pytest.mark.medium
 def test_blocks_have_all_rows_whatever_their_bounds(
     items: dict[tuple[bytes, bytes], tuple[bytes, int, int]], block_rows: int, block_bytes: int
 ) -> None:

@@ -56,6 +56,7 @@ def test_a_block_is_read_whatever_its_compression(compression: str | None) -> No
     assert decode_block(message_of(batch_of(rows, SCHEMA), options)).all_rows() == rows
 
 
+@pytest.mark.medium
 def test_neither_the_first_read_of_a_process_nor_its_first_write_imports_pandas(tmp_path: Path) -> None:
     (tmp_path / "pandas.py").write_text("raise RuntimeError('imported')")
     block = tmp_path / "block"

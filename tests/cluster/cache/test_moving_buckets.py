@@ -16,6 +16,7 @@ from timetier.cluster.messages import MISPLACED, OK, Pages, ReadPages, pack_u32
 OWNERS = [b"owner-%d" % number for number in range(60)]
 
 
+@pytest.mark.medium
 def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path) as cluster:
@@ -63,6 +64,7 @@ def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
     """Two replicas are silent, so that reads can't end; the topology tells that others serve the timelines."""
 

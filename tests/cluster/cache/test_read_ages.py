@@ -55,6 +55,7 @@ def test_few_reads_are_counted_exactly() -> None:
 
 
 @pytest.mark.parametrize("period", [1, 2, EVERY, 2 * EVERY])
+@pytest.mark.medium
 def test_many_reads_are_estimated_whatever_rhythm_they_have(period: int) -> None:
     counted = Counted()
     messages = 60_000

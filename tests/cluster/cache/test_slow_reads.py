@@ -25,6 +25,7 @@ def parts(timelines: list[bytes]) -> list[list[bytes]]:
 
 
 @pytest.mark.parametrize("times", [1, 20, 100])
+@pytest.mark.medium
 def test_thousands_of_single_reads_at_once_take_as_long_as_the_work_takes(times: float) -> None:
     tier, timelines = tier_with(2_000, times)
     messages = [ReadItems(1, part, [item_key(1)] * len(part), TIMEOUT_MS) for part in parts(timelines)]
@@ -38,6 +39,7 @@ def test_thousands_of_single_reads_at_once_take_as_long_as_the_work_takes(times:
 
 
 @pytest.mark.parametrize("times", [1, 20, 100])
+@pytest.mark.medium
 def test_hot_pages_of_many_timelines_are_proven_however_slow_the_nodes_are(times: float) -> None:
     tier, timelines = tier_with(2_000, times)
     messages = [

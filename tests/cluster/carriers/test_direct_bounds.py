@@ -299,6 +299,7 @@ def test_an_oversized_frame_is_refused_before_its_payload_is_kept(listen: dict[s
     run(body())
 
 
+@pytest.mark.medium
 def test_a_thousand_random_frames_harm_nobody_and_leave_nothing(
     listen: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -63,6 +63,7 @@ def test_callers_who_come_at_once_share_one_attempt_to_connect(listen: dict[str,
     run(body())
 
 
+@pytest.mark.medium
 def test_large_frames_pass_in_both_directions(listen: dict[str, Any]) -> None:
     async def body() -> None:
         data = random.Random(1).randbytes(9_000_000)

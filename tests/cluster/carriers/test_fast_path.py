@@ -77,6 +77,7 @@ def test_a_second_answer_to_a_request_goes_nowhere(listen: dict[str, Any]) -> No
     run(body())
 
 
+@pytest.mark.medium
 def test_thousands_of_requests_in_one_piece_are_answered_with_few_allowed_at_a_time(listen: dict[str, Any]) -> None:
     """Each answer makes room for the next request: that must neither nest nor stop."""
 

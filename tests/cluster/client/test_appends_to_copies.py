@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.three_tiers import NOW_US
 
@@ -20,6 +21,7 @@ async def append(cluster: ClockedCluster, owner: str, count: int) -> list[bytes]
     return values
 
 
+@pytest.mark.medium
 def test_appends_come_behind_copied_items_that_have_sunk(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         values = await append(cluster, "old", 10)

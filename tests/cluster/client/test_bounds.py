@@ -126,6 +126,7 @@ def test_a_span_outside_of_all_timestamps_has_nothing_and_deleting_it_writes_not
 
 
 @pytest.mark.parametrize("cache", [True, False], ids=["cache node", "storage node"])
+@pytest.mark.medium
 def test_reads_up_to_the_edges_and_beyond_are_right(tiers: TiersInThread, cache: bool) -> None:
     table = tiers.table()
     version = write_edges(table, "alice")

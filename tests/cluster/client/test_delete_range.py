@@ -58,6 +58,7 @@ def test_a_span_is_gone_from_every_tier_and_what_is_written_later_stays(tmp_path
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_the_next_run_of_the_sink_removes_the_rows_from_the_blocks(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table
@@ -150,6 +151,7 @@ def test_appends_can_keep_a_timeline_short(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_replicas_that_start_again_or_were_away_know_what_was_deleted(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table, storage = tiers.table, tiers.storage

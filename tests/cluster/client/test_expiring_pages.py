@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pytest
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.three_tiers import NOW_US
 from timetier import Page
 
 
+@pytest.mark.medium
 def test_a_page_does_not_end_a_timeline_whose_rest_has_expired_meanwhile(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.put_many([("alice", NOW_US + at, bytes(1_000_000)) for at in range(6)])

@@ -173,6 +173,7 @@ def test_shortening_is_exact_beside_two_hundred_appenders(
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_a_long_count_tells_its_caller_to_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wait = shortening.Shortening._wait
 
@@ -297,6 +298,7 @@ def test_random_calls_in_all_tiers_leave_what_a_list_would(tmp_path: Path) -> No
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_the_largest_call_can_shorten(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await tiers.table.append("alice", b"first")

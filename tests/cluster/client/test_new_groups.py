@@ -35,6 +35,7 @@ def test_changes_and_lists_go_on_while_a_new_group_starts(tmp_path: Path) -> Non
     asyncio.run(main())
 
 
+@pytest.mark.medium
 def test_the_sink_and_surveys_need_a_new_group_only_once_buckets_move(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         view, first = cluster.store.view, cluster.topology

@@ -14,6 +14,7 @@ HOUR_US = 3_600_000_000
 START_US = 1_600_000_000_000_000
 
 
+@pytest.mark.medium
 def test_spans_from_either_end_across_the_tiers(tmp_path: Path) -> None:
     rng = random.Random(1)
     with tiers_in_thread(tmp_path) as tiers:

@@ -260,6 +260,7 @@ def test_a_thread_that_stops_ends_what_runs_on_it() -> None:
     thread.stop()
 
 
+@pytest.mark.medium
 def test_a_process_that_forgets_to_close_ends_cleanly() -> None:
     program = (
         "import sys; sys.path.insert(0, sys.argv[1])\n"

@@ -45,6 +45,7 @@ def test_whoever_reads_arrow_reads_a_sealed_file(tmp_path: Path) -> None:
     assert read_index(str(path)) == read_index(DATA)
 
 
+@pytest.mark.medium
 def test_a_bit_that_flips_anywhere_in_a_file_is_noticed() -> None:
     layout = layout_of(DATA)
     places = [*range(layout.head.length), *range(layout.tail_at, len(DATA)), *range(0, len(DATA), 97)]
@@ -68,6 +69,7 @@ def test_a_good_file_under_the_name_of_another_is_noticed() -> None:
         layout_of(other).check_name("a.arrow")
 
 
+@pytest.mark.medium
 def test_a_large_tail_takes_a_second_read() -> None:
     data = cold_file("a.arrow", owners=700, each=50)
     layout = layout_of(data)

@@ -100,6 +100,7 @@ def test_files_swapped_with_each_other_are_both_put_right_by_one_read(tmp_path: 
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_damage_of_any_kind_on_one_and_two_copies_is_made_good(tmp_path: Path) -> None:
     seed = 20_261
     print(f"seed={seed}")

@@ -126,6 +126,7 @@ def fillings() -> list[str]:
 
 
 @pytest.mark.parametrize("how", ["stop", "kill"])
+@pytest.mark.medium
 def test_a_node_that_ends_in_the_middle_goes_on_by_itself_and_copies_nothing_twice(tmp_path: Path, how: str) -> None:
     async def body(group: ColdGroup) -> None:
         await fill(group)
@@ -234,6 +235,7 @@ def test_copying_keeps_to_its_rate(tmp_path: Path, repairs: bool) -> None:
 
 
 @pytest.mark.parametrize("register", ["lost", "kept"])
+@pytest.mark.medium
 def test_a_node_that_lost_everything_fills_all_its_disks(tmp_path: Path, register: str) -> None:
     async def body(group: ColdGroup) -> None:
         await fill(group)

@@ -171,6 +171,7 @@ def test_expired_rows_do_not_show(tmp_path: Path) -> None:
         assert expected <= kept
 
 
+@pytest.mark.medium
 def test_filters_columns_threads_and_counts_are_those_of_arrow(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)
@@ -199,6 +200,7 @@ def small_fragments(tiers: TiersInThread, **more: Any) -> tuple[LiveData, BlockS
     return data, BlockSource(table.store.view, table.store.carrier, tiers.store.run, b"t", **more)
 
 
+@pytest.mark.medium
 def test_a_filter_on_time_reads_no_block_of_another_time(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)
@@ -235,6 +237,7 @@ def test_duckdb_and_polars_read_a_dataset_in_place(tmp_path: Path) -> None:
         assert empty.count_rows() == 0
 
 
+@pytest.mark.medium
 def test_columns_can_be_text_and_times_where_the_table_allows_it(tmp_path: Path) -> None:
     odd = TablePolicy(per_second=7, cold_after=10, window=100)
     seconds = TablePolicy(per_second=1, cold_after=10, window=100)
@@ -313,6 +316,7 @@ def damage(path: Path, offset: int, *, bit: int = 0) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.medium
 def test_a_machine_without_copies_reads_from_the_cold_nodes_and_goes_on_when_one_dies(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers:
         written = fill(tiers)

@@ -50,6 +50,7 @@ def filled(entries: int) -> ReplicaGroup:
     [ReplicaSettings(log_keep_entries=40, request_id_entries=8), ReplicaSettings(log_keep_bytes=40 * 15 * ITEMS)],
     ids=["by number", "by bytes"],
 )
+@pytest.mark.medium
 def test_a_tail_of_many_items_is_trimmed_in_parts(monkeypatch: pytest.MonkeyPatch, settings: ReplicaSettings) -> None:
     monkeypatch.setattr(maintenance, "TRIM_ITEMS", ITEMS)
     group = ReplicaGroup(1, settings=settings)

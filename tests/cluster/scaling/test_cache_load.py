@@ -113,6 +113,7 @@ def test_a_festival_adds_nodes_within_seconds_and_removes_them_one_by_one_within
 
 
 @pytest.mark.parametrize("load", [step / 20 for step in range(1, 90, 5)])
+@pytest.mark.medium
 def test_a_constant_load_changes_the_number_in_one_direction_only(load: float) -> None:
     cluster = Cluster(step_s=5.0)
     changes = cluster.run(3_600, lambda at: load)

@@ -155,6 +155,7 @@ def test_a_group_that_is_to_be_removed_takes_no_new_file(tmp_path: Path) -> None
     asyncio.run(run())
 
 
+@pytest.mark.medium
 def test_a_group_that_is_removed_keeps_no_partial_file(tmp_path: Path) -> None:
     async def run() -> None:
         world = await grown(tmp_path)

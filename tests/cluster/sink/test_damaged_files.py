@@ -32,6 +32,7 @@ async def paused_before_links(world: SinkWorld) -> tuple[Stepper, str]:
 
 
 @pytest.mark.parametrize("copies", [1, 3])
+@pytest.mark.medium
 def test_damaged_garbage_goes_and_can_get_no_link_afterwards(tmp_path: Path, copies: int) -> None:
     async def body(world: SinkWorld) -> None:
         stale, name = await paused_before_links(world)

@@ -302,6 +302,7 @@ def test_a_file_stays_while_its_buckets_cannot_be_fenced(tmp_path: Path) -> None
     with_world(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_garbage_that_the_record_has_no_room_for_goes_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -348,6 +349,7 @@ def test_small_files_are_merged_only_when_enough_of_them_fit_into_a_run(tmp_path
     with_world(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_a_file_of_which_little_is_alive_is_rewritten_and_goes(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(6, 30)

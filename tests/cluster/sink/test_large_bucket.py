@@ -80,6 +80,7 @@ def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
         async with ScriptedCluster(tmp_path) as cluster:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from timetier.cluster.blocks.link import FORMAT, Link
@@ -54,6 +55,7 @@ VERSIONS = st.integers(1, 9)
     st.integers(-1, 14),
     st.integers(0, 20),
 )
+@pytest.mark.medium
 def test_the_newest_row_of_each_item_is_kept(
     old: dict[tuple[bytes, bytes], Row],
     young: dict[tuple[bytes, bytes], Row],

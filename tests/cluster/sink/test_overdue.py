@@ -4,11 +4,13 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
 from clusters.three_tiers import POLICY, ThreeTiers
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.overdue import LONGEST_GRACE_S, overdue_tables
 
 
+@pytest.mark.medium
 def test_items_are_overdue_some_time_after_cold_after_until_they_have_sunk(tmp_path: Path) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path) as tiers:

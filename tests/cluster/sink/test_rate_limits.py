@@ -175,6 +175,7 @@ def test_errors_and_results_pass_through_and_a_closed_script_is_closed() -> None
     assert closed == [True, True]
 
 
+@pytest.mark.medium
 def test_a_whole_run_keeps_to_its_rates_at_both_ends(tmp_path: Path) -> None:
     limits = RateLimits(storage_bytes_per_s=4_000, storage_reads_per_s=40, cold_bytes_per_s=9_000, cold_writes_per_s=12)
 

@@ -96,6 +96,7 @@ def test_two_storage_and_cold_groups_each_get_their_own(tmp_path: Path) -> None:
     with_world(tmp_path, body, groups=2)
 
 
+@pytest.mark.medium
 def test_late_writes_deletes_and_wipes_are_merged_into_the_next_generation(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(6, 20)
@@ -122,6 +123,7 @@ def test_late_writes_deletes_and_wipes_are_merged_into_the_next_generation(tmp_p
 
 
 @pytest.mark.parametrize("down", [0, 1, 2])
+@pytest.mark.medium
 def test_without_all_three_copies_nothing_is_linked_or_evicted(tmp_path: Path, down: int) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(4, 10)
@@ -160,6 +162,7 @@ def test_a_cold_node_that_garbles_a_file_is_noticed_before_the_link(tmp_path: Pa
 
 
 @pytest.mark.parametrize("down", [0, 1, 2])
+@pytest.mark.medium
 def test_a_run_goes_on_without_any_one_storage_replica(tmp_path: Path, down: int) -> None:
     async def body(world: SinkWorld) -> None:
         world.load(6, 10)

@@ -71,6 +71,7 @@ def test_concurrent_writes_share_fsyncs(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.medium
 def test_a_restarted_group_has_everything_that_was_acknowledged(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:

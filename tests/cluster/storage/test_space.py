@@ -304,6 +304,7 @@ def test_a_compaction_waits_for_room_and_goes_on_after_a_restart(tmp_path: Path)
     asyncio.run(scenario())
 
 
+@pytest.mark.medium
 def test_a_purge_of_an_idle_node_ends_although_a_get_has_overlapped_its_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

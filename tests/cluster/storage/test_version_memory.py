@@ -122,6 +122,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.medium
 def test_two_processes_never_have_one_memory(tmp_path: Path, shared: Path) -> None:
     identity = node(tmp_path)
     path = shared / file_name(identity)

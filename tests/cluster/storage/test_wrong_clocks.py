@@ -65,6 +65,7 @@ async def write_on_a_thawed_machine(cluster: ClockedCluster) -> None:
     await asyncio.sleep(HEARD_S)
 
 
+@pytest.mark.medium
 def test_a_write_with_a_stale_time_keeps_its_timeline(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.append("alice", b"first")
@@ -157,6 +158,7 @@ def test_ordinary_stops_need_no_confirmation(tmp_path: Path, stopped: int, hours
     play(tmp_path, steps, retention=retention)
 
 
+@pytest.mark.medium
 def test_a_restart_while_all_clocks_are_behind_dates_no_write_back(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.set_all_clocks(-26 * YEAR_US)

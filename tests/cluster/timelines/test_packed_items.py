@@ -37,6 +37,7 @@ def test_items_come_back_as_they_were_packed(items: list[Item]) -> None:
 
 
 @given(st.lists(st.lists(ITEMS, max_size=6), max_size=6))
+@pytest.mark.medium
 def test_pages_that_were_joined_of_packed_items_arrive_as_items(pages: list[list[Item]]) -> None:
     parts = [part for page in pages for part in (array_head(len(page)), *packed(page))]
     count = len(pages)

@@ -597,6 +597,7 @@ def test_a_folder_that_can_not_be_written_is_told_in_one_line(tmp_path: Path, co
     assert_one_error_line(done, 1, "/proc/timetier", "No such file")
 
 
+@pytest.mark.medium
 def test_a_wrong_configuration_names_file_field_and_remedy(tmp_path: Path) -> None:
     (tmp_path / "bad.yaml").write_text("buckets: 1000\n")
     done = offline(tmp_path).run("up", "--config", "bad.yaml")

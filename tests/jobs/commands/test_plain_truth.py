@@ -81,6 +81,7 @@ def test_a_folder_named_list_still_gets_its_backup(run: Run, tmp_path: Path) -> 
     assert (tmp_path / "list/one/manifest.json").exists()
 
 
+@pytest.mark.medium
 def test_a_deletion_says_each_time_what_was_there(store: timetier.LocalStore, run: Run) -> None:
     store.table("t").put_many([("alice", at, b"x") for at in range(1, 7)])
     for what in ("Alice --all", "Alice --all", "alice 9", "alice --before 1", "alice --keep-last 6"):

@@ -74,6 +74,7 @@ def test_what_is_no_time_is_an_error_of_usage(run: Run, line: str) -> None:
 
 
 @pytest.mark.parametrize("bound", [f"--before {DAY_S * 10**9}", f"--after {DAY_S}"])
+@pytest.mark.medium
 def test_delete_asks_about_a_bound_in_another_unit(tiers: TiersInThread, run: Run, bound: str) -> None:
     table = tiers.table()
     for options, typed, status in (

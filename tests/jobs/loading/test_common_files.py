@@ -404,6 +404,7 @@ def test_periods_without_a_simple_length_are_refused(tmp_path: Path) -> None:
         {"user": {str(at): "ada" * 20 for at in range(20_000)}, "at": {str(at): at for at in range(20_000)}},
     ],
 )
+@pytest.mark.medium
 def test_records_by_column_or_key_are_refused_with_the_way_out(tmp_path: Path, document: Any, indent: int) -> None:
     path = tmp_path / "rows.json"
     path.write_text(json.dumps(document, indent=indent))

@@ -94,6 +94,7 @@ def test_a_bad_csv_record_is_rejected_and_the_rest_is_loaded(tmp_path: Path) -> 
     assert loaded.rejects[0]["record"] == "a,2,x"
 
 
+@pytest.mark.medium
 def test_a_type_that_changes_within_a_csv_file_does_not_end_the_load(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     lines = [f"a,{number},x,{number if number < 30_000 else 'text'}\n" for number in range(40_000)]

@@ -72,6 +72,7 @@ STEPS: dict[str, Callable[[Write], bool]] = {
 }
 
 
+@pytest.mark.medium
 def test_after_a_reset_readers_and_watchers_see_new_items(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)
@@ -90,6 +91,7 @@ def test_after_a_reset_readers_and_watchers_see_new_items(tmp_path: Path) -> Non
     play(tmp_path, steps, retention=YEAR_US, window=100 * YEAR_US)
 
 
+@pytest.mark.medium
 def test_a_dropped_table_has_no_horizon_in_the_future(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)
@@ -151,6 +153,7 @@ def test_a_replica_that_lags_behind_a_reset_keeps_new_rows(tmp_path: Path) -> No
     play(tmp_path, steps, retention=YEAR_US)
 
 
+@pytest.mark.medium
 def test_a_horizon_is_not_lowered_while_a_replica_lacks_the_hold(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)

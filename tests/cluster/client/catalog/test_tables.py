@@ -29,6 +29,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(main(), 300))
 
 
+@pytest.mark.medium
 def test_tables_are_listed_with_about_what_they_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(tiers: ThreeTiers) -> None:
         other = tiers.store.table("other")
@@ -127,6 +128,7 @@ def test_figures_that_include_hidden_cold_rows_are_not_exact(tmp_path: Path, cha
     run(tmp_path, body)
 
 
+@pytest.mark.medium
 def test_an_estimate_leaves_out_blocks_that_are_deleted_as_a_whole(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await tiers.table.put_many([("alice", OLD + n, b"x") for n in range(1_000)])

@@ -234,6 +234,7 @@ def test_tasks_work_on_several_owners_at_once_but_never_twice_on_one() -> None:
     asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
 
 
+@pytest.mark.medium
 def test_the_key_of_a_change_makes_its_effect_happen_once(store: timetier.Store) -> None:
     questions, answers = store.table("t", values="text"), store.table("answers", values="text")
     questions.append("room", "first?")
@@ -341,6 +342,7 @@ def test_a_group_that_comes_back_after_a_weekend_is_told_only_what_has_changed(
     assert {given[1] for given in told} == {b"owner-1"}
 
 
+@pytest.mark.medium
 def test_an_erased_owner_is_told_and_then_no_state_of_the_group_has_its_name(local: timetier.LocalStore) -> None:
     table = local.table("t")
     table.append("secret-name", b"secret value")
@@ -456,6 +458,7 @@ def test_the_share_of_a_paused_process_moves_on_and_it_cannot_move_a_position_ba
         assert values_by_owner(drain(consumer, 1)) == {"a": [b"4"]}
 
 
+@pytest.mark.medium
 def test_an_idle_worker_waits_and_is_woken(
     store: timetier.Store, local: timetier.LocalStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -480,6 +483,7 @@ def test_an_idle_worker_waits_and_is_woken(
 # ------------------------------------------------------------ operators, and wrong input
 
 
+@pytest.mark.medium
 def test_a_reset_reaches_a_running_worker_and_gives_new_keys(store: timetier.Store, local: timetier.Store) -> None:
     table = store.table("t")
     table.append("a", b"1")
@@ -496,6 +500,7 @@ def test_a_reset_reaches_a_running_worker_and_gives_new_keys(store: timetier.Sto
         assert values_by_owner(drain(consumer, 1)) == {"a": [b"3"]}
 
 
+@pytest.mark.medium
 def test_a_group_goes_with_its_table(store: timetier.Store, local: timetier.LocalStore, caplog: Any) -> None:
     table = store.table("t")
     table.append_many([("a", b"1"), ("b", b"1")])

@@ -95,6 +95,7 @@ def test_a_writer_that_is_taken_for_dead_at_any_step_leaves_all_or_nothing(tmp_p
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_a_fence_for_another_upload_disturbs_neither_writers_nor_watches(tmp_path):
     async def steps(cluster):
         async with cluster.table.watch("x", timeout_s=10_000) as watch:
@@ -147,6 +148,7 @@ def test_a_put_if_absent_ends_although_the_log_is_shorter_than_its_upload(tmp_pa
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_large_writes_and_pops_with_a_key_are_repeated_across_sinks(tmp_path):
     async def steps(cluster):
         table = cluster.table
@@ -163,6 +165,7 @@ def test_large_writes_and_pops_with_a_key_are_repeated_across_sinks(tmp_path):
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_a_purge_finds_parts_that_the_first_replica_has_not_heard_of(tmp_path):
     async def steps(cluster):
         await cluster.table.put("x", 1, VALUE)
@@ -293,6 +296,7 @@ def test_on_full_disks_a_long_manifest_is_rewritten_as_one_of_the_stores_own_rec
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_an_error_of_one_timeline_is_raised_after_the_others_are_collected(tmp_path, monkeypatch):
     owners, failed = [f"film{number}" for number in range(4)], list[bytes]()
     collect_timeline = Collector._collect_timeline

@@ -101,6 +101,7 @@ async def check_place(cluster: ClockedCluster, place: Appended) -> None:
 
 
 @pytest.mark.parametrize("key", [None, "key"])
+@pytest.mark.medium
 def test_a_retried_batch_with_a_copy_keeps_the_parts_of_its_append(tmp_path: Path, key: str | None) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         batch = Batch[bytes]().put(1, b"copied", id=append_id(1, 0, 1)).append(VALUE)
@@ -242,6 +243,7 @@ def test_a_reset_that_ends_at_any_step_of_a_collection_leaves_all_or_nothing(tmp
     play(tmp_path, steps, retention=YEAR_US)
 
 
+@pytest.mark.medium
 def test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         for name in cluster.names:

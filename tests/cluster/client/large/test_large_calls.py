@@ -68,6 +68,7 @@ def test_every_read_gives_whole_values_in_both_tiers(tmp_path):
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_appends_and_batches_are_one_version_and_keep_last_counts_items(tmp_path):
     async def steps(cluster):
         table = cluster.table
@@ -126,6 +127,7 @@ def test_a_batch_takes_256_mib_however_it_is_divided(tmp_path, count):
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_many_timelines_share_a_call_beyond_the_size_of_an_entry(tmp_path):
     async def steps(cluster):
         assert await cluster.table.put_many([(f"o{n}", 1, bytes(MIB)) for n in range(18)]) == [1] * 18
@@ -134,6 +136,7 @@ def test_many_timelines_share_a_call_beyond_the_size_of_an_entry(tmp_path):
     play(tmp_path, steps)
 
 
+@pytest.mark.medium
 def test_uploads_end_beside_writers_that_never_pause(tmp_path):
     async def steps(cluster):
         uploads = asyncio.gather(*[cluster.table.put("x", n, B) for n in range(3)])

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from random import Random
 
+import pytest
 from support import virtual_time
 from timetier.cluster.client.transport.congestion_window import CongestionWindow, cost_of
 from timetier.cluster.client.transport.lanes import Lane, LaneLimits
@@ -76,6 +77,7 @@ def test_results_of_pieces_keep_their_order_whatever_order_they_come_in() -> Non
     virtual_time.run(scenario())
 
 
+@pytest.mark.medium
 def test_a_slow_store_ends_no_call_and_a_silent_one_ends_them_all_at_the_time_out() -> None:
     async def scenario() -> None:
         silent = False

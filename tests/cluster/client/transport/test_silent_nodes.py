@@ -100,6 +100,7 @@ def test_a_node_that_is_there_but_slow_keeps_its_read() -> None:
     assert len(virtual_time.run(scenario())) == 1
 
 
+@pytest.mark.medium
 def test_calls_succeed_where_every_node_takes_seconds_even_for_a_ping() -> None:
     async def scenario() -> None:
         topology = make_topology()

@@ -43,6 +43,7 @@ def test_the_advice_names_the_versions_that_the_package_allows() -> None:
 
 
 @pytest.mark.parametrize(("kind", "name"), [(web.RequestHandler, "_messages"), (aiohttp.StreamReader, "_size")])
+@pytest.mark.medium
 def test_a_gateway_does_not_start_without_a_name(
     kind: Any, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,6 +71,7 @@ NAMES = [b"a/b", b"%", b"%2F", b"a+b", b"a b", b".", b"..", b"-", b"\0", b"\xff\
 
 
 @pytest.mark.parametrize("name", [*NAMES, "é".encode(), b"\xed\xa0\x80"], ids=lambda name: repr(name[:8]))
+@pytest.mark.medium
 def test_any_bytes_are_an_owner_an_id_and_a_value(gateway: ServedGateway, name: bytes) -> None:
     quoted = quote(name, safe="")
     assert gateway.request("PUT", f"{T}/owners/{quoted}/items/5?id={quoted}", name).json == {"version": 1}

@@ -36,6 +36,7 @@ def append(gateway: ServedGateway, owner: bytes, *values: bytes) -> Reply:
 
 
 @pytest.mark.parametrize("way", ["put", "append", "batch-put", "batch-append"])
+@pytest.mark.medium
 def test_every_write_takes_them_and_every_read_gives_them(gateway: ServedGateway, way: str) -> None:
     items = [{"timestamp": str(at), "value_json": value} for at, value in enumerate(reversed(VALUES))]
     owner, path = {"owner": way}, f"{T}/owners/{way}"
@@ -80,6 +81,7 @@ def test_what_could_not_be_read_as_json_is_refused(gateway: ServedGateway) -> No
     assert gateway.tiers.table().count("bad") == 0
 
 
+@pytest.mark.medium
 def test_a_long_body_is_stored_whole_or_refused(gateway: ServedGateway) -> None:
     value = b'{"value":"%b"}' % (b"x" * 1_000_000)
     assert append(gateway, b"long", *[value] * 34).json["limit"] == 32 * MIB

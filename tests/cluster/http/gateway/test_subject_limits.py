@@ -73,6 +73,7 @@ def test_a_token_cannot_raise_the_rate_of_the_gateway() -> None:
         limits.check_rate("a", 0.0, 1_000)
 
 
+@pytest.mark.medium
 def test_uploads_and_downloads_wait_for_the_rate(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     """The pauses are recorded and left out, so the subject gets further behind with each piece."""
     pauses, sleep, rate = [], asyncio.sleep, 64 << 10

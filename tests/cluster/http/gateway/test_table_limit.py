@@ -47,6 +47,7 @@ def fill(tiers: TiersInThread, *names: str) -> None:
     until(lambda: all(len(its) == len(names) for its in stored(tiers)))
 
 
+@pytest.mark.medium
 def test_gateways_that_race_create_no_more_than_the_limit(tiers: TiersInThread) -> None:
     with gateway_of(tiers, max_tables=5) as a, gateway_of(tiers, max_tables=5) as b, ThreadPoolExecutor(16) as pool:
         names = [f"new-{n}" for n in range(16)]

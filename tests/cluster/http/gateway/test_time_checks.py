@@ -136,6 +136,7 @@ def test_the_refusal_outlasts_a_retention_that_has_expired_such_times(
 
 
 @pytest.mark.parametrize("way", WRITES)
+@pytest.mark.medium
 def test_other_doubts_are_warnings_in_every_response(gateway: ServedGateway, way: str) -> None:
     writer = Writer(gateway, way, "t")
     assert warnings_in(writer.write(NOW_MS)) == warnings_in(writer.write(NOW_MS + 1)) == ["other_unit"]
@@ -161,6 +162,7 @@ def test_a_request_that_is_written_in_part_has_its_warnings(gateway: ServedGatew
 
 
 @pytest.mark.parametrize("way", WRITES)
+@pytest.mark.medium
 def test_tokens_and_tables_bound_the_times(gateway: ServedGateway, way: str) -> None:
     by_token = Writer(gateway, way, "t", gateway.new_token(max_ahead_s=2 * 86_400.0, max_behind_s=4 * 86_400.0))
     by_table = Writer(gateway, way, "bounded")

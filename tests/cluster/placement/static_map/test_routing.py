@@ -40,6 +40,7 @@ def assert_even(counts: Counter[Any], parts: int) -> None:
 
 
 @pytest.mark.parametrize("storage_groups", [1, 2, 7, 1_000])
+@pytest.mark.medium
 def test_every_bucket_goes_to_the_group_that_the_static_map_names_in_each_tier(storage_groups: int) -> None:
     routing = Routing(topology(storage_groups=storage_groups, cold_groups=5))
     static = load_map(131_072)

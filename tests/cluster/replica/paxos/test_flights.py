@@ -157,6 +157,7 @@ def test_votes_for_a_flight_and_for_an_entry_of_it_count_together() -> None:
 
 
 @pytest.mark.parametrize("lost", [Accepts, AcceptedAll, ChosenAll])
+@pytest.mark.medium
 def test_what_gets_lost_is_made_up_for(lost: type) -> None:
     group = ScriptedGroup(5)
     timelines = owned_by(0)

@@ -152,6 +152,7 @@ def test_another_peer_takes_over_from_a_sender_that_has_failed():
 
 
 @pytest.mark.parametrize("steps", range(4, 100, 6))
+@pytest.mark.medium
 def test_a_crash_leaves_the_old_rows_or_the_new_ones(steps):
     group = with_one_behind(20, seed=steps)
     states = {10: group.rows(THIRD), 20: group.rows(FIRST)}

@@ -45,6 +45,7 @@ def told(group: ReplicaGroup, table: bytes) -> tuple[dict[bytes, bytes], int]:
 
 
 @pytest.mark.parametrize(("budget", "page"), [(500, 100), (1, 100), (7, 3), (500, 1)])
+@pytest.mark.medium
 def test_they_are_those_of_its_timelines_among_all(monkeypatch: pytest.MonkeyPatch, budget: int, page: int) -> None:
     monkeypatch.setattr(digests, "LOOKS_PER_ANSWER", budget)
     monkeypatch.setattr(digests, "TIMELINES_PER_ANSWER", page)

@@ -67,6 +67,7 @@ def test_both_ways_give_the_same_answers(monkeypatch: pytest.MonkeyPatch, seed: 
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.medium
 def test_lookups_by_version_find_the_same_item_as_a_scan(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng, group, writes = random.Random(seed), ReplicaGroup(seed), 60
     monkeypatch.setattr(Replica, "run_maintenance", lambda *_: False)  # hidden rows stay

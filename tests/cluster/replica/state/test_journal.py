@@ -71,6 +71,7 @@ def trim(group: ReplicaGroup) -> None:
 
 
 @pytest.mark.parametrize("count", [10, 400])
+@pytest.mark.medium
 def test_a_comparison_costs_the_changes_since_the_last_one_however_many_timelines_there_are(count: int) -> None:
     group = ReplicaGroup(1)
     timelines = names(count)
@@ -87,6 +88,7 @@ def test_a_comparison_costs_the_changes_since_the_last_one_however_many_timeline
 
 
 @pytest.mark.parametrize("count", [10, 400])
+@pytest.mark.medium
 def test_a_replica_that_was_away_compares_what_has_changed_meanwhile(count: int) -> None:
     group = ReplicaGroup(2)
     timelines = names(count)
@@ -199,6 +201,7 @@ def rows_read_at_a_start(count: int) -> int:
     return engine.rows_read
 
 
+@pytest.mark.medium
 def test_a_start_reads_as_many_rows_however_many_timelines_there_are() -> None:
     few, many = rows_read_at_a_start(20), rows_read_at_a_start(500)
     assert many <= few + 60, "the timelines that were written in the last moments"

@@ -63,6 +63,7 @@ def rows_read_by_another_scan(timelines: int) -> int:
     return engine.rows_read
 
 
+@pytest.mark.medium
 def test_planning_unchanged_buckets_reads_as_many_rows_however_many_timelines_there_are() -> None:
     few, many = rows_read_by_another_scan(20), rows_read_by_another_scan(500)
     assert many <= few + BUCKETS

@@ -21,6 +21,7 @@ def start(engine):
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.medium
 def test_the_engine_behaves_like_a_dictionary(seed):
     random, engine, model, filled = Random(seed), MemoryEngine(), dict[bytes, bytes](), []
     core, staging = start(engine)

@@ -16,6 +16,7 @@ from timetier.cluster.scripting.effects import CallFailed
 LARGE = 3
 
 
+@pytest.mark.medium
 def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
