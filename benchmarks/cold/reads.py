@@ -259,7 +259,7 @@ async def measure(
             sink_table,
             seed,
             cpu=lambda: cpu_by_part(tiers),
-            file_reads=lambda: file_reads(tiers["cold"]),
+            file_reads=FileReads(tiers["cold"]).count,
         )
         about = await reads.prepare(blocks, rows)
         memory = await reads.in_memory(200)
@@ -278,13 +278,24 @@ async def measure(
     }
 
 
-def file_reads(pids: list[int]) -> int:
-    """Return how many system calls of processes read from files, as counted by the kernel; sockets do not count."""
-    total = 0
-    for pid in pids:
-        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-        total += next(int(line.split()[1]) for line in lines if line.startswith("syscr:"))
-    return total
+class FileReads:
+    """Counts the system calls by which cold nodes read from their files, as the kernel does; sockets do not count."""
+
+    def __init__(self, pids: list[int]) -> None:
+        self._pids = pids
+        self._by_thread: dict[Path, int] = {}
+        self._total = 0
+
+    def count(self) -> int:
+        """Return the number so far. Call it between any two requests."""
+        for pid in self._pids:
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                calls = int((thread / "io").read_text().partition("syscr:")[2].split()[0])
+                # A disk's thread reads its own statistics in /proc before and after its task: see `WaitTimes`.
+                of_statistics = 0 if thread.name == str(pid) else 2
+                self._total += max(0, calls - self._by_thread.get(thread, 0) - of_statistics)
+                self._by_thread[thread] = calls
+        return self._total
 
 
 def _spread(times: list[float]) -> dict[str, float]:
