@@ -25,14 +25,13 @@ GATE: Plan = [
         _PROGRAMS,
         Step("shared-ray", _pytest("shared_ray and not soak"), after=_INSTALLED),
         Step("own-ray", _pytest("own_ray and not soak")),
-        Step("chaos", _pytest("chaos")),
+        Step("chaos", _pytest("chaos"), after=("without-c",)),  # it would starve tests that run in real time
     ],
-    [  # all else that runs in real time
+    [  # the other tests that run in real time
         _ENVIRONMENT,
         Step("lint", "ruff check .; ruff format --check .; lint-imports --no-cache"),
         Step("quick", "pytest -qx --file-durations=10"),  # the README's command, which must pass without the extra docs
         _MANUAL,
-        Step("demo", "run_the_demo"),
         Step("lowest", "test_the_lowest_versions"),
         Step("long", _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"), _INSTALLED),
         Step(
@@ -40,9 +39,10 @@ GATE: Plan = [
             "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
         ),
     ],
-    [  # what mostly waits, and what only computes and so can take the CPU time that the others leave
+    [  # the rest; what only computes comes last, and takes the CPU time that the others leave
         Step("types", 'mypy --cache-dir "$work/mypy"', after=("environment",)),
         Step("machines", "python -m tests.machines", after=_INSTALLED),
+        Step("demo", "run_the_demo"),
         Step("client", "bash .ci/client"),
         Step("simulated", _pytest("long and simulated and not soak"), niceness=_LOW),
         Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_LOWER),

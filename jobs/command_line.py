@@ -81,7 +81,7 @@ def main(arguments: list[str] | None = None) -> None:
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, _end)  # the default action would leave running what a command has started
     status = run_command(commands, arguments)
-    gc.freeze()  # else Python's exit scans all objects of Ray and Arrow: a fifth of a short command's CPU time
+    gc.freeze()  # else Python's exit scans all objects of Ray and Arrow: an eighth of a short command's CPU time
     sys.exit(status)
 
 

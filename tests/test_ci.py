@@ -53,7 +53,7 @@ def test_any_error_fails_its_step_and_the_run(tmp_path: Path, command: str) -> N
 
 
 def test_a_failure_stops_the_other_lanes_which_clean_up_and_leave_no_process(tmp_path: Path) -> None:
-    endless = f"trap 'touch cleaned' EXIT; {DAEMON}; touch runs; while true; do sleep 0.05; done"
+    endless = f"trap 'touch cleaned; exit' INT; {DAEMON}; touch runs; while true; do sleep 0.05; done"
     found = run_lanes(tmp_path, [("endless", endless)], [("red", "until [[ -e runs ]]; do sleep 0.05; done; false")])
     assert found[:2] == (1, {"red": "FAILED", "endless": "stopped"})
     assert (tmp_path / "cleaned").exists()

@@ -6,6 +6,7 @@ That each bug is found is shown by `python -m tests.simulation --planted`.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -67,16 +68,20 @@ def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, re
 
 
 RUN_AS_CONTROLS = {bug.plans for bug in BUGS if not bug.schedule}  # by `--planted`, without their bug
-SEEDS = [(name, 0) for name in PLANS if name not in RUN_AS_CONTROLS]
-FURTHER_SEEDS = [pytest.param(name, seed, marks=pytest.mark.soak) for name in PLANS for seed in (1, 2, 3)]
+FEW_OPERATIONS = {"owners": 4, "large values": 5}  # and so more seeds
+FIRST = [pytest.param(name, [0], 0, id=name) for name in PLANS if name not in RUN_AS_CONTROLS]
+FURTHER = [
+    pytest.param(name, range(1, FEW_OPERATIONS.get(name, 3) + 1), 100, id=f"further {name}", marks=pytest.mark.soak)
+    for name in PLANS
+]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "seed"), [*SEEDS, *FURTHER_SEEDS])
-def test_a_plan_violates_nothing(name: str, seed: int) -> None:
-    outcome = run_plan(PLANS[name](seed))
-    assert not outcome.violations
-    assert outcome.operations
+@pytest.mark.parametrize(("name", "seeds", "operations"), [*FIRST, *FURTHER])
+def test_a_plan_violates_nothing(name: str, seeds: Sequence[int], operations: int) -> None:
+    outcomes = [run_plan(PLANS[name](seed)) for seed in seeds]
+    assert not [violation for outcome in outcomes for violation in outcome.violations]
+    assert sum(outcome.operations for outcome in outcomes) > operations
 
 
 # ---------------------------------------------------------------- what counts as found
