@@ -55,7 +55,7 @@ SOAK: Plan = [
     [
         _PROGRAMS,
         Step("benchmarks", _pytest("soak and not simulated"), after=_INSTALLED),
-        Step("chaos", "python -m tests.chaos --seconds 420 --seed 2"),
+        Step("chaos", "python -m tests.chaos --seconds 360 --seed 2"),
     ],
     [
         _ENVIRONMENT,

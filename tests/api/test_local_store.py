@@ -9,9 +9,13 @@ from collections.abc import Callable, Coroutine, Iterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import timetier
+from support.waiting import TIMEOUT_S, until
+from timetier.cluster.messages import AskClock
+from timetier.cluster.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
 
@@ -62,6 +66,8 @@ class LocalChecked(Checked):
         self.store = self.direct = timetier.local(self._folder / f"store-{self._clusters}", config=CONFIG)
         self.client = self.store._store
         self.cluster.topology = self.client.view.routing.topology
+        # Days that were skipped since the node last stored its time look like a long stop, which an operator confirms.
+        self.store.run(self.client.carrier.call("storage-0-0", AskClock(confirm=True), TIMEOUT_S))
 
     def _run(self, work: Coroutine[Any, Any, Any] | None) -> Any:
         return None if work is None else self.store.run(work)
@@ -122,3 +128,14 @@ def test_random_steps(api: LocalChecked, seed: int) -> None:
         print(step)
         take: Callable[..., object] = getattr(api, step.method)
         take(*step.arguments, **step.options)
+
+
+@pytest.mark.medium
+def test_the_store_closes_before_it_has_stored_the_skipped_days(api: LocalChecked) -> None:
+    api.put("expiring", "a", START_S * 1_000, b"v")
+    with mock.patch.object(ClockMonitor, "save", autospec=True, side_effect=ClockMonitor.save) as save:
+        until(lambda: save.call_count > 1, "the node stores its time")
+        save.side_effect = None
+        api.pass_days(12)
+        api.restart()
+    api.sink("expiring")
