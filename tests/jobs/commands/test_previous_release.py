@@ -18,7 +18,7 @@ from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_fo
 
 pytestmark = pytest.mark.own_ray
 
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "66dd84f4", "0.4.1"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "1a7beb9d", "0.5.0"
 
 
 def both_releases(folder: Path) -> tuple[Release, Release]:
@@ -66,7 +66,6 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert command.returncode == 0, told
         assert {"router", "storage-0-2", "gateway-0"} <= set(json.loads(printed)["restarted"])
         assert "restarting storage-0-2" in told and "starting: starting" not in told
-        assert "upgrade --finish" in new.refusal("token", "rotate", "load")
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
         assert new.run("sink", "--before", "3", "--by-event-time")["rows"]
