@@ -131,15 +131,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A node is much slower than its peers, so its group has no redundancy left
+          summary: A node is much slower than its peers, or has a slow disk
           description: >-
             `timetier status` names the node, and whether its disk, its processors or its network are the cause. Calls
-            go round it, but have to wait for it if a second node of its group fails.
+            go round one such node, but have to wait if a second node of its group is slow or fails.
 
       - alert: TimeTierSlowDisk
         expr: >-
           max by (node) (min_over_time({__name__=~"ray_timetier_disk_write_delay_s(_1)?", tier="storage"}[2m])) > 0.1
           or max by (node) (min_over_time({__name__=~"ray_timetier_disk_read_delay_s(_1)?"}[2m])) > 0.1
+          or max by (node) (min_over_time({__name__=~"ray_timetier_disk_latency_s(_1)?"}[2m])) > 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -147,6 +148,16 @@ groups:
           description: >-
             `timetier status` names its folder. Calls go round one such node of a group, which then has no redundancy
             left. If all nodes are named, their disks are too slow for the load.
+
+      - alert: TimeTierDiskHangs
+        expr: max by (node) (min_over_time({__name__=~"ray_timetier_disk_hangs(_1)?"}[2m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} hangs"
+          description: >-
+            `timetier status` names its folder. Look at that disk and its mount with `dmesg`. A restart does not help,
+            and the node goes on by itself when the disk does.
 
       - alert: TimeTierSlow
         expr: >-

@@ -48,20 +48,22 @@ def restart_cluster(
     nodes: Sequence[str] = (),
     config: Config | None = None,
     undo: bool = False,
+    force: bool = False,
     timeout_s: float = 600.0,
     tell: Callable[[str], None] = lambda text: None,
 ) -> dict[str, list[str]]:
     """Restart nodes and gateways, by default all. Return those `restarted`, the keys `changed`, and those `older`.
 
     `config` replaces the configuration; `undo` returns to the one before. Nodes that have it already are then left
-    alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress.
+    alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress. `force`: also
+    stop a node whose group has no redundancy.
 
     Raises ConfigError or InvalidRequest before anything has changed. Raises Unavailable when no further node may go,
     or one does not come back.
     """
     router = running_router(namespace)
     with change_lock(namespace):
-        restart = RollingRestart(namespace, router, timeout_s, tell)
+        restart = RollingRestart(namespace, router, timeout_s, tell, force=force)
         try:
             return restart.run(nodes, config, undo=undo)
         finally:
@@ -91,8 +93,11 @@ class RollingRestart:
 
     way_back = "the former configuration with `timetier restart --undo`"
 
-    def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self, namespace: str, router: Any, timeout_s: float, tell: Callable[[str], None], *, force: bool
+    ) -> None:
         self._namespace = namespace
+        self._force = force
         self._router = router
         self._timeout_s = timeout_s
         self._tell = tell
@@ -192,12 +197,14 @@ class RollingRestart:
         return renewed
 
     def _refuse_sole_replicas(self) -> None:
+        if self._force:
+            return
         for tier, replicas in (("storage", self._config.storage.replicas), ("cold", self._config.cold.replicas)):
             for name in self._pending:
                 if replicas == 1 and name.startswith(tier) and self._states[name]["state"] in SERVING_STATES:
                     raise ConfigError(
                         f"{tier}.replicas = 1: no other node can serve while {name} restarts: run `timetier down`, "
-                        "then `timetier up`"
+                        "then `timetier up`, or accept failing calls with --force"
                     )
 
     def _why_not_begin(self) -> str:
@@ -205,7 +212,7 @@ class RollingRestart:
         self._look()
         excused = [name for name in self._pending if why_not_serving(self._states[name])]
         for name in self._pending:
-            if why := why_not_now(name, self._states, self._topology, excused):
+            if why := why_not_now(name, self._states, self._topology, excused, force=self._force):
                 return f"{name} can't be restarted: {why}"
         return ""
 
@@ -277,7 +284,7 @@ class RollingRestart:
         sink_run = call_actor(self._router, "hold_sink", HOLD_S)
         reasons = []
         for name in in_order(self._pending, self._states):
-            why = why_not_now(name, self._states, self._topology)
+            why = why_not_now(name, self._states, self._topology, force=self._force)
             if sink_run and tier_of(name) != "cache" and self._states[name]["state"] in SERVING_STATES:
                 why = why or f"the sink run {sink_run} needs it"
             if not why:

@@ -8,6 +8,7 @@ from ...cluster.node_names import NodeName, group_of, is_node, tier_of
 from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.nodes import NodeStatus, is_node_status
+from ..monitoring.slow_nodes import why_slower
 from ..runtime.names import AWAY, SERVING, SERVING_STATES
 
 _TIERS = ("cache", "cold", "storage")  # a configuration that fails does least harm in the first
@@ -37,10 +38,18 @@ def why_not_serving(state: ActorStatus) -> str:
     return ""
 
 
-def why_not_now(name: str, states: Mapping[str, NodeStatus], topology: Topology, excused: Collection[str] = ()) -> str:
+def why_not_now(
+    name: str,
+    states: Mapping[str, NodeStatus],
+    topology: Topology,
+    excused: Collection[str] = (),
+    *,
+    force: bool = False,
+) -> str:
     """Return why a node must not be restarted now, "" if it may.
 
-    `states`: read after `topology`. `excused`: nodes whose state does not count.
+    `states`: read after `topology`. `excused`: nodes whose state does not count. `force`: nor does that of peers
+    that are down or slow; those that are about to be ready are still waited for.
     """
     own = states[name]
     if own["state"] == AWAY:
@@ -55,22 +64,37 @@ def why_not_now(name: str, states: Mapping[str, NodeStatus], topology: Topology,
         return "buckets move between storage groups: let `timetier scale` finish, or roll it back"
     if topology.cold_growth is not None and topology.cold_growth.is_under_way and not topology.cold_growth.paused:
         return "blocks move between cold groups: let `timetier scale` finish, or pause it"
-    for peer in states:
-        if peer != name and is_node(peer) and group_of(peer) == group_of(name) and peer not in excused:
-            # A peer can't complete its comparison while this node is silent.
-            why = _why_not_relied_on(
-                states[peer], topology, has_compared=own["state"] == "unreachable" or bool(excused)
-            )
-            if why:
-                return f"its group needs {peer}, which {why}"
+    unfit = _unfit_peers(name, states)
+    # A peer can't complete its comparison while another node is silent.
+    has_compared = own["state"] == "unreachable" or bool(excused or unfit)
+    for peer in _peers(name, states):
+        if peer in excused or (force and peer in unfit):
+            continue
+        if peer in unfit:
+            return f"its group needs {peer}, which {unfit[peer]} (--force goes ahead, and calls may fail)"
+        if why := _why_not_ready(states[peer], topology, has_compared=has_compared):
+            return f"its group needs {peer}, which {why}"
     return ""
 
 
-def _why_not_relied_on(state: NodeStatus, topology: Topology, *, has_compared: bool) -> str:
-    if why := why_not_serving(state):
-        return why
-    if state.get("quarantine"):
-        return "has timelines in quarantine"
+def _unfit_peers(name: str, states: Mapping[str, NodeStatus]) -> dict[str, str]:
+    """Return the other replicas of a node's group that can't stand in for it, each with the reason."""
+    peers, found = _peers(name, states), {}
+    for peer in peers:
+        if why := why_not_serving(states[peer]):
+            found[peer] = why
+        elif states[peer].get("quarantine"):
+            found[peer] = "has timelines in quarantine"
+        elif why := why_slower(states[peer], states[name], [states[one] for one in (name, *peers)]):
+            found[peer] = f"is slow: {why}"
+    return found
+
+
+def _peers(name: str, names: Iterable[str]) -> list[str]:
+    return [peer for peer in names if peer != name and is_node(peer) and group_of(peer) == group_of(name)]
+
+
+def _why_not_ready(state: NodeStatus, topology: Topology, *, has_compared: bool) -> str:
     known = topology.addresses.get(state["node"])
     listens = state["address"]["unix_path"], state["address"]["tcp_host"], state["address"]["tcp_port"]
     if known is None or (known.unix_path, known.tcp_host, known.tcp_port) != listens:

@@ -72,7 +72,12 @@ class FinishResult(TypedDict):
 
 
 def upgrade_cluster(
-    namespace: str = "timetier", *, undo: bool = False, timeout_s: float = 600.0, tell: Tell = lambda text: None
+    namespace: str = "timetier",
+    *,
+    undo: bool = False,
+    force: bool = False,
+    timeout_s: float = 600.0,
+    tell: Tell = lambda text: None,
 ) -> UpgradeResult:
     """Move all actors to the environment of this process, or with `undo` to the one before the upgrade.
 
@@ -86,7 +91,7 @@ def upgrade_cluster(
         tell(f"checking {goal.python} on every machine")
         check_environment(goal, current_topology(router).cluster_version, timeout_s)
         try:
-            restarted = _Upgrade(namespace, router, timeout_s, tell, goal).roll()
+            restarted = _Upgrade(namespace, router, timeout_s, tell, goal, force=force).roll()
         finally:
             with contextlib.suppress(TimeTierError):  # the hold expires anyway
                 call_actor(find_actor(ROUTER, namespace) or router, "hold_sink", 0.0, timeout_s=STOP_S)
@@ -186,8 +191,10 @@ class _Upgrade(RollingRestart):
 
     way_back = "the former release with `timetier upgrade --undo`"
 
-    def __init__(self, namespace: str, router: Any, timeout_s: float, tell: Tell, goal: Environment) -> None:
-        super().__init__(namespace, router, timeout_s, tell)
+    def __init__(
+        self, namespace: str, router: Any, timeout_s: float, tell: Tell, goal: Environment, *, force: bool
+    ) -> None:
+        super().__init__(namespace, router, timeout_s, tell, force=force)
         self._goal = goal
         self._facts: dict[str, ActorProcess] = {}
 

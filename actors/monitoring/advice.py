@@ -4,15 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ...cluster.node_names import tier_of
 from ...cluster.status.actors import ActorStatus
+from ...cluster.status.nodes import is_node_status
+from ...cluster.status.storage import STALLED
 from .availability import Group, works
 
+FOR_SLOW_NODE = "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again."
+FOR_SLOW_DISK = (
+    'See with "iostat -x" whether other programs use that disk, or its volume is throttled. Raise its limits, or move '
+    "the data to faster disks. A restart does not help."
+)
+FOR_HUNG_DISK = (
+    'Look at that disk and its mount ("dmesg"): a restart does not help, and work goes on by itself when the disk does.'
+)
+_FOR_FAILED_DISKS = 'Bring these disks back, or replace them: see "timetier disk".'
+_TO_REPLACE = {
+    "storage": " Or replace it: on an empty folder, a replica copies its data from its peers, if they work.",
+    "cold": ' Or replace it: see "timetier disk".',
+}
 _BY_STATE = {
     "unreachable": (
         "Ray restarts a process that has ended, within a minute, but not one that hangs. If this lasts longer, run "
         '"timetier up"; if that does not help, read its log, and kill the process.'
     ),
-    "stalled": "Repair or replace that disk. On an empty folder, the replica copies its data from its peers.",
+    "stalled": FOR_HUNG_DISK,
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
     "away": "Start a machine of this zone; the node follows by itself.",
@@ -30,6 +46,10 @@ _FOR_OTHER_TROUBLE = "Check the store, and the network between it and the cold n
 
 
 def actor_advice(actor: ActorStatus) -> str:
+    if actor["state"] == STALLED:
+        return FOR_HUNG_DISK + _TO_REPLACE.get(tier_of(actor["node"]), "")
+    if is_node_status(actor) and any(disk["state"] == "failed" for disk in actor.get("disks", ())):
+        return _FOR_FAILED_DISKS
     return _BY_STATE.get(actor["state"], "")
 
 
@@ -45,7 +65,7 @@ def cold_advice(group: Group) -> str:
     """Return the advice for the worst of what the nodes of a cold group lack."""
     disks = [disk for node in group.nodes for disk in node.get("disks", ())]
     if any(disk["state"] == "failed" for disk in disks):
-        return 'Bring these disks back, or replace them: see "timetier disk".'
+        return _FOR_FAILED_DISKS
     if states := [node["state"] for node in group.nodes if not works(node)]:
         needs = "the sink too" if group.url else "the sink all of them"
         return f"Reads need one of its nodes, {needs}. {_BY_STATE.get(states[0], '')}".strip()

@@ -28,7 +28,7 @@ from ...cluster.status.storage import STALLED
 from ...cluster.support.formatting import count, duration
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
 from ..runtime.names import SERVING, SERVING_STATES, STARTING
-from .advice import actor_advice, cold_advice, store_advice
+from .advice import FOR_HUNG_DISK, actor_advice, cold_advice, store_advice
 from .availability import (
     COLD_ROOM_BYTES,
     Group,
@@ -41,7 +41,7 @@ from .availability import (
     usable_disks,
     works,
 )
-from .slow_nodes import slow_node_alarms
+from .slow_nodes import slow_disk, slow_node_alarms
 from .task_alarms import erasure_alarms, explains_waits, task_alarms
 
 _NICENESS_REMEDY = "start Ray without `nice`, and with RAY_worker_niceness=0 in its environment, on every machine"
@@ -115,7 +115,8 @@ class Rule(NamedTuple):
 def _blocked_storage_groups(reports: _Reports) -> _Alarms:
     for group in reports.groups:
         if group.tier == "storage" and (why := _why_blocked(group)):
-            yield group.name, why
+            is_stalled = any(node["state"] == STALLED for node in group.nodes)
+            yield (group.name, why, FOR_HUNG_DISK) if is_stalled else (group.name, why)
 
 
 def _blocked_cold_groups(reports: _Reports) -> _Alarms:
@@ -216,14 +217,20 @@ def _single_nodes(reports: _Reports) -> _Alarms:
         is_stalled = node["state"] == STALLED
         is_unsaid = is_stalled or not own
         if node["node"] not in explained and (not node.get("takes_writes", True) or (not works(node) and is_unsaid)):
-            text = _describe(node) + f". Storage group {number} has no redundancy left" * is_stalled
+            text = _describe(node) + f". Storage group {number} has no redundancy left" * (
+                is_stalled and tier == "storage"
+            )
             yield node["node"], text, actor_advice(node)
         for alarm in (*own, *node.get("quarantine", ())):
             yield node["node"], alarm, actor_advice(node)
 
 
 def _slow_nodes(reports: _Reports) -> _Alarms:
-    return ((f"slow {node}", alarm) for group in reports.groups for node, alarm in slow_node_alarms(group))
+    for group in reports.groups:
+        for node, alarm, advice in slow_node_alarms(group):
+            yield f"slow {node}", alarm, advice
+    if found := slow_disk(reports.router):
+        yield f"slow {reports.router['node']}", f"{found.cause}. Changes to the cluster wait for it", found.advice
 
 
 def _consumers(reports: _Reports) -> _Alarms:
@@ -267,11 +274,7 @@ RULES = (
     Rule("backup", _backups, "Until a backup succeeds, a restore loses everything since the last one."),
     Rule("autoscaler", _autoscaler),
     Rule("node", _single_nodes),
-    Rule(
-        "slow",
-        _slow_nodes,
-        "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again.",
-    ),
+    Rule("slow", _slow_nodes),
     Rule("erasure", _erasure, 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.'),
     Rule("task", _tasks, '"timetier logs" has the traceback; if a restart does not help, report it as a bug.'),
     Rule("move", _paused_moves, '"timetier scale resume" continues it, "timetier scale roll-back" undoes it.'),

@@ -6,7 +6,10 @@ from ...cluster.admin.tiers import Survey, TableTiers
 from ...cluster.node_names import tier_of
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.nodes import disk_latencies
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
+from ...cluster.status.storage import STALLED
+from ...cluster.support.disk_probes import why_hung
 from ...cluster.timelines.ages import AGES_S
 from ..runtime.metrics import TaggedGauges
 from ..runtime.names import SERVING_STATES
@@ -24,6 +27,9 @@ class ClusterMetrics(TaggedGauges):
         actors: list[ActorStatus] = [status["router"], *status["nodes"], *status.get("gateways", ())]
         names = [(actor["node"], float(actor["state"] in SERVING_STATES)) for actor in actors]
         self.put("serves", [({"tier": tier_of(name), "node": name}, serves) for name, serves in names])
+        latencies = [({"node": actor["node"]}, disk_latencies(actor).values()) for actor in actors]
+        self.put("disk_latency_s", [(tags, max(seconds)) for tags, seconds in latencies if seconds])
+        self.put("disk_hangs", [({"node": actor["node"]}, float(_has_hung_disk(actor))) for actor in actors])
         self.put("alarms", [({"kind": kind}, count) for kind, count in count_by_kind(status["alarms"]).items()])
         failing = {outage["fails"]: len(outage["actors"]) for outage in status.get("outages", ())}
         self.put("outages", [({"fails": fails}, failing.get(fails, 0)) for fails in FAILURES])
@@ -51,6 +57,10 @@ class ClusterMetrics(TaggedGauges):
         """Remove the status metrics after a failed poll. Missing values raise an alert, but stale values would not."""
         for name in self.values.keys() - {"tier_bytes_bucket"}:
             del self.values[name]
+
+
+def _has_hung_disk(actor: ActorStatus) -> bool:
+    return actor["state"] == STALLED or any(map(why_hung, actor.get("disk_probes", ())))
 
 
 def _bytes_of(tiers: TableTiers, tier: str) -> list[int]:

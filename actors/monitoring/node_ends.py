@@ -57,6 +57,15 @@ def node_ends(namespace: str) -> dict[str, Restarts]:
     }
 
 
+def actor_machines(namespace: str) -> dict[str, str]:
+    """Return the id of the Ray node of each actor that has a process. Empty if Ray does not respond. Blocks."""
+
+    def read(namespace: str) -> dict[str, str]:  # nested, as in `node_ends`
+        return {actor.name: actor.worker.node_id for actor in named_actors(namespace, "ALIVE")}
+
+    return _ask(read, namespace) or {}
+
+
 def revive_stranded(namespace: str) -> None:
     """Call `restart_stranded` in a way that also works over `ray://`."""
     _ask(restart_stranded, namespace)

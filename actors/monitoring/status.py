@@ -9,6 +9,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, cast
 
 import ray
@@ -17,7 +18,7 @@ from ...cluster.cold_placement import name_of
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError
-from ...cluster.node_names import tier_of
+from ...cluster.node_names import is_node, tier_of
 from ...cluster.placement.cold_rebalancing import describe_cold
 from ...cluster.placement.rebalancing import describe, moving_buckets
 from ...cluster.placement.routing import Routing
@@ -25,9 +26,10 @@ from ...cluster.placement.topology import Topology
 from ...cluster.status.actors import ActorStatus, NamedProcess, ProcessFacts
 from ...cluster.status.cluster import ClusterStatus, GroupStore
 from ...cluster.status.gateways import GatewayStatus
-from ...cluster.status.nodes import NodeStatus
+from ...cluster.status.nodes import NodeStatus, is_node_status
 from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
+from ...cluster.status.storage import STALLED
 from ...cluster.version import check_version, needs_outage
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from ..router.stub import decode_topology
@@ -47,6 +49,7 @@ from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of
 from .availability import absent_status, groups_of, outages_of
+from .frozen_disks import frozen_disks
 from .node_ends import node_ends
 from .versions import versions_of
 
@@ -54,17 +57,23 @@ STATUS_S = 10.0
 # The time-out for a node whose place has no Ray node. Only a process that has outlived its raylet could respond.
 _AWAY_S = 0.05
 _ASK_S = 2.0
+_SILENT = "no response"
 
 logger = logging.getLogger(__name__)
 
 
 def cluster_status(
-    namespace: str = "timetier", *, address: str | None = None, patience_s: float = STATUS_S
+    namespace: str = "timetier",
+    *,
+    address: str | None = None,
+    patience_s: float = STATUS_S,
+    data_dir: Path | None = None,
 ) -> ClusterStatus:
     """Ask all actors for their status, and derive the state, the alarms and the outages of the cluster.
 
-    An actor that does not respond within `patience_s` seconds is `unreachable`. A node whose zone or machine has no
-    live Ray node is `away`. If the Router does not respond, only running nodes are listed.
+    An actor that does not respond within `patience_s` seconds is `unreachable`, or `stalled` if its disk hangs. A node
+    whose zone or machine has no live Ray node is `away`. If the Router does not respond, only running nodes are listed.
+    `data_dir`: where to look for disks that hang if no actor is left to say where the data are.
 
     It works on a cluster of any earlier release, and of the next cluster version. Raises ConfigError for later ones.
     """
@@ -83,6 +92,7 @@ def cluster_status(
             topology, places = _layout(router, hello, patience_s)
             config = Config.of_running_cluster(call_actor(router, "config", timeout_s=patience_s))
             zones, follows_load = config.zones, config.cache.follows_load
+            data_dir = Path(config.data_dir)
         except TimeTierError:
             topology = None  # the Router's own status has the reason
     expected = [] if topology is None else topology.node_names()
@@ -93,6 +103,7 @@ def cluster_status(
     places |= gateways
     away = nodes_away(zones, places)
     states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, patience_s)
+    _name_frozen_disks(namespace, states, data_dir, patience_s)
     for name, ends in node_ends(namespace).items():
         if name in states:
             states[name] = {**states[name], **ends}
@@ -112,6 +123,17 @@ def cluster_status(
     others: list[NamedProcess] = [*(state for name, state in states.items() if name != ROUTER), *helping]
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
+
+
+def _name_frozen_disks(
+    namespace: str, states: Mapping[str, ActorStatus], data_dir: Path | None, patience_s: float
+) -> None:
+    """Change the state of the actors that are silent because of their disks."""
+    silent = [name for name in (ROUTER, *filter(is_node, states)) if states[name]["reason"].startswith(_SILENT)]
+    folders = (Path(one["folder"]).parent for one in states.values() if is_node_status(one) and "folder" in one)
+    if silent and (data_dir := next(folders, data_dir)):
+        for name, reason in frozen_disks(namespace, data_dir, silent, min(patience_s, STATUS_S)).items():
+            states[name].update({"state": STALLED, "reason": reason})
 
 
 def node_statuses(namespace: str, names: Iterable[str], away: Mapping[str, str] | None = None) -> dict[str, NodeStatus]:
@@ -226,7 +248,7 @@ def actor_statuses(
             found[name] = ray.get(pending[name], timeout=left_s)
         except ray.exceptions.RayError as error:
             late = isinstance(error, ray.exceptions.GetTimeoutError)
-            reason = f"no response within {patience_s:.0f} s" if late else root_cause(error)
+            reason = f"{_SILENT} within {patience_s:.0f} s" if late else root_cause(error)
             found[name] = {"node": name, "state": "unreachable", "reason": reason}
             if name in absent:
                 found[name] |= {"state": AWAY, "reason": absent[name]}

@@ -58,6 +58,7 @@ from ...cluster.service import Service, answer_ping
 from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.storage import STALLED
 from ...cluster.support.counters import Counters
+from ...cluster.support.disk_probes import DiskProbes, why_hung
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
@@ -142,6 +143,8 @@ class NodeActor:
         self._load: LoopLoad
         self._ping_s: dict[str, Callable[[], float]] = {}  # by peer
         self._last_status: NodeStatus | None = None
+        self._probes = DiskProbes()
+        self._probes.watch([str(self.folder)] * self.keeps_identity)
         self._router = RouterStub(spec.namespace)
         self._tasks = TaskRunner(spec.name)
         self._loop = new_event_loop()
@@ -190,8 +193,10 @@ class NodeActor:
         current = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), self._loop))
         try:
             while not (await asyncio.wait([current], timeout=_BLOCKED_S))[0]:
-                if self._last_status is not None and (reason := self._why_stalled()):
-                    return {**self._last_status, "state": STALLED, "reason": reason}
+                probes = self._probes.status()
+                reason = self._why_stalled() or "; ".join(filter(None, map(why_hung, probes)))
+                if self._last_status is not None and reason:
+                    return {**self._last_status, "state": STALLED, "reason": reason, "disk_probes": probes}
             return current.result()
         finally:
             current.cancel()
@@ -269,6 +274,7 @@ class NodeActor:
     async def _stop(self) -> None:
         self._state, self._reason = STOPPED, "the cluster was stopped"
         self._tasks.cancel()
+        self._probes.watch(())
         if self._server is not None:
             await self._server.stop()
             remove_socket_folder(Path(self._address.unix_path))
@@ -472,6 +478,7 @@ class NodeActor:
             "state": self._state,
             "reason": self._reason,
             "pid": os.getpid(),
+            "folder": str(self.folder),
             "niceness": os.getpriority(os.PRIO_PROCESS, 0),
             "rss_mb": resident_mb(),
             "budget_mb": budget_mb(self.tier, self.config),
@@ -492,12 +499,25 @@ class NodeActor:
                 status["state"], status["reason"] = inner.get("state", SERVING), inner.get("reason", "")
             added = {k: v for k, v in inner.items() if k not in status and k not in _REPORTED_BY_ACTOR}
             status.update(cast("NodeStatus", added))
+        self._add_probes(status)
         status["tasks"] = [*status.get("tasks", ()), *self._tasks.status()]
         status["latencies"] = self._latencies.read()
         status["slow_calls"] = self._slow_calls.read()
         status["figures"] = self._figures()
         self._last_status = status = with_process_facts(status)
         return status
+
+    def _add_probes(self, status: NodeStatus) -> None:
+        """Have the disks probed that a status shows in use, and add the results. If all hang, the node is stalled."""
+        if not self.keeps_identity or status["state"] in (STOPPED, REFUSED, "failed"):
+            self._probes.watch(())
+        elif "disks" in status:
+            self._probes.watch(disk["folder"] for disk in status["disks"] if disk["state"] == SERVING)
+        else:
+            self._probes.watch([str(self.folder)])
+        status["disk_probes"] = self._probes.status()
+        if status["state"] != STALLED and (hung := list(map(why_hung, status["disk_probes"]))) and all(hung):
+            status["state"], status["reason"] = STALLED, "; ".join(hung)
 
     def _figures(self) -> dict[str, float]:
         figures = self.counters.read()

@@ -31,6 +31,7 @@ from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.status.backups import BackupUpdate
 from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.sink_runs import RunState, SinkRun, StartedRun
+from ...cluster.support.disk_probes import DiskProbes
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, lost_environment, pinned_python
@@ -68,9 +69,11 @@ class Router:
         storage_access: type[StorageAccess] | None = None,
         copies: Callable[[Path], Copies] | None = None,
     ) -> None:
+        self._probes = DiskProbes()
         if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
             # Get a fair share of the CPU while Ray starts nodes: calls to moved buckets wait for this actor then.
             become_session_leader()
+            self._probes.watch([str(Path(data_dir) / ROUTER)])
         start_actor_log(data_dir, ROUTER, makes_folder=False)  # a cluster that is refused leaves no folder
         self._removals = Removals()
         self._startup = Startup(namespace, Path(data_dir), config, machines, storage_access, copies)
@@ -99,10 +102,13 @@ class Router:
         if startup.service is None:
             word = "starting" if startup.is_waiting else "refused"
             return with_process_facts(RouterStatus(node=ROUTER, state=word, reason=startup.reason))
-        return with_process_facts(startup.service.status())
+        status = startup.service.status()
+        status["disk_probes"] = self._probes.status()
+        return with_process_facts(status)
 
     async def stop(self) -> None:
         """Stop background tasks; the state is already on disk."""
+        self._probes.watch(())
         await self._startup.stop()
         logger.info("stopped")
         flush_log()

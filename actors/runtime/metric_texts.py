@@ -4,6 +4,8 @@ from __future__ import annotations
 
 _CLUSTER = {
     "serves": "1 if the node does its work, 0 if not: `timetier status` has the reason",
+    "disk_latency_s": "seconds that a flush, a read or a probe takes on the slowest disk of a node or the Router",
+    "disk_hangs": "1 if a disk of the node or the Router hangs, 0 if not",
     "alarms": "alarms of the cluster by kind, as `timetier status` prints them",
     "outages": "groups, or the Router, because of which calls fail, by what `fails`",
     "tier_bytes_bucket": "bytes in a tier of items up to an age of `le` seconds: one copy, estimated every hour",

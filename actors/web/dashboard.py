@@ -234,7 +234,10 @@ class Dashboard:
     async def _poll_status(self) -> float:
         """Ask the cluster for its status, and add it to the history. Return the pause until the next time."""
         try:
-            found = await asyncio.to_thread(cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S)
+            folder = Path(self._store.config.data_dir)
+            found = await asyncio.to_thread(
+                cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S, data_dir=folder
+            )
             topology = self._store.view.routing.topology
             if topology.growth is not None:
                 self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)

@@ -9,8 +9,9 @@ from ..node_names import NodeName, tier_of
 from ..status.actors import ActorStatus
 from ..status.cluster import ClusterStatus
 from ..status.gateways import is_gateway_status
-from ..status.nodes import NodeStatus, is_node_status
-from ..status.summary import STATES, WORKS, urls_of
+from ..status.nodes import NodeStatus, disk_latencies, is_node_status
+from ..status.storage import STALLED
+from ..status.summary import STATES, WORKS, has_alarm, urls_of
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
 from .history import HOUR, SPANS_S, History, NodeLoad
@@ -44,8 +45,8 @@ def overview(found: ClusterStatus, history: History, span: str, now_s: float) ->
     draw = _Charts(history, span, now_s).draw
     return {
         "work": _work_now(history),
-        "tiers": _map(found["nodes"], urls_of(found)),
-        "gateways": [{**one, "works": one["state"] in WORKS} for one in found.get("gateways", ())],
+        "tiers": _map(found),
+        "gateways": [_marked(one, found) for one in found.get("gateways", ())],
         "charts": [
             draw("Calls a second", rate, reads="reads_per_s", writes="writes_per_s", errors="errors_per_s"),
             draw("Items in these calls, a second", rate, read="items_read_per_s", written="items_written_per_s"),
@@ -53,6 +54,11 @@ def overview(found: ClusterStatus, history: History, span: str, now_s: float) ->
             draw("Duration of calls that write", milliseconds, p50="write_p50_s", p99="write_p99_s"),
         ],
     }
+
+
+def _marked(actor: ActorStatus, found: ClusterStatus) -> dict[str, object]:
+    """Return the status of an actor with what decides its mark."""
+    return {**actor, "works": actor["state"] in WORKS, "has_alarm": has_alarm(actor, found)}
 
 
 def _work_now(history: History) -> list[dict[str, str]]:
@@ -74,18 +80,18 @@ def _quantiles(p50_s: float | None, p99_s: float | None) -> str:
     return f"p50 {milliseconds(p50_s)}, p99 {milliseconds(p99_s)}"
 
 
-def _map(nodes: Sequence[NodeStatus], urls: Mapping[int, str]) -> list[dict[str, Any]]:
-    """Return the nodes by tier, group and zone, in the order in which a read meets them. `urls`: see `urls_of`."""
+def _map(found: ClusterStatus) -> list[dict[str, Any]]:
+    """Return the nodes by tier, group and zone, in the order in which a read meets them."""
     tiers = []
     for tier, name, what in _TIERS:
-        own = [node for node in nodes if tier_of(node["node"]) == tier]
+        own = [node for node in found["nodes"] if tier_of(node["node"]) == tier]
         zones = sorted({node.get("zone") or "" for node in own})
         groups: dict[int, dict[str, list[dict[str, object]]]] = {}
         for node in own:
             by_zone = groups.setdefault(NodeName.parse(node["node"]).group, {zone: [] for zone in zones})
-            by_zone[node.get("zone") or ""].append({**node, "works": node["state"] in WORKS})
+            by_zone[node.get("zone") or ""].append(_marked(node, found))
         rows = [(number, list(by_zone.values())) for number, by_zone in sorted(groups.items())]
-        text = what.format(cold=_cold_places(sorted(groups), urls))
+        text = what.format(cold=_cold_places(sorted(groups), urls_of(found)))
         shown = {"name": name, "tier": tier, "what": text, "free": _least_free(own)}
         tiers.append({**shown, "zones": zones if any(zones) else [], "groups": rows})
     return tiers
@@ -150,11 +156,11 @@ def nodes(
     return {
         "nodes": [
             {
-                **node,
-                "works": node["state"] in WORKS,
+                **_marked(node, found),
                 "means": "" if node.get("tier") == "gateway" else STATES.get(node["state"], ""),  # it has no data
                 "doing": _doing(node),
                 "disks": _disks(node, on_disk.get(node["node"])) if is_node_status(node) else [],
+                "disk_latencies": _latencies(node),
                 "log": logs.get(node["node"], ""),
                 "work": _work(loads.get(node["node"])),
             }
@@ -187,6 +193,15 @@ def _disks(node: NodeStatus, nbytes: int | None) -> list[dict[str, str]]:
         }
         for disk in node.get("disks", ())
     ]
+
+
+def _latencies(actor: ActorStatus) -> list[str]:
+    """Say for each disk of an actor how long an access takes."""
+    if actor["state"] == STALLED:
+        return ["hangs"]
+    disks = actor.get("disks", []) if is_node_status(actor) else []
+    names = {disk["folder"]: f"disk {disk['disk']}: " for disk in disks if len(disks) > 1}
+    return [names.get(folder, "") + milliseconds(took_s) for folder, took_s in disk_latencies(actor).items() if took_s]
 
 
 def _doing(node: ActorStatus) -> str:

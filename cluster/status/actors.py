@@ -55,6 +55,15 @@ class NamedProcess(ProcessFacts):
     node: str  # such as "router", "storage-0-2" or "gateway-0"
 
 
+class DiskProbe(TypedDict):
+    """How long a disk takes for one block; see `support/disk_probes.py`."""
+
+    folder: str
+    last_s: float  # the longest access of the last probe
+    least_s: float  # the same of the quickest of the last three
+    hanging_s: float  # the age of an access that has not returned; 0 if there is none
+
+
 class ActorStatus(NamedProcess, Restarts, total=False):
     """The status of any actor.
 
@@ -66,6 +75,7 @@ class ActorStatus(NamedProcess, Restarts, total=False):
     reason: Required[str]  # what keeps it from doing all its work, or ""
     pid: int
     figures: dict[str, float]  # counters and gauges, by name
+    disk_probes: list[DiskProbe]  # of the Router, and of nodes that have data; since 0.6
 
     # Only nodes and gateways have these.
     tier: str  # "cache", "storage", "cold" or "gateway"

@@ -1,6 +1,6 @@
 """The status of a node: what the service of its tier reports, and what the actor around the service adds."""
 
-from typing import Required, TypedDict, TypeGuard
+from typing import NotRequired, Required, TypedDict, TypeGuard
 
 from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
@@ -16,6 +16,7 @@ class DiskDelay(TypedDict):
     access: str  # "flushes", "reads" or "writes"
     seconds: float
     slow_for_s: float  # how long that has been 75 ms or more; 0 if it is less
+    latency_s: NotRequired[float]  # the median of the last five; 0 after ten seconds without any; since 0.6
 
 
 class ServiceStatus(TypedDict, total=False):
@@ -121,6 +122,7 @@ class NodeStatus(ActorStatus, CacheStatus, StorageStatus, ColdStatus, total=Fals
     Every node reports `epoch`, and every node with a data folder reports `incarnation` and `boot`.
     """
 
+    folder: str  # since 0.6
     niceness: int
     budget_mb: int  # the memory that its configuration allows
     loop: LoopTimes
@@ -138,6 +140,20 @@ class StartOutcome(ReleaseFacts):
     state: str
     reason: str
     cluster_id: str  # "" until the node has a topology
+
+
+def latency_of(delay: DiskDelay) -> float:
+    """Return the usual seconds of an access, also for a node of an earlier release."""
+    return delay.get("latency_s", delay["seconds"])
+
+
+def disk_latencies(actor: ActorStatus) -> dict[str, float]:
+    """Return, by folder, the seconds of the slowest kind of small access to each disk of an actor."""
+    found = {one["folder"]: max(one["last_s"], one["hanging_s"]) for one in actor.get("disk_probes", ())}
+    for delay in actor.get("disk_delays", ()) if is_node_status(actor) else ():
+        if delay["access"] != "writes":
+            found[delay["folder"]] = max(found.get(delay["folder"], 0.0), latency_of(delay))
+    return found
 
 
 def is_node_status(actor: ActorStatus) -> TypeGuard[NodeStatus]:

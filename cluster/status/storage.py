@@ -2,7 +2,7 @@
 
 from typing import NotRequired, TypedDict
 
-STALLED = "stalled"  # the state of a replica whose disk hangs
+STALLED = "stalled"  # the state of an actor whose disk hangs
 
 
 class CatchUpStatus(TypedDict):

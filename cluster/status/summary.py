@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from ..node_names import group_of
+from .actors import ActorStatus
 from .cluster import ClusterStatus
+from .nodes import is_node_status
 
 WORKS = frozenset({"serving", "voting"})  # states of nodes that do their work
 
@@ -34,6 +37,22 @@ _OUTAGES = {  # by what fails: in some groups, and in all
 def urls_of(found: ClusterStatus) -> dict[int, str]:
     """Return the URL of each cold group that is in an object store."""
     return {one["group"]: one["url"] for one in found.get("object_stores", ())}
+
+
+def has_alarm(actor: ActorStatus, found: ClusterStatus) -> bool:
+    """Return whether an alarm is about an actor, or about something that it is a part of."""
+    name = actor["node"]
+    subjects = {name, f"slow {name}", f"erasure {name}"}
+    if actor.get("lost_environment"):
+        subjects.add("environment")
+    if is_node_status(actor):
+        tier, group = group_of(name)
+        subjects |= {f"{tier} group {group}", f"erasure {tier}"}
+        if tier == "cold" and (url := urls_of(found).get(group)):
+            subjects.add(f"object store {url}")
+        if actor.get("niceness", 0) > 0:
+            subjects.add("processor")
+    return any(one["actor"] in subjects or one["actor"].startswith(f"task {name}/") for one in found.get("alarms", ()))
 
 
 def headline(found: ClusterStatus) -> str:

@@ -53,6 +53,13 @@ def drop_cached_pages(descriptor: int) -> None:
         fcntl.fcntl(descriptor, _fcntl.F_NOCACHE, 1)
 
 
+def open_unnamed(folder: str) -> int:
+    """Return a new file on the disk of a folder, which never has a name. macOS has nothing to replace this."""
+    if not hasattr(os, "O_TMPFILE"):
+        raise OSError(errno.ENOTSUP, "this system has no files without names")
+    return os.open(folder, os.O_RDWR | _os.O_TMPFILE, 0o600)
+
+
 def reserve(descriptor: int, size: int) -> None:
     """Fill an empty file with `size` zeros that have their place on the disk, so that it is safe to map it."""
     if hasattr(os, "posix_fallocate"):

@@ -18,6 +18,7 @@ STALL_S = 0.5
 STALLS_WITHIN_S = 25.0  # two stalls in this time are a pattern
 STALL_SHARE = 0.1  # of their length counts as the delay: the quick accesses between them hide them from the mean
 NOTABLE_S = 0.075  # a delay that may be worth an alarm
+LATEST, LATEST_S = 5, 10.0  # accesses that the latency is the median of, until there has been none for so long
 
 
 @dataclass(slots=True, eq=False)
@@ -84,8 +85,21 @@ class WaitTimes:
             self._notable_since = now
         return delay_s
 
+    def latency_s(self) -> float:
+        """Return what most of the latest accesses have taken, for people: unlike the delay, it ignores stalls."""
+        latest = list(self._recent.copy())[-LATEST:]
+        if len(latest) <= LATEST // 2 or latest[-1][0] < self._now() - LATEST_S:
+            return 0.0
+        return sorted(took_s for _, took_s in latest)[-1 - LATEST // 2]
+
     def status(self, folder: Path, access: str) -> DiskDelay:
         """Return the figures for the node's status. A delay has lasted while each look has found it notable."""
         delay_s, since = self.delay_s(), self._notable_since
         for_s = 0.0 if since is None else max(self._now() - since, self.hanging_s())
-        return {"folder": str(folder), "access": access, "seconds": round(delay_s, 6), "slow_for_s": round(for_s, 1)}
+        return {
+            "folder": str(folder),
+            "access": access,
+            "seconds": round(delay_s, 6),
+            "slow_for_s": round(for_s, 1),
+            "latency_s": round(self.latency_s(), 6),
+        }

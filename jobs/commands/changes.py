@@ -66,6 +66,7 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
     help="Configuration file (YAML) that replaces the running one.",
 )
 @click.option("--undo", is_flag=True, help="Return to the configuration before the last --config.")
+@click.option("--force", is_flag=True, help="Also stop nodes whose group has no redundancy. Calls may wait or fail.")
 @click.option(
     "--timeout",
     "timeout_s",
@@ -77,13 +78,13 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
 )
 @cluster_options
 def restart(
-    nodes: tuple[str, ...], config_file: Path | None, undo: bool, timeout_s: float, cluster: ClusterOptions
+    nodes: tuple[str, ...], config_file: Path | None, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions
 ) -> None:
     """Restart nodes one at a time, without an outage.
 
     Restarts the named nodes and gateways, or all. Each reads its certificates anew. A node goes only while the others
-    of its group serve, no data move and no sink runs. A gateway finishes its requests, and its port is then closed for
-    some seconds. If this is interrupted, run it again.
+    of its group serve and keep up, no data move and no sink runs. A gateway finishes its requests, and its port is then
+    closed for some seconds. If this is interrupted, run it again.
     """
     if undo and config_file is not None:
         raise click.UsageError("pass --config or --undo, not both")
@@ -98,7 +99,9 @@ def restart(
     from ...actors.control.restart import restart_cluster
     from ...cluster.config.changes import name_keys
 
-    found = restart_cluster(cluster.namespace, nodes=nodes, config=given, undo=undo, timeout_s=timeout_s, tell=_tell)
+    found = restart_cluster(
+        cluster.namespace, nodes=nodes, config=given, undo=undo, force=force, timeout_s=timeout_s, tell=_tell
+    )
     count = len(found["restarted"])
     lines = [f"restarted {count} node{'s' * (count != 1)}"]
     lines += [f"changed: {name_keys(found['changed'])}"] if found["changed"] else []

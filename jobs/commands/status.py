@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from concurrent.futures import Future
+from pathlib import Path
 
 import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
+from ...cluster.errors import Unavailable
 from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.actors import ActorStatus
-from ...cluster.status.cluster import ClusterStatus, UpgradeStatus
+from ...cluster.status.cluster import ClusterStatus, LocalHistory, UpgradeStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
-from ...cluster.status.summary import headline, urls_of
+from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, enter, one_line, require_cluster, show, table_of
@@ -25,6 +29,7 @@ from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
 from .sink import STARTED_BY
 
+_FOLDER_S = 10.0
 _SHOWN_RUNS = 5
 _SHOWN_ERROR_CHARS = 80
 _SEE_ALSO = "to see where data is stored, and why: `timetier tiers`, `timetier explain TABLE OWNER [TIMESTAMP]`"
@@ -41,9 +46,8 @@ def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
     last runs of the sink. The exit status is 0 if the Router and all nodes serve.
     """
     folder = cluster.data_dir or default_data_dir()
-    require_cluster(folder, cluster.address)
-    if cluster.address is None and find_local_ray(folder) is None:
-        history = local_history(folder)
+    has_ray, history = _read_folder(folder, cluster.address)
+    if not has_ray:
         no_actors: dict[str, object] = {"router": None, "nodes": [], "gateways": [], "versions": None}
         result = {"namespace": cluster.namespace, "state": "down", **no_actors, **history}
         show(result, not_running_text(folder, history), as_json=cluster.as_json)
@@ -51,11 +55,32 @@ def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
     enter(folder, cluster.address)
     from ...actors.monitoring.status import cluster_status
 
-    found = cluster_status(cluster.namespace)
-    if cluster.address is None:
-        found = {**found, **local_history(folder)}
+    found: ClusterStatus = {**cluster_status(cluster.namespace, data_dir=folder), **history}
     show(found, status_text(found, figures=figures, tasks=tasks), as_json=cluster.as_json)
     return 0 if found["state"] == "serving" else 1
+
+
+def _read_folder(folder: Path, address: str | None) -> tuple[bool, LocalHistory]:
+    """Return whether there is a Ray to ask, and the history of a local one. Raises Unavailable if the disk hangs."""
+    found: Future[tuple[bool, LocalHistory]] = Future()
+
+    def read() -> None:
+        try:
+            require_cluster(folder, address)
+            found.set_result(
+                (find_local_ray(folder) is not None, local_history(folder)) if address is None else (True, {})
+            )
+        except Exception as error:
+            found.set_exception(error)
+
+    threading.Thread(target=read, daemon=True).start()
+    try:
+        return found.result(_FOLDER_S)
+    except TimeoutError:
+        raise Unavailable(
+            f"the disk of {folder} hangs: a read has not returned for {formatting.duration(_FOLDER_S)}: look at that "
+            "disk and its mount (`dmesg`)"
+        ) from None
 
 
 def headline_and_alarms(found: ClusterStatus) -> list[str]:
@@ -81,6 +106,9 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
     actors: list[ActorStatus] = [found["router"], *found["nodes"], *gateways]
     headings = ["actor", "state", "pid", "version", "reason"]
     rows = [[actor["node"], *(str(actor.get(field, "")) for field in headings[1:])] for actor in actors]
+    for row, actor in zip(rows, actors, strict=True):
+        if not row[-1] and actor["state"] in WORKS and has_alarm(actor, found):
+            row[-1] = "see the alarms above"
     if any(actor.get("zone") for actor in actors):
         headings.insert(1, "zone")
         for row, actor in zip(rows, actors, strict=True):

@@ -11,6 +11,7 @@ from .common import ClusterOptions, cluster_options, note, show
 @click.command()
 @click.option("--finish", is_flag=True, help="Allow the new release's formats and keys. This can't be undone.")
 @click.option("--undo", is_flag=True, help="Return to the release before the upgrade.")
+@click.option("--force", is_flag=True, help="Also stop nodes whose group has no redundancy. Calls may wait or fail.")
 @click.option(
     "--timeout",
     "timeout_s",
@@ -21,7 +22,7 @@ from .common import ClusterOptions, cluster_options, note, show
     help="How long to wait for each step, such as until a node may go, or until it serves.",
 )
 @cluster_options
-def upgrade(finish: bool, undo: bool, timeout_s: float, cluster: ClusterOptions) -> None:
+def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions) -> None:
     """Move the cluster to this release, without an outage.
 
     Install the new release in an environment beside the old one, at the same path on every machine, and run its
@@ -30,6 +31,8 @@ def upgrade(finish: bool, undo: bool, timeout_s: float, cluster: ClusterOptions)
     """
     if finish and undo:
         raise click.UsageError("pass --finish or --undo, not both")
+    if finish and force:
+        raise click.UsageError("--finish stops no node, and can't be forced")
     cluster.enter()
     from ...actors.control.upgrade import finish_upgrade, upgrade_cluster
 
@@ -41,7 +44,7 @@ def upgrade(finish: bool, undo: bool, timeout_s: float, cluster: ClusterOptions)
         text = f"the upgrade to timetier {done['version']} is finished: cluster version {done['cluster_version']}"
         show(done, text, as_json=cluster.as_json)
         return
-    found = upgrade_cluster(cluster.namespace, undo=undo, timeout_s=timeout_s, tell=tell)
+    found = upgrade_cluster(cluster.namespace, undo=undo, force=force, timeout_s=timeout_s, tell=tell)
     restarted = formatting.count(len(found["restarted"]), "actor")
     text = f"restarted {restarted}; the cluster runs timetier {found['version']} from {found['python']}"
     if found["restarted"] and not undo:

@@ -134,6 +134,21 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="TimeTierObjectStore"}', value: 1}]
 
+  - name: an idle disk is slow, and another one hangs
+    interval: 30s
+    input_series:
+      - {series: 'ray_timetier_serves{node="router"}', values: 1x30}
+      - {series: 'ray_timetier_disk_latency_s{node="cold-0-0"}', values: 2x30}
+      - {series: 'ray_timetier_disk_latency_s{node="cold-0-1"}', values: 0.02x30}
+      - {series: 'ray_timetier_disk_hangs{node="cold-0-0"}', values: 0x30}
+      - {series: 'ray_timetier_disk_hangs{node="router"}', values: 1x30}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="TimeTierDiskHangs", node="router"}', value: 1}
+          - {labels: '{alertname="TimeTierSlowDisk", node="cold-0-0"}', value: 1}
+
   - name: the flushes of one replica are slow, and the long writes of a cold node are not held against it
     interval: 30s
     input_series:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
-from support.statuses import actor_status, said
+from support.statuses import actor_status, probed, said
 from timetier.actors.monitoring.alarms import alarms_of, count_by_kind, state_of
+from timetier.cluster.support.wait_times import WaitTimes
 
 NAMES = [f"storage-0-{number}" for number in range(3)]
 ROUTER = actor_status("router")
@@ -29,8 +31,64 @@ def test_a_slow_disk_is_named() -> None:
     assert count_by_kind(alarms)["slow"] == 1
 
 
-def test_no_node_is_named_if_all_are_slow_or_one_has_only_just_become_so() -> None:
-    assert alarms_of(ROUTER, with_flushes(0.2, 0.3, 0.25)) == []
+@pytest.mark.parametrize(
+    ("seconds", "replicas", "effect"),
+    [
+        ((2.0, 2.0, 2.0), 3, "Calls wait, since 3 of the 3 replicas of storage group 0 are slow"),
+        ((2.0, 2.0, 0.001), 3, "Calls wait, since 2 of the 3 replicas of storage group 0 are slow"),
+        ((2.0, 0.0, 0.0), 1, "Calls wait for it"),
+    ],
+)
+def test_a_slow_disk_is_named_whatever_its_peers_do(seconds: tuple[float, ...], replicas: int, effect: str) -> None:
+    text = f"the disk of /data has been slow for 9 seconds: flushes take 2,000 ms. {effect}"
+    alarms = alarms_of(ROUTER, with_flushes(*seconds)[:replicas])
+    assert said(alarms) == [(f"slow {name}", text) for name in NAMES[: seconds.count(2.0)]]
+
+
+@pytest.mark.parametrize("name", ["storage-0-0", "cold-0-0", "router"])
+def test_an_idle_disk_is_named_by_its_probes(name: str) -> None:
+    def alarms(probes: list[Any]) -> str:
+        actor = actor_status(name, disk_probes=probes)
+        return str(said(alarms_of(actor, []) if name == "router" else alarms_of(ROUTER, [actor])))
+
+    assert "the disk of /data is slow" in alarms(probed(0.6))
+    assert "the disk of /data hangs" in alarms(probed(0.001, hanging_s=11.0))
+    assert alarms(probed(0.001, last_s=3.0)) == "[]"
+
+
+@pytest.mark.parametrize(
+    ("node", "access", "pattern", "waiting", "is_named"),
+    [
+        ("storage-0-0", "reads", [1.0], 0.0, True),
+        ("cold-0-0", "reads", [1.0], 0.0, True),
+        ("cold-0-0", "writes", [1.0], 0.0, False),
+        ("storage-0-0", "flushes", [1.0], 0.99, False),
+        ("storage-0-0", "flushes", [0.001, 0.001, 0.001, 3.0], 0.0, False),
+    ],
+)
+def test_slow_reads_count_but_not_large_writes_waits_for_a_processor_or_hiccups(
+    node: str, access: str, pattern: list[float], waiting: float, is_named: bool
+) -> None:
+    now = [0.0]
+    times = WaitTimes(lambda: now[0], lambda: waiting * now[0])
+
+    def has_alarm() -> bool:
+        return bool(alarms_of(ROUTER, [actor_status(node, disk_delays=[times.status(Path("/data"), access)])]))
+
+    found = []
+    for seconds in pattern * 10:
+        wait = times.begin()
+        now[0] += seconds
+        times.end(wait)
+        found.append(has_alarm())
+    assert any(found) == found[-1] == is_named
+    now[0] += 11
+    assert not has_alarm()
+
+
+def test_no_disk_is_named_if_it_is_a_little_slow_has_only_just_become_so_or_processors_are_short() -> None:
+    assert alarms_of(ROUTER, with_flushes(0.1, 0.15, 0.1)) == []
+    assert alarms_of(ROUTER, [node | {"lacks_cpu": True} for node in with_flushes(0.3, 0.3, 0.3)]) == []
     assert alarms_of(ROUTER, with_flushes(0.001, 0.3, 0.002, for_s=1.0)) == []
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from support.statuses import actor_status, status_with
+from support.statuses import actor_status, alarm_about, probed, status_with
 from timetier.cluster.admin.disk_use import DiskUse
 from timetier.cluster.admin.explanation import AGREES, ErasureView, Explanation, ReplicaView, WindowView
 from timetier.cluster.admin.tiers import Survey, TableTiers
@@ -23,6 +23,7 @@ from timetier.cluster.dashboard.timeline import timeline
 from timetier.cluster.status.backups import LoggedBackup
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.summary import headline
+from timetier.jobs.commands.status import status_text
 
 NASTY = "<script>alert(1)</script> \x1b[31m \u202e \"'&"
 CONFIG = Config(default_table=TableConfig())
@@ -133,6 +134,43 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
         assert "<script>alert" not in page
         assert "&lt;script&gt;" in page
         assert not re.search("[\x00-\x08\x0b-\x1f\u202a-\u202e]", page)
+
+
+@pytest.mark.medium
+def test_nothing_that_an_alarm_is_about_has_a_tick() -> None:
+    renderer, storage = Renderer(), ["storage-0-0", "storage-0-1", "storage-0-2"]
+    concerned = {
+        **dict.fromkeys(("storage-0-1", "slow storage-0-1", "erasure storage-0-1", "task storage-0-1/x"), storage[1:2]),
+        **{one: ["cold-0-0"] for one in ("cold group 0", "erasure cold", "object store s3://b")},
+        **dict.fromkeys(("processor", "environment"), storage[:1]),
+        "storage group 0": storage,
+        "sink": [],
+    }
+    for subject, names in concerned.items():
+        found = cluster(alarms=[alarm_about(subject, "trouble")], object_stores=[{"group": 0, "url": "s3://b"}])
+        found["nodes"][0] |= {"niceness": 5, "lost_environment": "gone"}
+        found["router"]["runs"] = [{"run": "r", "state": "succeeded"}]
+        page = renderer.render("nodes.html", frame(found, **nodes(found, {}, {}, {})))
+        assert [name for name, row in re.findall(r'(?s)<tr id="(.*?)">(.*?)</tr>', page) if "✓" not in row] == names
+        page = renderer.render("overview.html", frame(found, **overview(found, History(), HOUR, 0.0), data={}, next={}))
+        assert re.findall(r'class="node bad" href="nodes#(.*?)"', page) == names
+        content = jobs(found, [], {"state": "none"}, {"state": "none"}, 0.0)
+        page = renderer.render("jobs.html", frame(found, **content, is_well=False))
+        assert ("✓" not in page) == (subject in ("sink", "erasure cold"))
+        assert re.findall(r"(?m)^(\S+) .*see the alarms", status_text(found)) == names
+
+
+def test_each_disk_has_its_latency() -> None:
+    found = cluster()
+    found["router"]["disk_probes"] = found["nodes"][0]["disk_probes"] = probed(0.002)
+    found["nodes"][0]["disk_delays"] = [{"folder": "/data", "access": "flushes", "seconds": 2.0, "slow_for_s": 9.0}]
+    found["nodes"][1]["state"] = "stalled"
+    disks = [{"disk": n, "folder": f"/{n}", "state": "serving", "bytes": 0, "free_bytes": 0} for n in range(2)]
+    probes = probed(0.008, folder="/0") + probed(0.3, folder="/1")
+    found["nodes"][4] = actor_status("cold-0-0", disks=disks, disk_probes=probes)
+    page = Renderer().render("nodes.html", frame(found, **nodes(found, {}, {}, {})))
+    cells = [re.findall(r">([^<]+)</span>", cell) for cell in re.findall(r'"disk latency">(.*?)</td>', page)]
+    assert cells == [["2 ms"], ["2 s"], ["hangs"], [], [], ["disk 0: 8 ms", "disk 1: 300 ms"]]
 
 
 def test_tiers_are_told_by_age_and_with_their_costs() -> None:

@@ -14,6 +14,11 @@ def actor_status(name: str, /, state: str = "serving", **fields: Any) -> Any:
     return {"node": name, "state": state, "reason": "", **fields}
 
 
+def probed(seconds: float, **fields: Any) -> list[Any]:
+    """Return the `disk_probes` of an actor whose one disk has taken so long lately."""
+    return [{"folder": "/data", "last_s": seconds, "least_s": seconds, "hanging_s": 0.0, **fields}]
+
+
 def alarm_about(actor: str, text: str, kind: str = "node", advice: str = "") -> Alarm:
     return {"actor": actor, "alarm": text, "kind": kind, "advice": advice}
 

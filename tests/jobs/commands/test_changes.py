@@ -8,6 +8,7 @@ import io
 import json
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -182,6 +183,30 @@ def test_a_configuration_that_fails_stops_at_the_first_node_and_is_undone(folder
     status, output = run("restart", "--undo", "--json")
     assert json.loads(output) == {"restarted": ["storage-0-1"], "changed": ["storage.disk_reserve_mb"], "older": []}
     assert run("config", "show")[1] == shown
+
+
+@contextlib.contextmanager
+def slow_flushes(pid: int, seconds: int) -> Iterator[None]:
+    rules = ["-e", "trace=fdatasync", "-e", f"inject=fdatasync:delay_enter={seconds * 1_000_000}"]
+    with subprocess.Popen(["strace", "-f", "-qq", "-o", os.devnull, *rules, "-p", str(pid)]) as tracer:
+        try:
+            yield
+        finally:
+            tracer.kill()
+
+
+def test_idle_disks_that_are_slow_or_hang_are_named_and_a_healthy_peer_goes_only_by_force(folder: Path) -> None:
+    def is_named(text: str) -> bool:
+        return any(f"the disk of {folder}/data/{text}" in one["alarm"] for one in cluster_status(NAMESPACE)["alarms"])
+
+    before = nodes("pid")
+    with slow_flushes(before["storage-0-1"], 1), slow_flushes(before["cold-0-1"], 1_000):
+        until(lambda: nodes("state")["cold-0-1"] == "stalled", "the hang is found")
+        until(lambda: is_named("storage-0-1") and is_named("cold-0-1"), "both are named")
+        assert "needs storage-0-1, which is slow" in run("restart", "storage-0-0", "--timeout", "3")[1]
+        assert run("restart", "cold-0-0", "--force")[0] == 0
+    assert [name for name, pid in nodes("pid").items() if pid != before[name]] == ["cold-0-0"]
+    until(lambda: cluster_status(NAMESPACE)["state"] == "serving", "the disk goes on")
 
 
 def test_a_rotation_survives_a_crash_and_a_silent_node_and_then_the_old_secret_opens_nothing(
