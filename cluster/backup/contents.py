@@ -1,4 +1,4 @@
-"""Tells which backups a folder has, and which tables and owners are in them. All functions block."""
+"""Tells which backups a folder has, and which tables are in them. All functions block."""
 
 from __future__ import annotations
 
@@ -55,11 +55,6 @@ def _listed(target: Target, name: str) -> ListedBackup:
     except (Corrupt, InvalidRequest) as error:
         listed.state, listed.problem = DAMAGED, error.message
     return listed
-
-
-def tables_of_owner(target: Target, manifest: Manifest, owner: bytes) -> list[str]:
-    """Return the tables in which an owner has a timeline, even an empty one. Raises Corrupt, Unavailable."""
-    return sorted({table for table, other, _ in _timelines(target, manifest) if other == owner})
 
 
 def latest_with_items(target: Target, like: Manifest, table: str, owner: bytes | None) -> Manifest | None:

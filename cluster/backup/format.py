@@ -33,6 +33,7 @@ from .target import BackupFile
 FORMAT = 3  # 2 had no large values, whose heads its readers would take for values; 1 had no deleted spans
 MANIFEST = "manifest.json"
 COLD_FOLDER = "cold"
+WRITER_PREFIX = "writer."  # of the files of `writer.py`
 COPIED, REFERENCED = "copied", "referenced"
 RENUMBERED = -1  # as `first_cold_groups`: no cluster has this shape, so every restore rewrites the links
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,79}")

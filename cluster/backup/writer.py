@@ -14,6 +14,7 @@ from ..scripting.drive import drive
 from ..scripting.view import View
 from ..sink.ownership import folders_token
 from ..sink.settings import SinkSettings
+from .format import WRITER_PREFIX
 from .leases import cluster_tag
 from .target import Target
 
@@ -21,7 +22,7 @@ from .target import Target
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
     token = (await drive(folders_token(view, SinkSettings()), carrier)).encode()
-    file = f"writer.{cluster_tag(view.routing.topology.cluster_id)}"
+    file = WRITER_PREFIX + cluster_tag(view.routing.topology.cluster_id)
 
     def claim() -> None:
         found = b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill

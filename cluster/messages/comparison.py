@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
 from .peers import Value
@@ -131,11 +134,18 @@ class RepairTimelines(Message):
     source: int
 
 
+PAST_TABLES = Gate(4)
+
+
 class AskTables(Message):
-    """Request for the tables that have rows in the replica's buckets from `bucket` on. `only`: if any, of these."""
+    """Request for the tables that have rows in the replica's buckets from `bucket` on. `only`: if any, of these.
+
+    `ever`: for the tables that have timelines instead, even empty ones.
+    """
 
     bucket: int
     only: list[bytes] = []
+    ever: Annotated[bool, PAST_TABLES] = False
 
 
 class Tables(Message):

@@ -5,13 +5,20 @@ from __future__ import annotations
 import os
 import sys
 from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING
 
 import click
 
-from ...cluster.errors import Corrupt, InvalidRequest, TimeTierError
+from ...cluster.errors import InvalidRequest, TimeTierError
 from ...cluster.support import formatting
 from .common import ClusterOptions, absolute_uri, cluster_options, note, one_line, progress, run_async, show
 from .sink import follow_sink
+
+if TYPE_CHECKING:
+    from ...cluster.backup.owner_search import OwnerSearch
+    from ...cluster.config.model import Config
+
+_MOST_LINES = 20  # of what could not be checked in one folder
 
 
 @dataclass(slots=True)
@@ -19,20 +26,23 @@ class _Result:
     """What an erasure has done.
 
     `items`: by each table in which the owner has or had a timeline, how many it had; None if that could not be told.
-    `obstacles`: to the purge. `backups`: those in `backups_uri` that have one of these timelines, or are unreadable.
+    `obstacles`: to the purge. `unchecked`: why the cluster may have further items. `searches`: of each folder of
+    backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of any.
     """
 
     items: dict[str, int | None]
-    backups_uri: str | None
+    backups_uri: str | None = None
     purged: bool = False
     obstacles: list[str] = field(default_factory=list)
     backups: list[str] = field(default_factory=list)
     backups_error: str = ""
+    unchecked: list[str] = field(default_factory=list)
+    searches: list[OwnerSearch] = field(default_factory=list)
 
 
 @click.command()
 @click.argument("owner")
-@click.option("--backups", metavar="URI", help="Folder of the backups to look at.  [default: backup.uri]")
+@click.option("--backups", metavar="URI", help="Folder of backups to search, besides backup.uri.")
 @click.option("--no-purge", is_flag=True, help="Leave the bytes to a later purge, or to erase_within.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
@@ -41,7 +51,8 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
 
     Deletes the timeline of OWNER in every table, purges as `timetier sink --purge` does, and names the backups that may
     still have the data. It first shows what it has found, and asks. The exit status is 1 if no table ever had this
-    owner, if the purge fails, or if the backups can't be read; it is safe to run the command again.
+    owner, if the purge fails, if the owner was written meanwhile, or if anything could not be checked; it is safe to
+    run the command again.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(
@@ -50,44 +61,66 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
     backups = None if backups is None else absolute_uri(backups)
     cluster.reach()
     name = os.fsencode(owner)
-    items, configured_uri = run_async(_find(cluster.namespace, name))
-    if not items:
-        raise InvalidRequest(f"nothing was erased: no table has, or had, the owner {owner!r}. Check the name")
+    result, config = run_async(_find(cluster.namespace, name, {}))
+    uris = [uri for uri in (backups, config.backup.uri) if uri is not None]
+    if not result.items:
+        _search_backups(name, uris, result)
+        said = f"nothing was erased: no table of the cluster names the owner {owner!r}. Check the name"
+        raise InvalidRequest("; ".join([said, *result.unchecked, *_backup_lines(result)]))
     if not yes:
-        note(f"{owner!r} has {_items_text(items)}")
+        note(f"{owner!r} has {_items_text(result.items)}")
         click.confirm("erase them for ever?", abort=True, err=True)
-    run_async(_delete(cluster.namespace, name, list(items)))
-    result = _Result(items, backups or configured_uri)
+    versions = run_async(_delete(cluster.namespace, name, list(result.items)))
     if not no_purge:
         _purge(cluster.namespace, result)
-    _search_backups(name, result)
-    show(asdict(result), _text(owner, result), as_json=cluster.as_json)
-    return 1 if result.obstacles or result.backups_error else 0
+    _search_backups(name, uris, result)
+    result.unchecked = _look_again(cluster.namespace, name, versions)
+    show(asdict(result), _text(owner, result, config), as_json=cluster.as_json)
+    return 1 if result.obstacles or result.backups_error or result.unchecked else 0
 
 
-async def _find(namespace: str, owner: bytes) -> tuple[dict[str, int | None], str | None]:
-    """Return `_Result.items`, and the configured folder of backups."""
+async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[_Result, Config]:
+    """Count the owner's items, except in the tables whose timelines are still at the versions in `deleted`."""
     from ...actors.client.connection import connect_async
-    from ...cluster.client.catalog.table_listing import written_tables
-    from ...cluster.keys import MAX_TIMESTAMP
+    from ...cluster.client.catalog.owner_tables import tables_of_owner
+    from ...cluster.messages import PAST_TABLES
     from ...cluster.scripting.drive import drive
     from .data import count_if_quick
 
-    items: dict[str, int | None] = {}
+    result = _Result({})
     async with await connect_async(namespace=namespace) as store:
-        for name in sorted(await drive(written_tables(store.view, with_emptied=True), store.carrier)):
-            table = store.table(name)
-            if (await table.timeline(owner, limit=1, after=MAX_TIMESTAMP - 1)).version:  # reads no old items
-                items[name] = await count_if_quick(table, owner)
-        return items, store.config.backup.uri
+        growth = store.view.routing.topology.growth
+        for name, version in (await drive(tables_of_owner(store.view, owner), store.carrier)).items():
+            if version != deleted.get(name):
+                is_configured = store.view.routing.topology.policy(name) is not None
+                result.items[name] = await count_if_quick(store.table(name), owner) if is_configured else None
+        topology = store.view.routing.topology
+        if growth != topology.growth or (growth is not None and growth.is_under_way):
+            result.unchecked.append("a table may have been missed, since data are moving between storage groups")
+        if not (result.items or deleted or PAST_TABLES.is_open(topology.cluster_version)):
+            result.unchecked.append("empty and dropped tables can't be searched before `timetier upgrade --finish`")
+        return result, store.config
 
 
-async def _delete(namespace: str, owner: bytes, tables: list[str]) -> None:
+async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, int]:
+    """Delete the owner's timelines, also in tables that are no longer configured. Return their versions."""
     from ...actors.client.connection import connect_async
+    from ...cluster.client.arguments import wipe_request
 
     async with await connect_async(namespace=namespace) as store:
-        for name in tables:
-            await store.table(name).delete_timeline(owner)
+        buckets = store.view.routing.topology.buckets
+        return {name: await store.write_one(wipe_request(name.encode(), buckets, owner, None), None) for name in tables}
+
+
+def _look_again(namespace: str, owner: bytes, deleted: dict[str, int]) -> list[str]:
+    """Return `_Result.unchecked`. A purge takes long, and an application may still write for the owner."""
+    try:
+        found, _ = run_async(_find(namespace, owner, deleted))
+    except TimeTierError as error:
+        return [f"whether the owner was written again could not be checked: {error.message}"]
+    if written := {table: items for table, items in found.items.items() if items != 0}:
+        found.unchecked.append(f"the owner was written again, and has {_items_text(written)}: stop that, and repeat")
+    return found.unchecked
 
 
 def _purge(namespace: str, result: _Result) -> None:
@@ -105,27 +138,19 @@ def _purge(namespace: str, result: _Result) -> None:
         result.obstacles = reasons or [f"the run {run['id']} of the sink has ended as {run['state']}"]
 
 
-def _search_backups(owner: bytes, result: _Result) -> None:
-    """An empty timeline counts too: the cold files of its backup may have what was deleted."""
-    from ...cluster.backup.contents import tables_of_owner
-    from ...cluster.backup.format import COLD_FOLDER
-    from ...cluster.backup.reader import read_manifest
+def _search_backups(owner: bytes, uris: list[str], result: _Result) -> None:
+    from ...cluster.backup.owner_search import OwnerSearch, search_owner
     from ...cluster.backup.redacted_uri import RedactedUri
     from ...cluster.backup.target import Target
 
-    if (uri := result.backups_uri) is None:
-        return
-    result.backups_uri = RedactedUri(uri).shown
-    try:
-        target = Target.of(uri)
-        for name in target.entries()[0]:
-            try:
-                may_have = name != COLD_FOLDER and bool(tables_of_owner(target, read_manifest(target, name), owner))
-            except (Corrupt, InvalidRequest):
-                may_have = True
-            result.backups += [name] * may_have
-    except TimeTierError as error:
-        result.backups_error = error.message
+    for uri in dict.fromkeys(uris):
+        try:
+            result.searches.append(search_owner(Target.of(uri), owner))
+        except TimeTierError as error:
+            result.searches.append(OwnerSearch(RedactedUri(uri).shown, unchecked=[error.message]))
+    if result.searches:
+        result.backups_uri, result.backups = result.searches[0].uri, result.searches[0].found
+        result.backups_error = "; ".join(f"{one.uri}: {one.unchecked[0]}" for one in result.searches if one.unchecked)
 
 
 def _items_text(items: dict[str, int | None]) -> str:
@@ -135,21 +160,31 @@ def _items_text(items: dict[str, int | None]) -> str:
     )
 
 
-def _text(owner: str, result: _Result) -> str:
+def _text(owner: str, result: _Result, config: Config) -> str:
     lines = [f"deleted from {owner!r}: {_items_text(result.items)}"]
     if result.purged:
-        lines.append("no file of the cluster has these items any more; only the owner's name stays")
+        lines.append("no file of the cluster has these items any more")
+        lines.append("  the owner's name stays; logs and RocksDB's MANIFEST, which may quote ids, were not read")
+        keys_for = formatting.duration(config.storage.keys_for)
+        lines.append(f"  an append with an idempotency key leaves its time and its id for {keys_for}")
     elif result.obstacles:
         lines.append("no read returns these items, but files may still have them: the purge has failed")
         lines += [f"  {obstacle}" for obstacle in result.obstacles]
     else:
         lines.append("no read returns these items; files keep them until `timetier sink --purge`, or erase_within")
-    if result.backups_uri is None:
-        lines.append("no backups were searched: the configuration has no backup.uri, and --backups was not given")
-    elif result.backups_error:
-        lines.append(f"the backups could not be searched: {result.backups_error}")
-    elif result.backups:
-        lines.append(f"backups in {result.backups_uri} that may still have them: {', '.join(result.backups)}")
-    else:
-        lines.append(f"no backup in {result.backups_uri} has this owner")
-    return "\n".join(map(one_line, lines))
+    return "\n".join(map(one_line, [*lines, *result.unchecked, *_backup_lines(result)]))
+
+
+def _backup_lines(result: _Result) -> list[str]:
+    if not result.searches:
+        return ["no backups were searched: the configuration has no backup.uri, and --backups was not given"]
+    lines = []
+    for search in result.searches:
+        if search.found:
+            lines.append(f"backups in {search.uri} that may still have them: {', '.join(search.found)}")
+        lines += [f"not checked in {search.uri}: {why}" for why in search.unchecked[:_MOST_LINES]]
+        if len(search.unchecked) > _MOST_LINES:
+            lines.append(f"  and {len(search.unchecked) - _MOST_LINES:,} more, which --json lists")
+        if not (search.found or search.unchecked):
+            lines.append(f"no backup in {search.uri} has this owner ({formatting.count(search.read, 'backup')} read)")
+    return lines

@@ -17,7 +17,7 @@ import msgspec
 
 from ...errors import Unavailable
 from ...keys import bucket_of, bucket_prefix, is_internal, main_table, parts_table
-from ...messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
+from ...messages import PAST_TABLES, Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
 from ...placement.topology import TablePolicy
 from ...scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
@@ -85,15 +85,21 @@ def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]
     return set(map(main_table, (yield from _stored_tables(view, with_emptied=with_emptied))))
 
 
-def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = ()) -> Script[set[str]]:
-    """Like `written_tables`, with parts tables under their own names. `only`: see `AskTables`."""
+def tables_ever_written(view: View) -> Script[set[str]]:
+    """Return every table with an acknowledged write; empty ones only if `PAST_TABLES` is open. Raises Unavailable."""
+    return set(map(main_table, (yield from _stored_tables(view, with_emptied=True, ever=True))))
+
+
+def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = (), ever: bool = False) -> Script[set[str]]:
+    """Like `written_tables`, with parts tables under their own names. `only`, `ever`: see `AskTables`."""
     asked = [one.encode() for name in only for one in (name, parts_table(name))]
     names: set[bytes] = set()
     for group in groups_to_list(view):
         bucket = failures = 0
         while bucket >= 0 and group < view.routing.topology.storage_groups:  # else it was removed
             try:
-                answer = yield from _ask(view, group, AskTables(bucket, asked), Tables)
+                query = AskTables(bucket, asked, ever and PAST_TABLES.is_open(view.routing.topology.cluster_version))
+                answer = yield from (_ask_majority(view, group, query) if ever else _ask(view, group, query, Tables))
             except Unavailable:
                 failures += 1
                 if failures == _ATTEMPTS:
@@ -245,15 +251,30 @@ class _SizeSums:
         self.left = begun + [bucket for bucket in self.left if bucket not in done and bucket not in begun]
 
 
+def _ask_majority(view: View, group: int, query: AskTables) -> Script[Tables]:
+    """Return the tables that any replica of a majority names: a single one may be behind. Raises Unavailable."""
+    answers = yield from _ask_several(view, group, query, Tables, view.routing.topology.storage_replicas // 2 + 1)
+    next_bucket = min([answer.next_bucket for answer in answers if answer.next_bucket >= 0], default=-1)
+    return Tables([name for answer in answers for name in answer.names + answer.emptied], next_bucket)
+
+
 def _ask(view: View, group: int, message: Message, want: type[M]) -> Script[M]:
     """Return the response of one of a storage group's replicas. Raises Unavailable."""
+    return (yield from _ask_several(view, group, message, want, 1))[0]
+
+
+def _ask_several(view: View, group: int, message: Message, want: type[M], count: int) -> Script[list[M]]:
+    answers: list[M] = []
     nodes = view.routing.storage_nodes(group)
     first = view.random.randrange(len(nodes))
     reason = ""
     for node in sorted(nodes[first:] + nodes[:first], key=view.is_suspect):
         (answer,) = yield [patient_call(view, node, message)]
         if isinstance(answer, want):
-            return answer
+            answers.append(answer)
+            if len(answers) == count:
+                return answers
+            continue
         if isinstance(answer, CallFailed):
             view.suspect(node)
         reason = f"{node}: {reason_of(answer)}"

@@ -28,7 +28,7 @@ from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
 from ..state.needs import ScanNeeds
-from ..state.row_kinds import ITEM
+from ..state.row_kinds import ITEM, META
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
 from ..state.sink_bounds import table_prefix
 from .slices import PinnedTimeline, Slices, read_pinned
@@ -171,7 +171,7 @@ class SinkScans:
             if seeks >= BUCKETS_PER_ANSWER or (seeks and self.core.wall_us() > ends_us):
                 return Tables(sorted(names), bucket, sorted(known - names))
             self.links.summary(bucket, b"")
-            prefix = ITEM + bucket_prefix(bucket)
+            prefix = (META if message.ever else ITEM) + bucket_prefix(bucket)
             at = prefix + b"\x01"  # after the system timeline, whose table has an empty name
             while (row := next(iter(self.core.engine.scan(at, prefix_end(prefix))), None)) is not None:
                 name_end = len(prefix) + 1 + row[0][len(prefix)]

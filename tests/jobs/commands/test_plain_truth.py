@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 import timetier
@@ -113,6 +115,95 @@ def test_an_erasure_ends_with_where_the_data_are_gone_and_where_not(store: timet
     assert store.table("without").timeline("alice").version == 0, "her name is in no further table"
     assert not [path for path in store.folder.rglob("*") if path.is_file() and secret in path.read_bytes()]
     assert "sink --purge" not in run("explain posts alice")
+
+
+def files_with(folder: Path, *parts: bytes) -> list[str]:
+    paths = [path for path in folder.rglob("*") if path.suffix in (".sst", ".log", ".arrow")]
+    return [path.name for path in paths if any(part in path.read_bytes() for part in parts)]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_an_erasure_takes_the_ids_too_whatever_has_become_of_the_table(
+    store: timetier.LocalStore, run: Run, is_dropped: bool
+) -> None:
+    table, ids = store.table("t"), [Random(seed).randbytes(24) for seed in range(5)]
+    table.put("alice", 1, b"in the archive of the log", id=ids[0])
+    for number in range(0 if is_dropped else 520):
+        table.put("alice", 2, b"%d" % number)
+    table.put("alice", 3, bytes(2 << 20), id=ids[1])
+    table.put("alice", 4, b"bounds a deleted span", id=ids[2], idempotency_key="key")
+    table.put_many([("alice", 5, b"x"), ("alice", 6, b"x")])
+    table.delete_range("alice", keep_last=2)
+    table.delete("alice", 7, id=ids[3])
+    table.put("alice", 8, b"plain", id=ids[4])
+    run("backup b --name one")
+    if is_dropped:
+        store.drop_table("t")
+    assert all(files_with(store.folder, one) for one in ids)
+    for _ in range(2):  # the second run finds a table without any row
+        said = run("erase alice --yes --backups b")
+        assert "no file of the cluster has" in said and said.endswith("may still have them: one")
+        assert not files_with(store.folder, *ids)
+
+
+@pytest.mark.medium
+def test_an_erasure_clears_only_backups_that_it_has_read(store: timetier.LocalStore, run: Run, tmp_path: Path) -> None:
+    def erase(place: str, status: int = 0) -> str:
+        said = run(f"erase alice --yes --no-purge --backups {place}", status)
+        assert not (status and "has this owner" in said)
+        return said
+
+    store.table("t").put("bob", "2024-01-15", b"x")
+    run("backup all/b --name before")
+    store.table("t").put("alice", "2024-01-15", b"x")
+    run("sink --by-event-time --before 2025-01-01")
+    run("backup all/b --name after")
+    folder = tmp_path / "all/b"
+    (tmp_path / "unmounted").mkdir()
+    for place in ("misspelt", "unmounted"):
+        assert "there is no backup" in erase(place, 1)
+    assert erase("all/b/after").endswith("them: after") and erase("all").endswith("them: b/after")
+    (folder / "after").rename(folder / "renamed")
+    assert erase("all/b").endswith("them: renamed")
+    (folder / "renamed/timelines-00001.arrow").write_bytes(b"damaged")
+    assert "is damaged" in erase("all/b", 1)
+    (folder / "renamed/manifest.json").unlink()
+    assert "backup renamed: it has no manifest" in erase("all/b", 1)
+    shutil.rmtree(folder / "renamed")
+    assert "may still have them: cold/" in erase("all/b")
+    shutil.rmtree(folder / "cold")
+    assert erase("all/b").endswith("has this owner (1 backup read)")
+    (folder / "old.tar.gz").write_bytes(b"anything")
+    assert "old.tar.gz is no part of a backup" in erase("all/b", 1)
+
+
+@pytest.mark.medium
+def test_an_erasure_names_an_owner_that_only_a_backup_has_or_that_is_written_meanwhile(
+    store: timetier.LocalStore, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with timetier.local(tmp_path / "other") as other:
+        other.table("t").put("alice", 1, b"x")
+        assert run_command(commands, ["backup", "b", "--name", "theirs", "--data-dir", str(other.folder)]) == 0
+    assert "may still have them: theirs" in run("erase alice --yes --backups b", 1)
+    store.table("t").put("alice", 1, b"x")
+    monkeypatch.setattr("timetier.jobs.commands.erase._purge", lambda *_: store.table("new").put("alice", 1, b"x"))
+    assert "written again, and has 1 item in table new" in run("erase alice --yes", 1)
+
+
+@pytest.mark.medium
+def test_an_erasure_reaches_a_table_that_is_no_longer_configured(
+    store: timetier.LocalStore, run: Run, tmp_path: Path
+) -> None:
+    secret = Random(1).randbytes(40)
+    store.table("gone").put("alice", "2024-01-15", secret)
+    run("sink --by-event-time --before 2025-01-01")
+    store.table("gone").put("alice", "2024-01-16", secret)
+    store.close()
+    (tmp_path / "config.yaml").write_text("{default_table: null, tables: {other: {}}}")
+    with timetier.local(store.folder, config=tmp_path / "config.yaml"):
+        assert "uncounted items in table gone no file of the cluster" in run("erase alice --yes")
+    assert not files_with(store.folder, secret)
 
 
 @pytest.mark.medium
