@@ -92,6 +92,7 @@ from .upkeep.handover import Handover
 from .upkeep.maintenance import Maintenance
 from .upkeep.old_entries import OldEntries
 from .upkeep.old_receipts import OldReceipts
+from .upkeep.old_segments import OldSegments
 from .upkeep.restores import Restores
 from .upkeep.row_purger import RowPurger
 
@@ -202,6 +203,7 @@ class Replica(Member):
             "preparing the move of buckets": self.core.prepare_moves,
             "removing old log entries": lambda: self.old_entries.run(self._now),
             "forgetting old idempotency keys": self.old_receipts.run,
+            "removing archived log entries": OldSegments(self.core).run,
             "purging": lambda: self.purges.run(self._now),
         }
         self.maintenance.recover()

@@ -11,7 +11,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | UNAVAILABLE | next node, after a pause | the same: this attempt was surely not applied |
 | UNKNOWN | next node, after a pause | next node, after a pause; the outcome is unknown |
 | CONFLICT | | VersionConflict |
-| STALE | | retry with the current version; OutcomeUnknown if the outcome of an earlier attempt is unknown |
+| STALE | | retry with the current version; next node if the outcome of an earlier attempt is unknown |
 | FENCED | | OutdatedGuard; so is STALE for a guarded request, in place of the retry |
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
@@ -24,8 +24,8 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | CORRUPT | Corrupt: every copy is damaged | Corrupt if items to keep can't be counted; else like UNKNOWN |
 
 Every attempt of a write carries the same request id and the same `seen`, and a store applies an id at most once: so
-a write with an unknown outcome is simply sent again. Only STALE ends that: the log no longer reaches back to the
-first attempt. At the deadline a write with an unknown outcome ends as OutcomeUnknown, everything else as Unavailable.
+a write with an unknown outcome is simply sent again. Only STALE from a majority ends that: they have forgotten the time
+of the first attempt. Then, and at the deadline, such a write ends as OutcomeUnknown; everything else as Unavailable.
 The store remembers the ids of requests with an idempotency key for longer: see `keyed_writes.py`.
 """
 
@@ -265,6 +265,9 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
         self.items = len(requests)
         self.call: SplitCall | None = None  # of this round
         self.unknown: set[int] = set()
+        self.stale: set[int] = set()
+        self.outrun: set[int] = set()  # stale again: sent as retries, for which replicas look further back
+        self.forgotten_by: dict[int, set[str]] = {}
         self.has_pops = False
         if type(requests) is PlainPuts and requests.request_id:
             self.ids = [requests.request_id] * len(requests)
@@ -325,7 +328,7 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
             *mutations_in(self.requests, indices),
             timeout_ms,
             keep_last_in(self.requests, indices),
-            bool(self.unknown) and not self.unknown.isdisjoint(indices),
+            bool(self.unknown or self.outrun) and not (self.unknown | self.outrun).isdisjoint(indices),
             by_item_in(self.requests, indices),
             self.call,
             self.any_time,
@@ -416,13 +419,11 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
             if request.by_item and request.guard == NO_GUARD and is_keyed(request.request_id):
                 self.results[index] = UnsureConflict(f"{describe_timeline(request.timeline)} may have changed")
             elif index in self.unknown:
-                self.results[index] = OutcomeUnknown(
-                    f"{describe_timeline(request.timeline)}: the store no longer knows whether an earlier attempt "
-                    "was applied: read before you retry"
-                )
+                self._take_forgotten(node, index)
             elif request.by_item:  # the caller reads the item again
                 self.results[index] = version_conflict(request.timeline, version, request.if_version)
             elif version > self.seen[index]:
+                (self.outrun if index in self.stale else self.stale).add(index)
                 self.seen[index] = version  # no other node is needed: retry with the same one
                 self._reasons[index] = node, "it had entries that this client had not seen yet"
             else:
@@ -460,6 +461,17 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
             # An append is written even if it can't be counted.
             is_counted = request.keep_last and request.kinds[0] == ERASE
             self.retry_outcome(node, index, outcome, _NOT_COUNTED if is_counted else "")
+
+    def _take_forgotten(self, node: str, index: int) -> None:
+        """A replica that has lagged knows fewer entries than the others, so it takes a majority to end a request."""
+        nodes = self.forgotten_by.setdefault(index, set())
+        nodes.add(node)
+        why = "no longer knows whether an earlier attempt was applied"
+        if len(nodes) <= len(self.candidates(index)) // 2:
+            self.retry(node, [index], f"it {why}")
+        else:
+            what = describe_timeline(self.timelines[index])
+            self.results[index] = OutcomeUnknown(f"{what}: the store {why}: read before you retry")
 
     def _out_of_bounds(self, timeline: bytes, outcome: int, limit: int) -> InvalidRequest:
         """Return the error for a time that a table does not take. The date in it shows if a clock is wrong."""

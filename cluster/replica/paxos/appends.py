@@ -302,9 +302,11 @@ class Appends:
         if is_keyed(request_id) and (receipt := self._core.receipts.get(timeline.key, entry)):
             return receipt.request_ids, receipt.appended
         encoded = self._core.engine.get(log_key(timeline.key, entry))
-        if encoded is None:
+        record = None if encoded is None else decode_record(encoded)
+        if record is None or not record.keys:
+            record = self._core.archive.record(timeline.key, entry) or record
+        if record is None:
             return [], []
-        record = decode_record(encoded)
         return record.request_ids, [key for kind, key in zip(record.kinds, record.keys, strict=True) if kind != ERASE]
 
     def _keys_of_rows(self, timeline: Timeline, entry: int, times: Set[bytes]) -> Iterator[bytes]:

@@ -28,6 +28,7 @@ from .acceptor import Acceptor
 from .answers import Answers
 from .appends import StillSearching, appended_keys
 from .item_counts import CountedPart, records_after
+from .late_retries import check_archive, is_unchecked
 from .shortening import Shortening
 
 MAX_IDS_PER_ENTRY = 256
@@ -98,10 +99,11 @@ class EntryValues:
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
         ids = self.core.ids.of_waiting(timeline)
-        older = self._find_retries(timeline) if timeline.chosen > self.core.settings.request_id_entries else {}
+        retries = [one for one in timeline.waiting.values() if one.is_retry and not is_keyed(one.request_id)]
+        older = self._find_retries(timeline, retries) if retries else {}
         receipts = self._find_receipts(timeline) if any_keyed(timeline.waiting) else {}
         is_full = bool(receipts) and self.core.receipts.is_full(timeline)
-        eligible, doubtful, shortens = [], [], False
+        eligible, doubtful, shortens = [], [], timeline.key in self.shortening.holders
         for waiter in list(timeline.waiting.values()):
             applied = ids.get(waiter.request_id) or older.get(waiter.request_id)
             if has_key := waiter.request_id in receipts:
@@ -111,6 +113,8 @@ class EntryValues:
                 receipt = self.core.receipts.get(timeline.key, applied) if has_key else None
                 first = applied_id(receipt.request_ids, waiter.request_id, waiter.alias) if receipt else b""
                 self.answers.drop(timeline, waiter, OK, applied, first)
+            elif waiter.is_retry and not has_key and is_unchecked(timeline, waiter):
+                self.core.wake_at(now + _SEARCH_PAUSE_S, timeline)
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
                 # With an attempt of our own in progress, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
@@ -136,25 +140,24 @@ class EntryValues:
                 else:
                     self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else refusal[0], refusal[1])
             else:
+                waiter.seen = max(waiter.seen, timeline.chosen)  # so that waiting for its turn can't make it stale
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return doubtful + (self.shortening.admit(timeline, eligible, now) if shortens else eligible)
 
-    def _find_retries(self, timeline: Timeline) -> dict[bytes, int]:
+    def _find_retries(self, timeline: Timeline, waiters: list[Waiter]) -> dict[bytes, int]:
         """Return, by id, the entries before the last W that have applied queued retries. Raise `seen` of the others.
 
         The sender of a retry can't answer STALE by raising `seen` itself: an earlier attempt may have been applied.
         """
+        late = [waiter for waiter in waiters if is_unchecked(timeline, waiter)]
+        applied = check_archive(self.core.archive, timeline, late) if late else {}
         oldest = timeline.chosen - self.core.settings.request_id_entries
-        retries = {
-            request_id: waiter
-            for request_id, waiter in timeline.waiting.items()
-            if waiter.is_retry and waiter.seen < oldest and not is_keyed(request_id)
-        }
+        retries = {one.request_id: one for one in waiters if one.seen < oldest and not is_unchecked(timeline, one)}
         if not retries:
-            return {}
+            return applied
         older = self.core.ids.older(timeline, timeline.chosen)
-        applied = {request_id: entry for entry, ids in older for request_id in ids if request_id in retries}
+        applied |= {request_id: entry for entry, ids in older for request_id in ids if request_id in retries}
         for request_id, waiter in retries.items():
             if request_id not in applied and not timeline.may_have_forgotten(request_id, waiter.seen):
                 waiter.seen = oldest
@@ -198,7 +201,7 @@ class EntryValues:
         if not 0 <= waiter.if_version < timeline.chosen:
             return True
         records = records_after(self.core.engine, timeline, waiter.if_version)
-        item = CountedPart(waiter.keys[0], waiter.keys[0] + b"\x00", waiter.if_version, 0)
+        item = CountedPart.of_item(waiter.keys[0])
         if records is not None and not any(map(item.is_touched_by, records)):
             waiter.if_version = timeline.chosen
         return records is not None

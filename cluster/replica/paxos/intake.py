@@ -200,6 +200,8 @@ class Intake:
             found = [None if alias else timeline for timeline, alias in zip(found, message.aliases, strict=True)]
         if columns.keep_last:
             found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
+        if held := self.proposer.values.shortening.holders:
+            found = [None if key in held else timeline for timeline, key in zip(found, message.timelines, strict=True)]
         ids, all_seen = message.request_ids, columns.seen
         if any_keyed(ids):
             ids, all_seen = self._check_receipts(columns, found)

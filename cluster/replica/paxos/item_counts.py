@@ -2,8 +2,7 @@
 
 A count is made of strong reads, each of which covers a *part* of the span at some version. The log shows whether a
 later entry has touched a part. When a pass from the newest item down has ended, and no part is touched, the result
-holds at the last chosen entry. Otherwise the next pass reads only what is missing, so it is short however long the
-first one was.
+holds at the last chosen entry. Otherwise the next pass reads only what is missing.
 """
 
 from __future__ import annotations
@@ -39,6 +38,11 @@ class CountedPart:
     items: int
     keys: list[bytes] = field(default_factory=list)
 
+    @classmethod
+    def of_item(cls, key: bytes) -> CountedPart:
+        """Return the part that can hold only this item."""
+        return cls(key, key + b"\x00", 0, 0)
+
     def is_touched_by(self, record: Record) -> bool:
         """Return whether an entry may have added or deleted an item here."""
         if WIPE in record.kinds:
@@ -62,13 +66,14 @@ def records_after(engine: Engine, timeline: Timeline, version: int) -> list[Reco
 class ItemCounter:
     """Finds where the newest items of a span end. `reserve`: how many of them may be items that are yet to be written.
 
-    `version`: the greatest one that a read has seen. `part_items`: limit of items per read.
+    `version`: the greatest one that a read has seen. `part_items`: limit of items per read. `read`, `lost`: the
+    items that were read since the last pass began, and that entries have made useless. An empty part counts as one.
     """
 
     def __init__(self, keep: KeepLast, reserve: int, part_items: int) -> None:
         self.keep = keep
         self.reserve = reserve
-        self.version = 0
+        self.version = self.read = self.lost = 0
         self._part_items = part_items
         self._parts: dict[bytes, CountedPart] = {}  # by upper end
         self._used: list[CountedPart] = []  # by the last pass, newest first
@@ -77,6 +82,7 @@ class ItemCounter:
         """Yield the reads of a pass; each is answered with its part."""
         low, high, used = self.keep.low, self.keep.high, list[CountedPart]()
         known, ends = self._parts, sorted([end for end in self._parts if end])
+        self.read = self.lost = 0
         is_whole = False
         for left, with_keys in ((self.keep.items - self.reserve, False), (self.reserve + 1, True)):
             while left > 0 and not is_whole:
@@ -86,6 +92,7 @@ class ItemCounter:
                     stop = ends[below - 1] if below else low  # where a part of the last pass begins
                     part = yield PartRead(stop, high, min(left, self._part_items), with_keys)
                     self.version = max(self.version, part.version)
+                    self.read += part.items or 1
                     known[high] = part
                 used.append(part)
                 left, high, is_whole = left - part.items, part.low, part.low <= low
@@ -101,6 +108,7 @@ class ItemCounter:
         for part in behind:
             if records is None or part.version < since or any(map(part.is_touched_by, records[part.version - since :])):
                 del self._parts[part.high]
+                self.lost += part.items or 1
             else:
                 part.version = timeline.chosen
 

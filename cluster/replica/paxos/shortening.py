@@ -3,9 +3,12 @@
 Where those items end is decided by the proposer, for the very entry that deletes the others. So shortening is as atomic
 as any write, and an append shortens in its own entry.
 
-**Counting.** Some of the items may have sunk, so the node counts them with strong reads (`item_counts.py`). Meanwhile
-it holds back other writes to the timeline, but only briefly: a long count continues alongside them, and its next pass
-holds them back twice as long. That is only for progress; a count is used only if it holds at the last chosen entry.
+**Counting.** Some of the items may have sunk, so the node counts them with strong reads (`item_counts.py`). A count is
+used only if it holds at the last chosen entry.
+
+**Progress.** Other writes to the timeline wait for a short count. A long one continues alongside them, and they wait
+only while they have made more than a third of its pass useless. So each pass leaves less than half as much to the next
+one. If one does not, they wait for all of the next. They don't wait for a read that hangs.
 
 **Appends** count only when the timeline may have a tenth too many items, judging by the last count and the log. If the
 items can't be read in time, they are written without shortening.
@@ -16,6 +19,7 @@ delayed first attempt could delete after the call has returned.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Generator
 from dataclasses import dataclass
@@ -30,12 +34,13 @@ from .answers import Answers
 from .item_counts import CountedPart, ItemCounter, PartRead, records_after
 
 SLACK = 10  # appends may exceed `keep_last` by a tenth before the timeline is shortened
-_HOLD_S, _LONGEST_HOLD_S = 0.1, 2.0
-_MOST_PASSES = 10
+_HOLD_S = 0.1  # at the beginning of each pass
+_READ_HOLD_S = 2.0  # for one read, or for the return of a request that was notified; longer after slow reads
+_READ_PER_LOST = 3
 _LINGER_S = 5.0  # a count outlives its requests, which may be on their way back
 _READS_PER_NOTICE = 8  # minimum number of reads before callers are notified that the count is still running
 _MOST_LIMITS = 50_000  # timelines, about 250 bytes each
-_MOST_ENTRIES_WAITED = 32  # entries that a queued append may wait for; far fewer than make it stale
+_MOST_ENTRIES_WAITED = 32  # entries that a queued append may wait for
 _NO_SPAN = b"", timestamp_floor(MIN_TIMESTAMP)  # holds no item
 
 Mutations = tuple[bytes, list[bytes], list[bytes]]
@@ -50,20 +55,33 @@ class PendingCount:
     * `asked`: ids of the requests that had arrived before it began.
     * `patience_s`: a share of the time that callers wait for an answer.
     * `read_at`: when the last read was requested. `notified_at`, `reads`: of the last notice to callers, and since.
+    * `may_lose`: items that writes may make useless in this pass. `is_exclusive`: they wait for all of it.
     """
 
     timeline: bytes
     items: ItemCounter
     asked: set[bytes]
     patience_s: float
+    began: float
     notified_at: float
     steps: Generator[PartRead, CountedPart, None] | None = None
     outcome: int = OK
-    passes: int = 0
+    may_lose: float = math.inf
+    is_exclusive: bool = False
     reads: int = 0
     read_at: float = 0.0
-    holds_until: float = 0.0
+    slowest_read_s: float = 0.0
+    pass_began: float = 0.0
     kept_until: float = 0.0
+
+    @property
+    def holds_until(self) -> float:
+        """Until when other writes to the timeline wait, unless the count gets further."""
+        if self.outcome != OK:
+            return 0.0
+        if self.is_exclusive or _READ_PER_LOST * self.items.lost > self.items.read:
+            return self.read_at + max(_READ_HOLD_S, 2 * self.slowest_read_s)
+        return self.pass_began + _HOLD_S
 
 
 class _Limit(NamedTuple):
@@ -75,7 +93,11 @@ class _Limit(NamedTuple):
 
 
 class Shortening:
-    """Shortens the timelines of one replica. `reads`: what the node is to read, and to answer with `counted`."""
+    """Shortens the timelines of one replica.
+
+    `reads`: what the node is to read, and to answer with `counted`. `holders`: by timeline, the count that its writes
+    may have to wait for, even while the request of that count is away.
+    """
 
     def __init__(self, core: Core, answers: Answers) -> None:
         self._core = core
@@ -83,6 +105,7 @@ class Shortening:
         self._counts: OrderedDict[tuple[bytes, KeepLast], PendingCount] = OrderedDict()  # last used last
         self._limits: OrderedDict[bytes, _Limit] = OrderedDict()  # the same
         self.reads: list[tuple[PendingCount, PartRead]] = []
+        self.holders: dict[bytes, PendingCount] = {}
 
     # ---- which requests enter the next entry
 
@@ -91,17 +114,29 @@ class Shortening:
         groups: dict[KeepLast | None, list[Waiter]] = {}
         for waiter in waiters:
             groups.setdefault(waiter.keep if waiter.if_version <= timeline.chosen else None, []).append(waiter)
+        if (holder := self._holder(timeline, now)) is not None:
+            groups = {holder.items.keep: [], **groups}
         for keep, group in groups.items():
             if keep is None:
                 return group
-            ready = self._ready(timeline, keep, group, now)
-            if ready:
+            if group and (ready := self._ready(timeline, keep, group, now)):
                 return ready
-            count = self._counts.get((timeline.key, keep))
-            if count is not None and now < count.holds_until:
-                self._core.wake_at(count.holds_until, timeline)
+            if (holder := self._holder(timeline, now)) is not None:
+                self._core.wake_at(holder.holds_until, timeline)
                 break
         return []
+
+    def _holder(self, timeline: Timeline, now: float) -> PendingCount | None:
+        """Return the count that the other writes to a timeline have to wait for at present."""
+        count = self.holders.get(timeline.key)
+        if count is None:
+            return None
+        count.items.follow(self._core.engine, timeline)
+        if now < count.holds_until:
+            return count
+        if count.steps is None:
+            del self.holders[timeline.key]
+        return None
 
     def _ready(self, timeline: Timeline, keep: KeepLast, group: list[Waiter], now: float) -> list[Waiter]:
         """Return the requests of a group that need not wait for a count; answer those that need no entry."""
@@ -111,7 +146,7 @@ class Shortening:
         if count.steps is None and count.outcome == OK:
             count.items.follow(self._core.engine, timeline)
             if not count.items.is_current:
-                self._begin_pass(count, now)
+                self._count_again(timeline, count, now)
         if count.outcome != OK:
             return group if keep.appends else self._end(timeline, count, group, count.outcome, now)
         if count.steps is not None:
@@ -134,12 +169,8 @@ class Shortening:
 
     def _wait(self, timeline: Timeline, count: PendingCount, group: list[Waiter], now: float) -> list[Waiter]:
         """Return the requests that wait no longer for a pass in progress."""
-        if count.reads >= _READS_PER_NOTICE and now >= count.notified_at + count.patience_s:
-            count.reads, count.notified_at = 0, now
-            for waiter in group:
-                if not waiter.sent:
-                    self._answers.drop(timeline, waiter, COUNTING, timeline.chosen)
-        elif count.items.keep.appends:
+        self.holders.setdefault(timeline.key, count)
+        if count.items.keep.appends:
             if now >= count.read_at + count.patience_s:
                 return group
             self._core.wake_at(count.read_at + count.patience_s, timeline)
@@ -149,7 +180,7 @@ class Shortening:
         self, timeline: Timeline, count: PendingCount, group: list[Waiter], outcome: int, now: float
     ) -> list[Waiter]:
         """Answer requests without an entry. Those that are left get another count."""
-        del self._counts[timeline.key, count.items.keep]
+        self._forget(count)
         for waiter in group:
             self._answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, timeline.chosen)
         self._core.wake_at(now, timeline)
@@ -171,7 +202,7 @@ class Shortening:
         if count.steps is not None or count.outcome != OK:
             self._core.counters.add("appends_not_shortened")
             return mutations
-        del self._counts[timeline.key, keep]
+        self._forget(count)
         newest, going, staying = count.items.beyond(keys)
         span = _span_to(keep, newest)
         if keep.appends:
@@ -215,16 +246,17 @@ class Shortening:
         name, counts, settings = (timeline.key, keep), self._counts, self._core.settings
         count = counts.pop(name, None)
         while counts and (len(counts) >= settings.max_queued_requests or next(iter(counts.values())).kept_until < now):
-            counts.popitem(last=False)
+            self._forget(next(iter(counts.values())))
         needed = min(keep.items, len(group[0].keys)) if keep.appends else 0
         is_over = count is not None and count.kept_until < now and group[0].request_id not in count.asked
         if count is None or is_over or count.items.reserve < needed:
+            if count is not None:
+                self._forget(count)
             # Twice the queue leaves room for those that arrive meanwhile.
             queued = 2 * sum([len(waiter.keys) for waiter in group]) if keep.appends else 0
             items = ItemCounter(keep, min(keep.items, queued, settings.entry_items), settings.count_items)
-            count = PendingCount(
-                timeline.key, items, {one.request_id for one in group}, (group[0].deadline - now) / 3, now
-            )
+            asked = {one.request_id for one in group}
+            count = PendingCount(timeline.key, items, asked, (group[0].deadline - now) / 3, now, now)
             self._core.counters.add("item_counts")
             self._begin_pass(count, now)
         if count.outcome == OK:  # one that has failed is soon tried again
@@ -232,12 +264,22 @@ class Shortening:
         counts[name] = count
         return count
 
-    def _begin_pass(self, count: PendingCount, now: float) -> None:
-        if count.passes == _MOST_PASSES:
-            _fail(count, UNAVAILABLE, now)
+    def _forget(self, count: PendingCount) -> None:
+        self._counts.pop((count.timeline, count.items.keep), None)
+        if self.holders.get(count.timeline) is count:
+            del self.holders[count.timeline]
+
+    def _count_again(self, timeline: Timeline, count: PendingCount, now: float) -> None:
+        """Read what entries have touched during the last pass."""
+        if count.is_exclusive and timeline.origin[0] != self._core.replica and now > count.began + count.patience_s:
+            _fail(count, UNAVAILABLE, now)  # the request has to go to the replica that can hold these writers back
             return
-        count.holds_until = now + min(_HOLD_S * 2**count.passes, _LONGEST_HOLD_S)
-        count.passes += 1
+        count.may_lose = min(count.may_lose, count.items.read) / 2
+        count.is_exclusive |= count.items.lost > count.may_lose
+        self._begin_pass(count, now)
+
+    def _begin_pass(self, count: PendingCount, now: float) -> None:
+        count.pass_began = now
         count.steps = count.items.next_pass()
         self._advance(count, None, now)
 
@@ -255,6 +297,7 @@ class Shortening:
             return
         timeline = self._core.peek(count.timeline)
         count.reads += 1
+        count.slowest_read_s = max(count.slowest_read_s, now - count.read_at)
         if isinstance(found, int):
             _fail(count, found, now)
         elif count.kept_until < now:
@@ -263,11 +306,21 @@ class Shortening:
             self._advance(count, found, now)
         if timeline is not None:
             count.items.follow(self._core.engine, timeline)  # while the log still has the entries
+            self._notify(timeline, count, now)
             self._core.wake_at(now, timeline)
+
+    def _notify(self, timeline: Timeline, count: PendingCount, now: float) -> None:
+        """From time to time, tell all who wait for a long count to ask again: else they would try another replica."""
+        if count.steps is None or count.reads < _READS_PER_NOTICE or now < count.notified_at + count.patience_s:
+            return
+        count.reads, count.notified_at = 0, now
+        for waiter in list(timeline.waiting.values()):
+            if not waiter.sent and (waiter.keep == count.items.keep or now < count.holds_until):
+                self._answers.drop(timeline, waiter, COUNTING, timeline.chosen)
 
 
 def _fail(count: PendingCount, outcome: int, now: float) -> None:
-    count.steps, count.outcome, count.holds_until = None, outcome, 0.0
+    count.steps, count.outcome = None, outcome
     count.kept_until = min(count.kept_until, now + _LINGER_S)
 
 

@@ -9,6 +9,7 @@ from .expiry import Expiry
 from .held_tails import HeldTails
 from .held_versions import HeldVersions
 from .journal import Journal
+from .log_archive import LogArchive
 from .replica_state import ReplicaState
 from .sink_bounds import SinkBounds
 from .staging import Staging
@@ -24,6 +25,7 @@ class Core(ReplicaState):
         super().__init__(**arguments)
         self.staging = Staging(self)  # first: the others may read rows
         self.tails = HeldTails(self)
+        self.archive = LogArchive(self)
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
@@ -34,6 +36,13 @@ class Core(ReplicaState):
         self.summaries = BucketSummaries(self, self.expiry)
         self.on_touched, self.on_meta_saved = self.journal.note, self.journal.meta_saved
         self.engine.before_commit = self._before_commit
+
+    def replace_row(self, name: bytes, row: bytes) -> None:
+        """Overwrite a row so that erasure rewrites the files with its earlier content: it goes by deletions."""
+        was_half_written, self.is_half_written = self.is_half_written, True
+        self.engine.delete(name)
+        self.engine.put(name, row)
+        self.is_half_written = was_half_written
 
     def _before_commit(self) -> None:
         try:

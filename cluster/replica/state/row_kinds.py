@@ -10,6 +10,11 @@ The column path and its C code assemble `L`, `R` and `M` rows themselves: see do
 from __future__ import annotations
 
 import enum
+from typing import Annotated
+
+from ...gates import Gate
+
+LOG_ARCHIVE = Gate(4)
 
 
 class Trait(enum.Flag):
@@ -51,6 +56,8 @@ EXPIRY = _kind(b"X", Trait.OF_BUCKET)
 RECEIPT_INDEX = _kind(b"I", Trait.OF_BUCKET)
 RECEIPT = _kind(b"K", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS)
 POPPED = _kind(b"P", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS)
+# `A timeline entry`: records that were trimmed from the log up to that entry, see `log_archive.py`.
+ARCHIVE: Annotated[bytes, LOG_ARCHIVE] = _kind(b"A", Trait.OF_BUCKET | Trait.HOLDS_ITEMS)
 # `M timeline`: its `TimelineMeta`, with the promise, and how far the log was known to be chosen.
 META = _kind(b"M", Trait.OF_BUCKET | Trait.COUNTED)
 # `S area name`, `U prefix`: rows of a state that is arriving, or is not yet in its place, see `staging.py`.

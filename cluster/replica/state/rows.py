@@ -253,6 +253,11 @@ def ids_record(ballot: Ballot, origin: Life, request_ids: list[bytes], written: 
     return _record_encoder.encode(Record(ballot, origin, written, request_ids, b"", []))
 
 
+def without_keys(record: Record) -> bytes:
+    """Return the `ids_record` of a chosen entry."""
+    return ids_record(record.ballot, record.origin, record.request_ids, record.written)
+
+
 def decode_record(row: bytes) -> Record:
     return _record_decoder.decode(row)
 

@@ -18,6 +18,7 @@ from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, P
 from ...timelines.erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import ALIASES, stamp_of
+from .row_kinds import LOG_ARCHIVE
 from .rows import Record, TimelineMeta
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
@@ -51,6 +52,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     * `guard`: the version after which a fence refuses it (`fences.py`).
     * `popped`, `alias`: see `messages.Write`. `terms`: what may differ between the attempts of a call with a key.
     * `is_doubtful`: it has such a key, and is refused unless a majority knows of a later entry.
+    * `checked_to`: the entry up to which the archive was read for it (`late_retries.py`).
     """
 
     request_id: bytes
@@ -78,6 +80,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     terms: tuple[int, int, bool] | None = None
     is_doubtful: bool = False
     alias: Annotated[bytes, ALIASES] = b""
+    checked_to: Annotated[int, LOG_ARCHIVE] = 0
 
 
 @dataclass(slots=True)

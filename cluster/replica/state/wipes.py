@@ -48,6 +48,8 @@ class Wipes:
     def note(self, timeline: bytes, wiped: int, erasures: Erasures, links: Sequence[Link]) -> None:
         """Record that a timeline was wiped up to a version, and in some spans."""
         row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_erasures(erasures)
+        if not erasures:  # so that erasure rewrites the files with the bounds of earlier spans
+            self._core.engine.delete(WIPED + timeline)
         self._core.engine.put(WIPED + timeline, row)
         self._check([(timeline, row)], links)
 

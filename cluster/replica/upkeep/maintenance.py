@@ -50,15 +50,16 @@ from ..state.rows import (
     Record,
     decode_record,
     end_of_rows,
-    ids_record,
     keys_with_rows,
     last_write,
     log_entry,
     log_key,
+    meta_key,
     prefix_end,
     rows_prefix,
     task_key,
     version_of,
+    without_keys,
     written_of,
 )
 from ..state.sink_bounds import table_prefix
@@ -251,7 +252,7 @@ class Maintenance:
         prefix = rows_prefix(key)
         timeline = self.core.timeline(key)
         if timeline.wiped >= entry - 1:
-            yield from self._clear_span(key, prefix, prefix_end(prefix))
+            yield from self._clear_all(timeline)
         for one in timeline.erasures:
             if one.version == entry - 1:
                 yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
@@ -260,11 +261,18 @@ class Maintenance:
         """Delete the rows that an entry and all later ones have hidden so far, ahead of their tasks."""
         prefix, timeline = rows_prefix(key), self.core.timeline(key)
         if timeline.wiped >= entry - 1:
-            yield from self._clear_span(key, prefix, prefix_end(prefix))
+            yield from self._clear_all(timeline)
+            self._note_wipe(key)
             return
         for one in timeline.erasures:
             if one.version >= entry - 1:
                 yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+
+    def _clear_all(self, timeline: Timeline) -> Iterator[bool]:
+        # Earlier meta rows have the ids that bound deleted spans.
+        self.core.replace_row(meta_key(timeline.key), timeline.meta().encode())
+        prefix = rows_prefix(timeline.key)
+        yield from self._clear_span(timeline.key, prefix, prefix_end(prefix))
 
     def _clear_span(self, key: bytes, low: bytes, high: bytes) -> Iterator[bool]:
         """Delete the hidden rows with low <= name < high.
@@ -422,7 +430,7 @@ class Maintenance:
         tail has an older and a younger part. When the younger one, which begins at `log_split`, has `log_keep_bytes` of
         keys and values, the older one is emptied and a new part begins. So at least `log_keep_bytes` stay, and at most
         about twice as much, at the cost of two numbers per timeline. Emptied entries keep their request ids until they
-        are removed by number.
+        are removed by number. Young records go to the archive, for retries (`state/log_archive.py`).
 
         A tail may have half a million items, each of which costs a seek. So one call takes only some entries, but at
         least twice as many items as the last entry has added, and later calls continue. The same holds for bytes.
@@ -456,6 +464,7 @@ class Maintenance:
         superseded = _SupersededRows(engine, key)
         records, first_kept = self._next_to_trim(timeline, first_kept, superseded)
         self.core.is_half_written = True
+        self.core.archive.add(timeline, list(records.values()), first_kept - 1)
         for name, record in records.items():
             if record.keys and log_entry(name) == timeline.checked + 1:
                 timeline.checked += 1
@@ -465,7 +474,7 @@ class Maintenance:
                 engine.delete(name)
                 self.core.counters.add("entries_trimmed")
             elif record.keys:
-                engine.put(name, ids_record(record.ballot, record.origin, record.request_ids, record.written))
+                self.core.replace_row(name, without_keys(record))
                 self.core.counters.add("entries_emptied")
         for name in superseded.names:
             engine.delete(name)

@@ -7,7 +7,7 @@ Each timeline that has changed is *visited* when the change is old (`trim_queue.
 2. drops old tombstones and deleted spans below all live items, unless blocks hold items of the timeline. `wiped` takes
    their place: it also hides the rows of a block that was read before the deletions, and is linked later;
 3. deletes the old log records up to `floor`. They hold only request ids; `forgotten` keeps their greatest stamp
-   (`request_stamps.py`);
+   (`request_stamps.py`). In a purge, the young records of a deleted timeline lose their item keys;
 4. settles an old entry that is still open.
 
 So an entry stays available to watchers as long as all its items, and those of later entries, exist. A timeline without
@@ -47,6 +47,7 @@ from ..state.rows import (
     row_head_of,
     rows_prefix,
     version_of,
+    without_keys,
 )
 from ..state.timeline import Timeline
 from ..state.trim_queue import MAX_NOTED
@@ -189,6 +190,8 @@ class OldEntries:
                 yield from self._drop_deletions(timeline, old.last, old.written)
                 timeline = self._ahead.timeline(key)
             self._delete_records(timeline, old)
+        if self.is_hurried:
+            timeline = yield from self._empty_wiped(timeline)
         record = timeline.record
         if record is not None and not self.is_hurried and self._is_old(record.written):
             self._ahead.forget()
@@ -408,6 +411,22 @@ class OldEntries:
                 yield
         old.last = min(old.last, end)
         return old
+
+    def _empty_wiped(self, timeline: Timeline) -> Generator[None, None, Timeline]:
+        """Remove the item keys from the young records of a deleted timeline. Return it as of the present slice."""
+        key, last, end = timeline.key, 0, min(timeline.wiped, timeline.floor, timeline.checked)
+        while records := self._records(key, max(last + 1, timeline.log_low), end, any_age=True):
+            last = records[-1][0]
+            if with_keys := [(entry, record) for entry, record in records if record.keys]:
+                for _, record in with_keys:
+                    timeline.written = last_write(timeline.written, record, self._core.wall_us())
+                self._core.save_meta(timeline)
+                for entry, record in with_keys:
+                    self._core.replace_row(log_key(key, entry), without_keys(record))
+            if last < end:
+                yield
+                timeline = self._ahead.timeline(key)
+        return timeline
 
     def _delete_records(self, timeline: Timeline, old: _Old) -> None:
         doomed = [log_key(timeline.key, entry) for entry in range(timeline.log_low, old.last + 1)]

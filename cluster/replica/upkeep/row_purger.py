@@ -18,6 +18,7 @@ from .handover import Handover
 from .maintenance import Maintenance
 from .old_entries import OldEntries
 from .old_receipts import OldReceipts
+from .old_segments import OldSegments
 
 SETTLE_AFTER_S = 1.0  # an entry that has been open for less time is probably still being decided
 
@@ -83,6 +84,7 @@ class RowPurger:
             self._old_entries.visit_again(opened)
             yield from self._wait_for_visits()
         yield from self._finish_tasks()
+        yield from OldSegments(self._core).sweep(is_purge=True)
         self.oldest_popped_us = yield from self._old_receipts.erase_popped(any_age=self._asked_for_popped > self.done)
         self._core.expiry.hurry()
         while self._core.expiry.is_hurried or handover.has_moved_rows:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
-import math
 import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 from clusters.old_and_new_items import CUT_OFF, OLD, run
 from clusters.three_tiers import NOW_US, ThreeTiers
 from fakes.client_model import PATIENT, FixedSource
+from support import fast_forward
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
@@ -148,9 +148,6 @@ def test_two_hundred_appenders_keep_a_timeline_short(tmp_path: Path, keep_last: 
 def test_shortening_is_exact_beside_two_hundred_appenders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hold_s: float
 ) -> None:
-    # The holds double. If they begin shorter, they need more passes to get as long as a slow machine's count.
-    further_passes = math.ceil(math.log2(shortening._HOLD_S / hold_s))
-    monkeypatch.setattr(shortening, "_MOST_PASSES", shortening._MOST_PASSES + further_passes)
     monkeypatch.setattr(shortening, "_HOLD_S", hold_s)
 
     async def body(tiers: ThreeTiers) -> None:
@@ -173,15 +170,43 @@ def test_shortening_is_exact_beside_two_hundred_appenders(
     run(tmp_path, body)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("items_at_once", [1, 150])
+def test_a_long_count_ends_beside_writers_that_touch_all_of_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, items_at_once: int
+) -> None:
+    read, chance = CountReads._read, random.Random(1)
+
+    async def read_slowly(*arguments: Any) -> Any:
+        await asyncio.sleep(0.2)  # a pass takes six seconds
+        return await read(*arguments)
+
+    monkeypatch.setattr(CountReads, "_read", read_slowly)
+
+    async def main() -> None:
+        async with ThreeTiers(tmp_path) as tiers, asyncio.timeout(300):
+            table, other = tiers.table, another_client(tiers, "other")
+            await table.put_many([("alice", NOW_US + at, b"x") for at in range(700)])
+            count_in_parts_of(tiers, 20)
+            shortened = asyncio.create_task(table.delete_range("alice", keep_last=600))
+            while not shortened.done():
+                await other.append_many([("alice", b"", NOW_US + chance.randrange(700)) for _ in range(items_at_once)])
+                await asyncio.sleep(0.05)
+            assert sum([item.version < shortened.result() async for item in table.iterate("alice")]) == 600
+            assert total(tiers, "item_counts") == 1
+
+    fast_forward.run(main())
+
+
 @pytest.mark.medium
 def test_a_long_count_tells_its_caller_to_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    wait = shortening.Shortening._wait
+    notify = shortening.Shortening._notify
 
     def impatient(self: Any, timeline: Any, count: shortening.PendingCount, *more: Any) -> Any:
         count.patience_s = 0.0
-        return wait(self, timeline, count, *more)
+        return notify(self, timeline, count, *more)
 
-    monkeypatch.setattr(shortening.Shortening, "_wait", impatient)
+    monkeypatch.setattr(shortening.Shortening, "_notify", impatient)
 
     async def body(tiers: ThreeTiers) -> None:
         await tiers.table.put_many([("alice", NOW_US + at, b"x") for at in range(200)])

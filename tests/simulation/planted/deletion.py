@@ -195,6 +195,20 @@ BUGS = [
         schedule="test_a_retry_that_is_older_than_the_log_is_refused",
     ),
     Bug(
+        "retry not looked for in the archive",
+        "a retry is looked for in the archive of the log",
+        [Edit("check_archive", "waiter.request_id in entries", "False")],
+        plans="transfers",
+        schedule="test_a_retry_from_before_the_log_is_applied_once",
+    ),
+    Bug(
+        "retry passes a gap in the archive",
+        "a retry that a missing segment may have applied is refused",
+        [Edit("_move_past", "stamp_of(waiter.request_id) > segment.forgotten", "True")],
+        plans="transfers",
+        schedule="test_a_retry_does_not_pass_a_gap_in_the_archive",
+    ),
+    Bug(
         "state without ids passes for a log",
         "a replica knows the ids only of the entries that a state has brought",
         [Edit("CatchUp._install", "default=incoming.version + 1", "default=incoming.version")],
