@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from .carriers.base import Reply
 from .messages import NODE_DELAYS, Message, Ping, Pong
 from .placement.topology import Topology
@@ -40,4 +42,4 @@ async def answer_ping(service: Service, topology: Topology, load: LoopLoad) -> P
     """Return the response of a running node to a `Ping`: what its service knows of the disk, and its process's load."""
     pong = await service.handle(Ping())
     assert isinstance(pong, Pong), "every service answers pings"
-    return Pong(pong.disk_us, load.is_busy and NODE_DELAYS.is_open(topology.cluster_version))
+    return replace(pong, is_busy=load.is_busy and NODE_DELAYS.is_open(topology.cluster_version))

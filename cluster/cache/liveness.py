@@ -44,6 +44,9 @@ class LivenessCarrier(CarrierLayer):
     def _ping(self, node: str, message: Ping, timeout_s: float, then: Then) -> None:
         """Ping a node; concurrent pings to it share the response."""
         self._waiting.setdefault(node, []).append(then)
+        self._send_ping(node, message, timeout_s)
+
+    def _send_ping(self, node: str, message: Ping, timeout_s: float) -> None:
         if node not in self._pinged:
             self._pinged.add(node)
             began = self._now()
@@ -55,11 +58,15 @@ class LivenessCarrier(CarrierLayer):
             for then in self._waiting.pop(node, []):
                 then(outcome)
         else:
+            if isinstance(outcome, Pong) and outcome.majority_flush_us:
+                self._timeouts.flushes.note(self._now(), outcome.majority_flush_us / 1e6)
             self._record_alive(node, began)
 
     def _on_response(self, node: str, began: float, then: Then, outcome: Message | Exception) -> None:
         if not isinstance(outcome, Exception):
             self._record_alive(node, began)
+            if (took_s := self._now() - began) > self._timeouts.usual_s:
+                self._send_ping(node, Ping(), 2 * took_s)  # only its answer says whether disks are the cause
         then(outcome)
 
     def _record_alive(self, node: str, began: float) -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from ..carriers.base import CallError, Carrier, is_at_work
 from ..errors import InvalidRequest
-from ..messages import Message, Ping
+from ..messages import Message, Ping, Pong
 from ..support.shared_timer import SharedTimer
 from .effects import Call, CallFailed, Script, Sleep
 
@@ -22,8 +22,9 @@ T = TypeVar("T")
 _LOOP_TURNS_S = 10.0  # a loop that is blocked for this long is assumed to wait for its own caller
 
 OnPingReply = Callable[[float], None]
-"""Called when a node that is slow to respond to a call answers a ping, with the seconds that the ping took. Also called
-for a late answer to a ping, so that the caller can raise its time-outs."""
+"""Called when a node that is slow to respond to a call answers a ping, with the seconds that the ping took, so that the
+caller can raise its time-outs; also for a late answer. If no majority has quick disks, two flushes are added: a message
+waits for the current one and for its own."""
 
 _LATE = 8.0  # times `silence_s`: a ping's answer is still reported up to then
 _Result = Message | CallFailed | Exception | None
@@ -195,7 +196,8 @@ class ScriptRun(msgspec.Struct, Generic[T], eq=False):
                 return
             limit.cancel()
             if self._heard is not None:
-                self._heard(loop.time() - asked_at)
+                flush_s = outcome.majority_flush_us / 1e6 if isinstance(outcome, Pong) else 0.0
+                self._heard(loop.time() - asked_at + 2 * flush_s)
             keep_waiting()
 
         limit = loop.call_later(call.silence_s, give_up)

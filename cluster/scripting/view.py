@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _JOINING_S = 10.0  # a node that a new topology has added may need this long to become reachable
 _JOIN_PAUSE_S = 0.2
+_LONGEST_ATTEMPT = 2  # times `timeout_s`: a node that is at work gets two thirds of the longest call
 _REQUEST_ID = Struct(">8sQ")
 
 
@@ -184,7 +185,8 @@ class View:
 
     def attempt_timeout_s(self) -> float:
         """Return `settings.attempt_timeout_s`, or more while responses are slow."""
-        return self.adaptive_timeout.patience_s(self.now(), self.settings.attempt_timeout_s, self.settings.timeout_s)
+        most_s = _LONGEST_ATTEMPT * self.settings.timeout_s
+        return self.adaptive_timeout.patience_s(self.now(), self.settings.attempt_timeout_s, most_s)
 
     def silence_s(self, node: str, *, stays: bool) -> float:
         """Return the time-out of a ping in a call's first attempt, which leaves most of the call's time to others.

@@ -5,6 +5,7 @@ began ---- the fault lasts ---- removed ---- nodes come back ---- healed
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import threading
 import time
@@ -17,7 +18,7 @@ from timetier.benchmarks.harness.busy import BusyProcesses
 from timetier.benchmarks.harness.traced_disk import slow_flushes
 
 from .lost_files import LostFiles
-from .plan import BUSY, Fault
+from .plan import BUSY, REPLICAS, Fault
 from .system import System
 from .upgrades import Upgrades
 
@@ -27,7 +28,8 @@ _WAIT = threading.Event()  # never set: its `wait` lets a fault last
 _UP_POLL_S = 0.1
 _TURN_TO_RESTART_S = 600.0  # a restart waits for moves and for sink runs, which take minutes on a busy machine
 _SINK_LEAD_S = 2.0
-_SLOW_FLUSH_S = 0.3
+# By kind of fault: how many disks, and the seconds of each flush.
+_SLOW_DISKS = {"slow-disk": (1, 0.3), "hung-disk": (1, HEAL_S), "slow-two-disks": (2, 2.0), "slow-all-disks": (3, 2.0)}
 
 
 class Window(msgspec.Struct):
@@ -148,8 +150,11 @@ class Faults:
             self._system.go_on(process)
 
     def _slow_disk(self, fault: Fault, window: Window) -> None:
-        pid, _ = self._system.process(window.target)
-        with slow_flushes(pid, HEAL_S if fault.kind.name == "hung-disk" else _SLOW_FLUSH_S):
+        disks, flush_s = _SLOW_DISKS[fault.kind.name]
+        with contextlib.ExitStack() as stack:
+            for replica in range(fault.target, fault.target + disks):
+                pid, _ = self._system.process(f"storage-0-{replica % REPLICAS}")
+                stack.enter_context(slow_flushes(pid, flush_s))
             window.began = time.monotonic()
             _WAIT.wait(fault.hold_s)
 

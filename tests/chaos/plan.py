@@ -51,6 +51,8 @@ KINDS = {
         Kind("flap-cut", "zone", 1, 2, "a zone is cut off and joined, every second or two", cuts=True),
         Kind("slow-disk", "storage", 5, 10, "each flush of a storage node takes 300 ms more; needs strace"),
         Kind("hung-disk", "storage", 5, 10, "no flush of a storage node returns; needs strace"),
+        Kind("slow-two-disks", "storage", 5, 10, "each flush of two replicas takes 2 s more; needs strace"),
+        Kind("slow-all-disks", "storage", 5, 10, "each flush of all three replicas takes 2 s more; needs strace"),
         Kind("kill-cache", "cache", 0, 0, "kill -9 of a cache node; Ray starts it again"),
         Kind("pause-cache", "cache", 5, 10, "SIGSTOP of a cache node, SIGCONT later"),
         Kind("kill-cold", "cold", 0, 0, "kill -9 of a cold node while a sink runs"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -85,6 +86,26 @@ def test_the_first_write_of_a_new_client_to_a_long_timeline_outlasts_a_replica_t
         first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))
         network.hold("newcomer", first)
         assert await store.table("t").put("alice", entries, b"later") == entries + 1
+        await store.close()
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.long
+def test_a_write_outlasts_a_replica_that_hangs_while_the_whole_log_passes(tmp_path: Path) -> None:
+    async def steps(tiers: ThreeTiers) -> None:
+        network, topology = tiers.storage.network, tiers.storage.topology
+        for node in tiers.storage.services.values():
+            core = node._life.replica.core
+            core.settings = dataclasses.replace(core.settings, log_keep_entries=4, request_id_entries=4)
+        store = AsyncStore(network.carrier("newcomer"), topology, FixedSource(), settings=PATIENT)
+        first, *_ = store.view.routing.storage_order(timeline_key(b"t", b"alice", topology.buckets))
+        network.hold("newcomer", first)
+        late = asyncio.create_task(store.table("t").append("alice", b"late"))
+        for _ in range(30):
+            await tiers.table.append("alice", b"meanwhile")
+        await late
+        assert await tiers.table.count("alice") == 31
         await store.close()
 
     play(tmp_path, steps)

@@ -622,6 +622,27 @@ def one_bad_node(seed: int) -> Plan:
     return Plan(seed, replace(shape, owners=tuple(owners)), operations, [Fault(0, 1.0, kind, node, lasts_s=12.0)])
 
 
+def slow_disks(seed: int) -> Plan:
+    """Each flush takes seconds, on all replicas or, with odd seeds, on two: no call may fail.
+
+    A client may begin at another replica than the others, as after a flush that has blocked the loop of the first.
+    """
+    random = stream(seed, "slow disks")
+    shape = replace(_plain(seed, random), timeout_s=5.0, attempt_timeout_s=0.5, duration_s=70.0, disk_high_s=0.0005)
+    shape = replace(shape, clients=random.choice([1, 3, 6]), cache_bytes=1 << 20, request_id_entries=128)
+    owners = tuple(f"o{number}" for number in range(random.choice([1, 6])))
+    operations = _operations(random, shape, min(20 * shape.clients, 70), {"put": 10, "get": 2, "page": 4})
+    operations = [replace(one, owners=(random.choice(owners),)) for one in operations]
+    nodes, flush_s = random.sample(shape.storage_nodes(), 3 - seed % 2), random.choice([0.7, 2.0, 2.0, 4.0])
+    faults = [
+        Fault(number, 2.0, "throttled disk", node, lasts_s=68.0, amount=flush_s * random.uniform(0.8, 1.2))
+        for number, node in enumerate(nodes)
+    ]
+    if random.random() < 0.5:
+        faults += [Fault(len(nodes) + at, 2.0 + at / 2, "pause", node, lasts_s=2.0) for at, node in enumerate(nodes)]
+    return Plan(seed, replace(shape, owners=owners), operations, faults)
+
+
 def losses(seed: int) -> Plan:
     """Replicas that lose their data, or restart with an old folder, during duels."""
     random = stream(seed, "losses")
@@ -1052,6 +1073,7 @@ PLANS: dict[str, Planner] = {
     "datasets": datasets,
     "losses": losses,
     "slowness": slowness,
+    "slow disks": slow_disks,
     "one bad node": one_bad_node,
     "power cuts": power_cuts,
     "complaints": complaints,

@@ -260,6 +260,17 @@ class Faults:
 
         self._until(f"slow disk of {fault.node}", fault.lasts_s, end)
 
+    def _throttled_disk(self, fault: Fault) -> None:
+        node = self._world.nodes[fault.node]
+        assert node.service is not None, "these plans have no other faults"
+        node.service._node.flusher._limit_s = 0.0  # a flush in place takes no virtual time
+        node.lag_s = lambda: fault.amount
+
+        def end() -> None:
+            node.lag_s = lambda: 0.0
+
+        self._until(f"throttled disk of {fault.node}", fault.lasts_s, end)
+
     def _bad_node(self, fault: Fault) -> None:
         """Make one node far slower than its peers."""
         world = self._world
@@ -479,6 +490,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "slow link": Faults._slow_link,
     "weather": Faults._weather,
     "slow disk": Faults._slow_disk,
+    "throttled disk": Faults._throttled_disk,
     **dict.fromkeys(BAD_NODE_FAULTS, Faults._bad_node),
     "full disk": Faults._full_disk,
     "broken disk": Faults._broken_disk,

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from ...messages import Message
 from ...scripting.effects import Call
 from ...scripting.suspicion import Suspicion
+from ...support.adaptive_timeout import AdaptiveTimeout
 from .settings import ReaderSettings
 
 _SAFETY_FACTOR = 4.0  # times the slowest recent response: the next one may well take twice as long
@@ -26,10 +27,14 @@ _SPAN_S = 5.0  # recent responses are those of one to two such spans
 
 
 class ReadTimeouts:
-    """Time-outs for the nodes of one reader. `usual_s`: how long a node may be silent if they are not slow."""
+    """Time-outs for the nodes of one reader. `usual_s`: how long a node may be silent if they are not slow.
+
+    `flushes`: how long they take while no majority has quick disks. The read of a timeline waits for its last write.
+    """
 
     def __init__(self, settings: ReaderSettings, suspicion: Suspicion, clock: Callable[[], float]) -> None:
         self.usual_s = settings.attempt_timeout_s
+        self.flushes = AdaptiveTimeout()
         self._settings = settings
         self._suspicion = suspicion
         self.clock = clock
@@ -61,7 +66,7 @@ class ReadTimeouts:
         `rounds`: number of earlier attempts: each doubles the time-out, so that a slow request eventually succeeds.
         """
         times = 1 << min(rounds, 6)
-        at_work_s = self._settings.work_timeout_s * times
+        at_work_s = self.flushes.patience_s(self.clock(), self._settings.work_timeout_s * times, math.inf)
         quiet_s = self.quiet_within(node, left_s, times)
         return Call(node, message, max(0.001, min(at_work_s, left_s)), quiet_s, quiet_s)
 

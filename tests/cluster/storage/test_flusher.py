@@ -101,10 +101,12 @@ def test_a_disk_that_gets_slow_is_left_to_the_thread_and_tried_again_in_place() 
         here = threading.get_ident()
         disk.takes_s = 200 * LIMIT_S
         await flush(flusher, disk.sync)
-        for _ in range(FLUSHES_BY_THREAD):
+        for _ in range(FLUSHES_BY_THREAD + 10):
             await flush(flusher, disk.sync)
         assert disk.threads[0] == here
-        assert here not in disk.threads[1:]
+        assert here not in disk.threads[1:], "no try while flushes stall: the node would be silent"
+        disk.takes_s = 20 * LIMIT_S
+        await flush(flusher, disk.sync)
         await flush(flusher, disk.sync)  # the next try, which finds it slow still
         await flush(flusher, disk.sync)
         assert disk.threads[-2] == here != disk.threads[-1]

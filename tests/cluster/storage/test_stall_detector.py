@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import pytest
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.messages import Message, Ping, Pong
 from timetier.cluster.storage.stall_detector import MAX_GAP_S, PATIENCE_S, StallDetector
@@ -20,6 +21,7 @@ class Bench:
         self.now = 100.0
         self.pings: list[str] = []
         self.answers = answers
+        self.flushes_s = dict.fromkeys(PEERS, 0.001)
         self.runnable: tuple[str, ...] = ()  # peers that have work, as the kernel reports
         self.adaptive_timeout = AdaptiveTimeout()
         carrier: Any = self
@@ -28,7 +30,8 @@ class Bench:
     def begin(self, node: str, message: Message, timeout_s: float, then: Any) -> None:
         assert isinstance(message, Ping)
         self.pings.append(node)
-        then(Pong() if node in self.answers else CallError("silence", sent=True))
+        pong = Pong(flush_us=round(self.flushes_s[node] * 1e6))
+        then(pong if node in self.answers else CallError("silence", sent=True))
 
     def update(self, addresses: Mapping[str, Any]) -> None: ...
 
@@ -83,6 +86,19 @@ def test_time_in_which_this_process_had_no_turn_is_nobodys_silence() -> None:
 def test_a_disk_that_hangs_is_told_of() -> None:
     bench = Bench(*PEERS)
     assert "disk" in bench.check(2 * PATIENCE_S, flushing_since=100.0)
+
+
+@pytest.mark.parametrize("slow", [PEERS, PEERS[:1]])
+def test_a_write_stays_on_a_slow_disk_until_a_majority_does_far_better(slow: tuple[str, ...]) -> None:
+    bench = Bench(*PEERS)
+    bench.flushes_s.update(dict.fromkeys(slow, 2.0))
+    assert bench.check(7.0, flushing_since=100.0) == ""
+    assert bench.detector.majority_flush_s(7.0) == 2.0
+    assert "disk" in bench.check(2.0, flushing_since=100.0)
+
+
+def test_a_write_stays_on_a_slow_disk_that_every_majority_needs() -> None:
+    assert Bench(PEERS[0]).check(9.0, flushing_since=100.0) == ""
 
 
 def test_patience_follows_how_long_decisions_take() -> None:

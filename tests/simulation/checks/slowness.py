@@ -29,6 +29,7 @@ class SlownessChecks:
         calm = not (shape.dropped or shape.doubled or shape.straggling) and shape.log_keep_s >= LONG_KEEP_S
         kinds = {fault.kind for fault in plan.faults}
         self.watches = calm and kinds == {"slow node"}
+        self._has_slow_disks = calm and kinds - {"pause"} == {"throttled disk"}
         is_finished = any(fault.kind == "stand-in" and not fault.lasts_s for fault in plan.faults)
         are_moves = kinds == {"late start", "scale"} or (is_finished and kinds <= {"stand-in", "dying mover"})
         self.only_moves = calm and are_moves
@@ -53,8 +54,8 @@ class SlownessChecks:
         """Check the operations after all clients are done. `began_s`: when the times of the plan begin."""
         failed = [one for one in operations if one.is_unknown or isinstance(one.result, Refused)]
         failed = [one for one in failed if one.kind != "no change"]  # these are no calls
-        if (self.watches or self.only_moves) and failed:
-            guarantee = "slow is not dead" if self.watches else NONE_FAILS_IN_MOVES
+        if (self.watches or self._has_slow_disks or self.only_moves) and failed:
+            guarantee = NONE_FAILS_IN_MOVES if self.only_moves else "slow is not dead"
             self._report(guarantee, f"{len(failed)} calls fail, the first: {failed[0]}")
         if self._bad_node is not None:
             left_at = began_s + self._bad_node.at_s + LEFT_WITHIN_S

@@ -27,6 +27,18 @@ BUGS = [
         [Edit("RequestBatch.__init__", "MAX_TIMEOUT_FACTOR * timeout_s", "timeout_s / 4")],
         plans="slowness",
     ),
+    Bug(
+        "write handed on among slow disks",
+        "a write is handed on only if a majority does better",
+        [Edit("StallDetector.check", " and self._peers_do_better()", "")],
+        plans="slow disks",
+    ),
+    Bug(
+        "time-outs ignore slow disks",
+        "time-outs and back-offs follow how long a majority takes for a flush",
+        [Edit("StallDetector.majority_flush_s", "flush_s >= SLOW_FLUSH_S", "False")],
+        plans="slow disks",
+    ),
     # ---- appends and feeds
     Bug(
         "retried append gets another key",
