@@ -38,9 +38,10 @@ while sys.platform == "linux":
         if error.errno != errno.EADDRINUSE:
             break
         time.sleep(0.05)
+unnamed = getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY if sys.platform == "linux" else os.O_DIRECTORY)
 try:
-    file = os.open(folder, os.O_RDWR | os.O_TMPFILE, 0o600)
-except (AttributeError, OSError):
+    file = os.open(folder, os.O_RDWR | unnamed, 0o600)
+except OSError:
     os.fsync(os.open(folder, os.O_RDONLY))
 else:
     os.write(file, bytes(4096))

@@ -18,6 +18,8 @@ _fcntl: Any = fcntl
 
 _UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY})
 _ZEROS_BYTES = 1 << 20
+# conda's Python is built for kernels so old that it lacks the name.
+_UNNAMED = getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY if sys.platform == "linux" else 0)
 
 
 def fsync_reaches_the_medium() -> bool:
@@ -55,9 +57,9 @@ def drop_cached_pages(descriptor: int) -> None:
 
 def open_unnamed(folder: str) -> int:
     """Return a new file on the disk of a folder, which never has a name. macOS has nothing to replace this."""
-    if not hasattr(os, "O_TMPFILE"):
+    if not _UNNAMED:
         raise OSError(errno.ENOTSUP, "this system has no files without names")
-    return os.open(folder, os.O_RDWR | _os.O_TMPFILE, 0o600)
+    return os.open(folder, os.O_RDWR | _UNNAMED, 0o600)
 
 
 def reserve(descriptor: int, size: int) -> None:

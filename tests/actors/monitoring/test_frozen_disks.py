@@ -64,7 +64,7 @@ def test_probes_find_an_idle_disk_that_hangs_and_leave_nothing_behind(
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(system_calls, name, lambda descriptor: goes_on.wait())
     if not has_unnamed_files:
-        monkeypatch.delattr(os, "O_TMPFILE", raising=False)
+        monkeypatch.setattr(system_calls, "_UNNAMED", 0)
     try:
         probes.watch([str(tmp_path), str(tmp_path / "gone")])
         until(lambda: f"the disk of {tmp_path} hangs" in why_hung(probes.status()[0]))
