@@ -44,8 +44,7 @@ class StorageConfig(Section):
         default=defaults.STORAGE_LOG_KEEP_ENTRIES,
         ge=16,
         le=65_536,
-        description="log entries kept per timeline, from which replicas and caches that lag behind catch up, and in "
-        "which a retried write is looked for",
+        description="log entries kept per timeline, from which replicas and caches that lag behind catch up",
     )
     log_keep_mb: StrictInt = Field(
         default=defaults.STORAGE_LOG_KEEP_MB,
