@@ -52,6 +52,7 @@ nav:
       - LangGraph and OpenAI Agents: guide/integrations.md
       - Deployment: guide/deployment.md
       - Several machines: guide/machines.md
+      - On your own Ray cluster: guide/own-ray.md
       - Monitoring: guide/monitoring.md
       - Retention and erasure: guide/retention.md
       - Backup and restore: guide/backup.md

@@ -112,7 +112,14 @@ def running_cluster(
         from .control.launch import start_cluster, stop_cluster  # imports Ray, whose settings are applied by now
 
         try:
-            start_cluster(config, namespace=namespace, data_dir=folder, timeout_s=timeout_s, progress=progress)
+            start_cluster(
+                config,
+                namespace=namespace,
+                data_dir=folder,
+                timeout_s=timeout_s,
+                progress=progress,
+                one_machine=config is None or config.zones is None,
+            )
         except Unavailable:
             stop_cluster(namespace)  # the actors that did start
             raise

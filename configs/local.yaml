@@ -110,7 +110,7 @@ client:                       # time-outs of the client, and limits for merging 
   max_queued_requests: 100000 # requests that may be queued, per group and kind of call; further calls get Unavailable
   max_queued_mb: 64           # MiB of keys and values to write that may be queued, likewise
 
-zones: null                   # placement of nodes in zones, see production.yaml; null = chosen by Ray
+zones: null                   # placement of nodes in zones, see production.yaml; null = all on Ray's head
 
 network:                      # addresses and certificates of the nodes
   tcp_host: 127.0.0.1         # address at which nodes listen and are reached; auto = that of the machine in Ray

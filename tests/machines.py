@@ -1,4 +1,4 @@
-"""Runs every command of `docs/guide/machines.md` on four machines that live in this one.
+"""Runs every command of `docs/guide/machines.md` and `own-ray.md` on five machines that live in this one.
 
     python -m tests.machines                        (from the root of the repository; needs root, `ip` and `curl`)
     python -m tests.machines partition head-reboot  (the start, and only these events; see --help)
@@ -35,6 +35,7 @@ from typing import IO, Any, NamedTuple, TypeVar
 
 import rocksdict
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
+from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity
 
 from .chaos.faults import stop_signals
 from .chaos.network import ZoneNetwork
@@ -47,9 +48,13 @@ from .simulation.histories.linearizability import check_history
 T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
-PAGE = ROOT / "docs" / "guide" / "machines.md"
+PAGES = [ROOT / "docs" / "guide" / name for name in ("machines.md", "own-ray.md")]
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
+WORKER = "10.0.0.5"  # of other people's jobs: it is in Ray only during one event
+_ALL = (*MACHINES, WORKER)
 _START = "Start a cluster"
+_ON_THE_HEAD, _TAKE_OVER = "Keep the data on the head", "Where nodes run"
+_TRIAL = "--namespace trial --data-dir ~/trial"
 _INSTALLS = re.compile(r"^(sudo install|python3 -m venv|\S*pip install) ")
 _COMMAND_S = 300.0
 _STOP_S = 5.0  # between SIGTERM and SIGKILL
@@ -113,10 +118,10 @@ class Machines:
         self._folder = folder
         self._here = folder / "here"  # where each machine sees its own files
         self._here.mkdir()
-        self.network = ZoneNetwork(MACHINES, folder)
+        self.network = ZoneNetwork(_ALL, folder)
         self._programs: set[int] = set()  # the parents of those that `start` has begun
-        self._inits = {machine: _start_init() for machine in MACHINES}
-        for machine in MACHINES:
+        self._inits = {machine: _start_init() for machine in _ALL}
+        for machine in _ALL:
             self.install(machine)
             self._call(machine, ["ip", "route", "replace", "default", "dev", "eth0"])  # to nowhere
 
@@ -195,7 +200,7 @@ class Machines:
 
     def close(self) -> None:
         """End and remove everything, except `folder`."""
-        for machine in MACHINES:
+        for machine in _ALL:
             self._end(machine)
             self._inits[machine].communicate(timeout=_COMMAND_S)
             shutil.rmtree(self._memory(machine), ignore_errors=True)
@@ -328,7 +333,7 @@ class Trial:
 
     def __init__(self, machines: Machines, folder: Path) -> None:
         self._machines, self._folder = machines, folder
-        self._steps = steps(PAGE.read_text())
+        self._steps = [step for page in PAGES for step in steps(page.read_text())]
         self._started_at = time.monotonic()
         self._client: Client
         self._clients: list[Client] = []
@@ -336,7 +341,7 @@ class Trial:
 
     def run(self, events: Container[str]) -> list[str]:
         """Start the cluster, and run some of the `EVENTS`. Return what was wrong with the clients' calls."""
-        sections = {_START, *(section for section, _ in EVENTS.values())}
+        sections = {_START, _ON_THE_HEAD, _TAKE_OVER, *(section for section, _ in EVENTS.values())}
         assert sections == {step.section for step in self._steps}, "each section with commands needs an event"
         _tell(f"== {_START}")
         self._follow(_START)
@@ -410,6 +415,56 @@ class Trial:
         with self._client.outage():
             self._follow_and_start(section)
 
+    def share_ray(self, section: str) -> None:
+        """Let a worker with Ray's memory monitor join zone c, whose own machine turns out to be an autoscaler's."""
+        join = "ray start --address=$RAY_ADDRESS --labels zone=c"
+        data, with_data = self._folder / WORKER / "data", {"storage-0-2", "cold-0-2"}
+        before = self._client.ask("status")["nodes"]["storage-0-2"]["incarnation"]
+        self._do(HEAD, f"scp -p /opt/timetier/token /opt/timetier/env {WORKER}:/opt/timetier/")
+        self._start_ray(WORKER, f"RAY_memory_monitor_refresh_ms=250 RAY_memory_usage_threshold=1 {join}")
+        _until("the worker is marked", lambda: {path.name for path in data.glob("elsewhere/*")} == with_data)
+        self._do(ZONE_C, "ray stop")
+        _until("the nodes wait on the worker", lambda: all(_waits(data, node) for node in with_data))
+        self._expect("timetier status", "the machine with its data has no live Ray node", fails=True)
+        self._start_ray(ZONE_C, f"RAY_NODE_TYPE_NAME=small {join}")
+        _until("the zone's replica is back", lambda: self._http_status(WORKER, "8271/readyz/zone") == 200)
+        _until("each zone has the Router's state", lambda: len(self._router("status")["copies"]["current"]) == 3)
+        warning = r"WARNING: .* \(worker group small: storage-0-2, cold-0-2\)"
+        self._expect("timetier up", warning, "note: Ray's memory monitor is on for cache-0-2:")
+        with self._client.outage():
+            self._expect("timetier down", warning)
+            self._follow(section)
+        assert "WARNING" not in self._expect("timetier status", "All is well")
+        assert self._client.ask("status")["nodes"]["storage-0-2"]["incarnation"] == before
+        assert not {path.name for path in data.iterdir()} & {*with_data, "router-copies"}
+        self._run_without_zones()
+
+    def _run_without_zones(self) -> None:
+        """Create a second cluster on the head, scatter its folders as releases before 0.6 did, and lose one."""
+        folders = {machine: self._folder / machine / "home" / "trial" for machine in _ALL}
+        self._expect(f"timetier up {_TRIAL}", "has 5 machines", "zones: {names", "--one-machine", fails=True)
+        assert not any(folder.exists() for folder in folders.values())
+        self._follow(_ON_THE_HEAD)
+        assert [machine for machine in _ALL if folders[machine].exists()] == [HEAD]
+
+        cluster_id = json.loads((folders[HEAD] / "storage-0-0" / IDENTITY_FILE).read_text())["cluster_id"]
+        homes = {"storage-0-0": ZONE_A, "storage-0-1": ZONE_A, "storage-0-2": WORKER, "cold-0-0": ZONE_B}
+        for node, machine in homes.items():
+            shutil.copytree(folders[HEAD] / node, folders[machine] / node)
+            if node != "storage-0-0":  # whose folder stays behind, outdated by one start
+                shutil.rmtree(folders[HEAD] / node)
+        for folder in (folders[ZONE_A] / "storage-0-0", folders[HEAD] / "storage-0-1"):
+            open_identity(folder, cluster_id, folder.name, may_format=False, may_learn=True).close()
+        self._expect(f"timetier up {_TRIAL}", "All is well", "lost together: storage-0-0, storage-0-1\\.")
+        _until("the head is marked", (folders[HEAD] / "elsewhere" / "storage-0-2").exists)
+        self._do(WORKER, "ray stop")
+        _until("its node waits", lambda: any(_waits(folder, "storage-0-2") for folder in folders.values()))
+        self._expect(f"timetier status {_TRIAL}", "outdated folders of storage-0-0, storage-0-1,", fails=True)
+        self._follow(_TAKE_OVER)
+        assert [one for one in _ALL if (folders[one] / "storage-0-2" / IDENTITY_FILE).exists()] == [ZONE_C, WORKER]
+        self._expect(f"timetier timeline alice --table notes {_TRIAL}", "hello")
+        self._do(HEAD, f"timetier down {_TRIAL}")
+
     @contextlib.contextmanager
     def _partition(self, inside: Client) -> Iterator[None]:
         _tell(f"{inside.machine} is cut off")
@@ -477,6 +532,15 @@ class Trial:
             _tell(f"{ended.stdout}({time.monotonic() - begun:.1f} s)")
             # The page shows `status` while a machine is missing.
             assert bool(ended.returncode) == (command == "timetier status"), f"exit status {ended.returncode}"
+
+    def _expect(self, command: str, *patterns: str, fails: bool = False) -> str:
+        """Run a command on the head, and return its output, which must have these patterns."""
+        ended = self._machines.run(HEAD, command)
+        _tell(f"{HEAD}$ {command}\n{ended.stdout}")
+        assert bool(ended.returncode) == fails, f"exit status {ended.returncode}"
+        for pattern in patterns:
+            assert re.search(pattern, ended.stdout), f"the output lacks {pattern}"
+        return ended.stdout
 
     def _start_ray(self, machine: str, command: str) -> None:
         for _ in range(_ATTEMPTS):
@@ -555,8 +619,14 @@ EVENTS: dict[str, tuple[str, Callable[[Trial, str], None]]] = {
     "router-stranded": ("When the head fails", Trial.strand_router),
     "head-replaced": ("Replace the head for good", Trial.replace_head),
     "upgrade": ("Upgrade Ray, TimeTier or Python", Trial.upgrade),
+    "own-ray": ("Keep the data in three zones", Trial.share_ray),
 }
 """In the order of a run, each with its section of the page."""
+
+
+def _waits(data: Path, node: str) -> bool:
+    """Return whether a node has logged on a machine that its data are elsewhere."""
+    return any("the machine with its data has no" in path.read_text() for path in data.glob(f"logs/{node}*"))
 
 
 def _record_end_of_head(tables: Path) -> None:

@@ -32,6 +32,7 @@ from ..monitoring.status import gateway_statuses
 from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
 from ..runtime.names import AWAY, FINAL_STATES, SERVING, STARTING, gateway_name, is_gateway, place_of_gateway
+from ..runtime.ray_nodes import ON_THE_HEAD
 from ..web.gateway_actor import GatewayActor, gateway_fingerprint
 
 _POLL_S = 0.1
@@ -83,9 +84,12 @@ def wanted_gateways(router: Any, config: Config) -> list[str]:
 
 def start_gateway(name: str, namespace: str, config: Config, *, keeps_port: bool = False) -> None:
     """Create a gateway unless it exists, without waiting. `keeps_port`: it takes the place of one that has served."""
-    labels = {} if config.zones is None else selector(config.zones, NodePlace(place_of_gateway(name)[0]))
+    place = NodePlace(place_of_gateway(name)[0])
+    where: dict[str, Any] = {"resources": ON_THE_HEAD}
+    if config.zones is not None:
+        where = {"label_selector": selector(config.zones, place)}
     arguments = name, namespace, str(config.data_dir), keeps_port
-    start_actor(GatewayActor, name, namespace, *arguments, label_selector=labels, max_concurrency=_THREADS)
+    start_actor(GatewayActor, name, namespace, *arguments, max_concurrency=_THREADS, **where)
 
 
 def start_stand_in(name: str, namespace: str, config: Config, ray_node: str) -> Any:

@@ -20,17 +20,18 @@ from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.router import RouterGreeting
 from ..lifecycle.actor_calls import (
     CALL_S,
-    CONCURRENT_CALLS,
     STOP_S,
     call_actor,
     current_topology,
     find_actor,
+    kill_actors,
     running_actors,
     start_actor,
     stop_actors,
     wait_until_gone,
 )
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, Progress, node_spec, start_node, wait_until_ready
+from ..lifecycle.node_machines import NodeMachines, refuse_new_cluster_on_several_machines
 from ..monitoring.node_ends import revive_stranded
 from ..monitoring.status import STATUS_S, actor_statuses, cluster_status
 from ..router.actor import Router
@@ -40,8 +41,9 @@ from ..router.startup import RETRY_S
 from ..router.storage_access import StorageAccess
 from ..router.stub import check_version
 from ..runtime import ray_internals
+from ..runtime.actor_classes import CONCURRENT_CALLS
 from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
-from ..runtime.names import FINAL_STATES, ROUTER, SERVING_STATES
+from ..runtime.names import AWAY, FINAL_STATES, ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
@@ -60,6 +62,7 @@ def start_cluster(
     address: str | None = None,
     timeout_s: float = 600.0,
     progress: Progress | None = None,
+    one_machine: bool = False,
 ) -> ClusterStatus:
     """Start the Router and the nodes that are not running, and wait until every node serves. Starts no gateways.
 
@@ -68,10 +71,14 @@ def start_cluster(
     Unavailable or ConfigError, with the node and its reason.
 
     With zones, a new cluster is created only if each zone has a live Ray node. Later, nodes of a zone without one are
-    created anyway, so that they start when it returns; Unavailable lists them at the end.
+    created anyway, so that they start when it returns; Unavailable lists them at the end. Without zones, a new cluster
+    lives on Ray's head; if Ray has further machines, `one_machine` has to confirm that.
     """
     if config is None and data_dir is None:
         raise ConfigError("config, data_dir: pass at least one of them")
+    has_zones = config is not None and config.zones is not None
+    if one_machine and has_zones:
+        raise ConfigError("--one-machine contradicts the configuration's zones: leave out one of them")
     folder = (data_dir or Path(config.data_dir if config else ".")).expanduser().absolute()
     cluster_namespace = namespace or (config.namespace if config else "timetier")
     if config is not None:
@@ -81,6 +88,8 @@ def start_cluster(
     connect_ray(address, data_dir=folder)
     ray_internals.check(ray_internals.StartupPhase.CLUSTER)
     revive_stranded(cluster_namespace)
+    if not (has_zones or one_machine) and find_actor(ROUTER, cluster_namespace) is None:
+        refuse_new_cluster_on_several_machines(folder)
     router = _start_router(cluster_namespace, folder, config, deadline, report)
     running_config = call_actor(router, "config")
     topology = current_topology(router)
@@ -89,8 +98,10 @@ def start_cluster(
     names = topology.node_names()
     away = nodes_away(zones, places)
     _remove_refused(cluster_namespace, [name for name in names if name not in away], deadline)
+    machines = NodeMachines(cluster_namespace, running_config)
     nodes = {
-        name: start_node(node_spec(name, cluster_namespace, running_config), zones, places.get(name)) for name in names
+        name: start_node(node_spec(name, cluster_namespace, running_config), zones, places.get(name), machines=machines)
+        for name in names
     }
     if topology.growth is not None and topology.growth.is_under_way:
         start_bucket_mover(cluster_namespace)
@@ -98,7 +109,7 @@ def start_cluster(
         start_block_mover(cluster_namespace)
     if Config.from_json(running_config).cache.follows_load:
         start_autoscaler(cluster_namespace)
-    wait_until_ready(nodes, away, topology.cluster_id, deadline, report)
+    wait_until_ready(nodes, away, topology.cluster_id, deadline, report, cluster_namespace)
     return cluster_status(cluster_namespace, patience_s=max(STATUS_S, deadline - time.monotonic()))
 
 
@@ -117,6 +128,7 @@ def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> 
     _interrupt_sink(namespace)  # before its nodes go, which would make it fail
     names = sorted({*names, *running_actors(namespace)})
     stop_actors(namespace, names)
+    kill_actors(namespace, running_actors(namespace), time.monotonic() + CALL_S)  # a node may just have moved
     wait_until_gone(namespace, names, time.monotonic() + CALL_S)
     stop_sink_jobs(namespace, time.monotonic() + CALL_S)
     return names
@@ -201,15 +213,7 @@ def _greet(router: Any, deadline: float, report: Progress) -> RouterGreeting:
 
 
 def _remove_refused(namespace: str, names: Iterable[str], deadline: float) -> None:
-    """Kill running nodes that will never serve, so that they are started again: the cause may be fixed."""
+    """Kill running nodes that can't serve where they are, so that they are started again: the cause may be fixed."""
     states = actor_statuses(namespace, names)
-    refused = [name for name, state in states.items() if state["state"] in FINAL_STATES - SERVING_STATES]
-    _remove(namespace, refused, deadline)
-
-
-def _remove(namespace: str, names: list[str], deadline: float) -> None:
-    for name in names:
-        handle = find_actor(name, namespace)
-        if handle is not None:
-            ray.kill(handle, no_restart=True)
-    wait_until_gone(namespace, names, deadline)
+    refused = [name for name, state in states.items() if state["state"] in {AWAY, *FINAL_STATES} - SERVING_STATES]
+    kill_actors(namespace, refused, deadline)

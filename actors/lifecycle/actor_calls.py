@@ -16,7 +16,7 @@ from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
 from ...cluster.status.router import RouterGreeting
 from ..router.stub import check_version, decode_topology
-from ..runtime.actor_classes import remote_class
+from ..runtime.actor_classes import LASTING, remote_class
 from ..runtime.environments import pin_options
 from ..runtime.names import ACTOR_NAMES, CHANGE_LOCK, ROUTER
 from ..runtime.ray_errors import root_cause as root_cause
@@ -26,16 +26,7 @@ CALL_S = 60.0
 _HELLO_S = 3.0
 _RETRY_S = 0.1
 STOP_S = 15.0  # for an actor to stop in an orderly way, before it is killed
-CONCURRENT_CALLS = 10_000  # each long poll of the Router, and each call of a `ray://` client to a node, takes a slot
 _BEING_REPLACED = "the Router is being replaced: try again"
-
-_OPTIONS: dict[str, Any] = {
-    "num_cpus": 0,
-    "lifetime": "detached",
-    "max_restarts": -1,
-    "max_task_retries": 0,  # otherwise Ray would retry calls whose outcome is unknown
-    "get_if_exists": True,
-}
 
 
 def start_actor(actor_class: type, name: str, namespace: str, *arguments: Any, **options: Any) -> Any:
@@ -47,7 +38,7 @@ def start_actor(actor_class: type, name: str, namespace: str, *arguments: Any, *
     """
     if (running := find_actor(name, namespace)) is not None:
         return running
-    options = _OPTIONS | ({} if name == ROUTER else pin_options(cluster_python(namespace))) | options
+    options = LASTING | ({} if name == ROUTER else pin_options(cluster_python(namespace))) | options
     return remote_class(actor_class).options(name=name, namespace=namespace, **options).remote(*arguments)
 
 
@@ -148,6 +139,17 @@ def stop_actors(namespace: str, names: Iterable[str], method: str = "stop") -> N
         ray.wait(stopping, num_returns=len(stopping), timeout=STOP_S)
     for handle in handles:
         ray.kill(handle, no_restart=True)
+
+
+def kill_actors(namespace: str, names: Iterable[str], deadline: float) -> None:
+    """Kill actors, and wait until each name is free, or that of a successor. Raises Unavailable on time-out."""
+    handles = {name: handle for name in names if (handle := find_actor(name, namespace)) is not None}
+    for handle in handles.values():
+        ray.kill(handle, no_restart=True)
+    while left := [name for name, handle in handles.items() if find_actor(name, namespace) == handle]:
+        if time.monotonic() > deadline:
+            raise Unavailable(f"{', '.join(left)} did not end in time")
+        time.sleep(0.02)
 
 
 def wait_until_gone(namespace: str, names: Iterable[str], deadline: float) -> None:

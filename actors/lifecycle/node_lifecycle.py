@@ -15,7 +15,7 @@ from typing import Any
 import ray
 
 from ...cluster.config.model import Config, ZonesConfig
-from ...cluster.config.placement import NodePlace, selector
+from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.node_names import NodeName, in_tiers, is_node, tier_of
 from ...cluster.placement.topology import Topology
@@ -23,11 +23,11 @@ from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.scaling import ActorChanges
 from ..nodes.node_actor import NodeSpec
 from ..router.stub import check_version
+from ..runtime.actor_classes import CONCURRENT_CALLS
 from ..runtime.names import ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import (
     CALL_S,
-    CONCURRENT_CALLS,
     call_actor,
     current_topology,
     find_actor,
@@ -38,6 +38,7 @@ from .actor_calls import (
     stop_actors,
     wait_until_gone,
 )
+from .node_machines import NodeMachines
 
 Progress = Callable[[int, int, str], None]
 """Called with the number of ready nodes, the number of all nodes, and a progress message."""
@@ -49,6 +50,7 @@ _DRAIN_POLL_S = 0.1
 _ASK_S = 2.0
 _ADMIT_S = 120.0  # longer than the removal of nodes can take
 _RESTART_POLL_S = 0.2
+_SUCCESSOR_S = 10.0
 
 logger = logging.getLogger(__name__)
 
@@ -82,9 +84,15 @@ def start_nodes(
     Raises Unavailable, with the names and reasons of all nodes that do not.
     """
     zones = Config.from_json(config).zones
-    nodes = {name: start_node(node_spec(name, namespace, config), zones, places.get(name)) for name in names}
+    machines = NodeMachines(namespace, config)
+    nodes = {
+        name: start_node(node_spec(name, namespace, config), zones, places.get(name), machines=machines)
+        for name in names
+    }
     away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
-    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None))
+    wait_until_ready(
+        nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None), namespace
+    )
 
 
 def node_spec(name: str, namespace: str, config: str) -> NodeSpec:
@@ -93,20 +101,29 @@ def node_spec(name: str, namespace: str, config: str) -> NodeSpec:
     return NodeSpec(name, group, number, namespace, config)
 
 
-def start_node(spec: NodeSpec, zones: ZonesConfig | None, place: NodePlace | None, cpus: int = 0) -> Any:
-    """Create the actor of a node, and return its handle immediately.
+def start_node(
+    spec: NodeSpec,
+    zones: ZonesConfig | None,
+    place: NodePlace | None,
+    cpus: int = 0,
+    machines: NodeMachines | None = None,
+) -> Any:
+    """Create the actor of a node unless it exists, and return its handle without waiting for it.
 
     Ray starts the actor on a Ray node of its place as soon as there is one that has `cpus` processors to reserve for
-    it, and restarts it only there.
+    it, and restarts it only in that place. `machines`: to share the search for folders among several nodes.
     """
+    if (running := find_actor(spec.name, spec.namespace)) is not None:
+        return running
+    machines = machines or NodeMachines(spec.namespace, spec.config)
     return start_actor(
         _node_class(spec.name),
         spec.name,
         spec.namespace,
         replace(spec, zone="" if place is None else place.zone),
         max_concurrency=CONCURRENT_CALLS,
-        label_selector=selector(zones, place) if zones is not None and place is not None else {},
         num_cpus=cpus,
+        **machines.options(spec.name, zones, place, cpus),
     )
 
 
@@ -126,9 +143,14 @@ def _node_class(name: str) -> type:
 
 
 def wait_until_ready(
-    nodes: dict[str, Any], away: dict[str, str], cluster_id: str, deadline: float, progress: Progress
+    nodes: dict[str, Any],
+    away: dict[str, str],
+    cluster_id: str,
+    deadline: float,
+    progress: Progress,
+    namespace: str = "",
 ) -> None:
-    """Wait until all nodes serve, except those in `away`.
+    """Wait until all nodes serve, except those in `away`. `namespace`: where to find a node that has moved.
 
     Raises Unavailable, with the names and reasons of all nodes that do not serve.
     """
@@ -146,7 +168,9 @@ def wait_until_ready(
             failed.update(dict.fromkeys(waiting.values(), "it did not respond in time"))
             break
         name = waiting.pop(done[0])
-        if _is_restarting(done[0]) and time.monotonic() < deadline:
+        if (successor := _successor(done[0], name, namespace)) is not None:
+            nodes = {**nodes, name: successor}
+        if (successor is not None or _is_restarting(done[0])) and time.monotonic() < deadline:
             time.sleep(_RESTART_POLL_S)
             waiting[nodes[name].settled.remote(max(1.0, deadline - time.monotonic()))] = name
             continue
@@ -162,6 +186,19 @@ def wait_until_ready(
             by_reason.setdefault(reason, []).append(name)
         reasons = "; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items())
         raise Unavailable(f"{len(failed)} of {len(nodes)} nodes do not serve: {reasons}")
+
+
+def _successor(answer: Any, name: str, namespace: str) -> Any:
+    """Return the new actor of a node if a call failed because it has moved to its data; else None."""
+    try:
+        ray.get(answer)
+    except ray.exceptions.RayError as error:
+        deadline = time.monotonic() + _SUCCESSOR_S
+        while namespace and "ray.kill" in str(error) and time.monotonic() < deadline:
+            if (found := find_actor(name, namespace)) is not None or find_actor(ROUTER, namespace) is None:
+                return found
+            time.sleep(_RESTART_POLL_S)
+    return None
 
 
 def _is_restarting(answer: Any) -> bool:
@@ -212,13 +249,15 @@ def set_cache_nodes(
     places = call_actor(router, "admit_cache_nodes", count, machines)
     wanted = [(g, n) for g in range(topology.storage_groups) for n in range(count)]
     before = set(running_actors(namespace))
-    nodes = {}
+    nodes, chooser = {}, NodeMachines(namespace, config)
     for group, number in wanted:
         name = topology.cache_node(group, number)
         spec = node_spec(name, namespace, config)
-        nodes[name] = start_node(spec, zones, places.get(name), cpus if number >= topology.cache_nodes else 0)
+        nodes[name] = start_node(spec, zones, places.get(name), cpus if number >= topology.cache_nodes else 0, chooser)
     away = {name: why for name, why in nodes_away(zones, places).items() if name in nodes}
-    wait_until_ready(nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None))
+    wait_until_ready(
+        nodes, away, topology.cluster_id, deadline, progress or (lambda done, total, what: None), namespace
+    )
     call_actor(router, "publish_cache_nodes", count, topology.storage_groups)
     return {"added": sorted(nodes.keys() - before), "removed": stop_unpublished(namespace, deadline)}
 

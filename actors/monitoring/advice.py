@@ -31,7 +31,7 @@ _BY_STATE = {
     "stalled": FOR_HUNG_DISK,
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
-    "away": "Start a machine of this zone; the node follows by itself.",
+    "away": "Start Ray on its machine; the node follows by itself.",
     "learning": "Nothing to do: it works again when everything is copied.",
     "starting": "Nothing to do, unless it lasts for minutes.",
     "joining": "Nothing to do, unless it lasts for minutes.",

@@ -50,6 +50,7 @@ from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of
 from .availability import absent_status, groups_of, outages_of
 from .frozen_disks import frozen_disks
+from .machine_notes import machine_notes
 from .node_ends import node_ends
 from .versions import versions_of
 
@@ -122,6 +123,7 @@ def cluster_status(
     found = assess(router_status, nodes, autoscaler, topology, serving, helping)
     others: list[NamedProcess] = [*(state for name, state in states.items() if name != ROUTER), *helping]
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
+    found["notes"] = machine_notes(found)
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
 
 

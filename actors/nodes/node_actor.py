@@ -18,6 +18,7 @@ import contextlib
 import errno
 import json
 import logging
+import math
 import os
 import threading
 import time
@@ -34,6 +35,7 @@ from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
+from ...cluster.config.placement import selector
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
 from ...cluster.logs.busiest import CALLS, Counts, Sampler
@@ -75,15 +77,18 @@ from ..router.stub import (
     encode_topology_file,
     jittered_backoff,
 )
+from ..runtime.actor_classes import plain_class
 from ..runtime.actor_log import start_actor_log
+from ..runtime.blocking_calls import in_thread
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
-from ..runtime.names import FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
+from ..runtime.names import AWAY, FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
-from ..runtime.ray_nodes import own_host, ray_session, was_restarted
+from ..runtime.ray_nodes import own_host, own_machine, ray_session, was_restarted
 from ..runtime.sockets import remove_socket_folder, socket_path
 from ..runtime.tls import Certificates, certificate_ends_at
+from .home_watch import PAUSE_S, HomeWatch, move
 
 T = TypeVar("T")
 
@@ -178,7 +183,7 @@ class NodeActor:
         """Wait for a final state, for up to `timeout_s` seconds, and return the state reached."""
         deadline = time.monotonic() + timeout_s
         status = await self.status()
-        while status["state"] not in FINAL_STATES and time.monotonic() < deadline:
+        while status["state"] not in {*FINAL_STATES, AWAY} and time.monotonic() < deadline:
             await asyncio.sleep(_SETTLE_POLL_S)
             status = await self.status()
         cluster_id = self.topology.cluster_id if hasattr(self, "topology") else ""
@@ -290,6 +295,8 @@ class NodeActor:
             raise Refused(reason)
         if self._was_restarted and self.topology.config:  # `spec` has that of the first start
             self._configure(self.topology.config)
+        if self.keeps_identity and not (self.tier == "cold" and self.topology.prefix_of(self.spec.group)):
+            await self._wait_until_home()
         self._certificates = Certificates(self.config.network, own_host(self.config.network))
         secret = bytes.fromhex(self.topology.secret)
         self.carrier = DirectCarrier(
@@ -324,6 +331,43 @@ class NodeActor:
         for peer in peers_of(self.spec.name, self.topology):
             self._ping_s[peer] = watch_peer(self._tasks, self.carrier, peer)
         keep_in_huge_pages(self._tasks)
+
+    async def _wait_until_home(self) -> None:
+        """Return once the node may use this machine's disk; see `home_watch.py`."""
+        watch = HomeWatch(self.folder, self.topology.cluster_id)
+        if await in_thread(watch.has_data) or await self._is_new():
+            await in_thread(watch.settle)
+            return
+        zones = self.config.zones
+        place = None if zones is None else (await self._call_router("places")).get(self.spec.name)
+        labels = {} if zones is None or place is None else selector(zones, place)
+        is_home = asyncio.Event()
+
+        async def look() -> float | None:
+            # A node that has begun with an empty folder still moves if its data turn up before it has got others.
+            if is_home.is_set() and (self._status()["state"] in SERVING_STATES or await in_thread(watch.has_data)):
+                return None
+            home = await in_thread(watch.find, labels)
+            if home.machine == own_machine():
+                is_home.set()
+            elif home.has_data or (home.machine and not is_home.is_set()):
+                await in_thread(move, plain_class(self), self.spec, home.machine, labels)
+            elif not is_home.is_set():
+                self._state, self._reason = STARTING if home.is_unsure else AWAY, watch.why_away(home)
+            return PAUSE_S
+
+        self._reason = "looking for the machine with its data"
+        self._tasks.repeat("home-watch", look, within_s=math.inf)  # calls to Ray block while its head is away
+        await is_home.wait()
+        self._state, self._reason = STARTING, "starting"
+        await in_thread(watch.settle)
+        await self._ask_for_news()
+        if self.topology.config:
+            self._configure(self.topology.config)
+
+    async def _is_new(self) -> bool:
+        """Return whether the node has never had a folder."""
+        return not await in_thread(has_identity, self.folder) and await self._call_router("may_format", self.spec.name)
 
     async def _find_topology(self) -> None:
         """Read the topology saved beside the data, or else request it from the Router, however long that takes."""

@@ -34,6 +34,7 @@ from .copy_files import Found
 from .machines import Machines
 from .register import Answers, Copy, Kept, NoMajority, Read, Step, Write, is_quorum, newest, run_round
 from .state.file import Damaged, cluster_of
+from .state.nodes import nodes_with_data
 from .state.router_state import RouterState
 
 T = TypeVar("T")
@@ -41,6 +42,7 @@ T = TypeVar("T")
 ANSWER_S = 20.0  # time-out of each step; a slow machine needs that long to start an actor
 COPY_AFTER_S = 1.0  # changes that need no majority are collected for this long
 CHECK_S = 10.0  # interval of the check for keepers that lack the state
+SURVEY_S = 2.0  # interval of the check for machines that have joined
 _GRACE_S = 0.25  # how long to wait for the remaining keepers, once a quorum has answered
 _LONG_GRACE_S = 3.0  # the same in the background, where no caller waits
 _ROUNDS = 4  # attempts at one change, if another Router keeps using higher ballots
@@ -53,6 +55,7 @@ class Copies:
 
     def __init__(self, data_dir: Path, machines: Machines | None = None) -> None:
         self.is_confirmed = False
+        self.outdated_folders: dict[str, list[str]] = {}  # see `Machines.survey`
         self._data_dir = data_dir
         self._machines = machines or Machines(data_dir)
         self._state: RouterState
@@ -183,7 +186,7 @@ class Copies:
                 await self.copy()
 
     def keep_current(self, tasks: TaskRunner, on_copied: Callable[[], Awaitable[None]]) -> None:
-        """Start a task that copies what needed no majority, and refills keepers that were away or lost their disk."""
+        """Start the tasks that copy what needed no majority, refill keepers, and mark machines that have joined."""
 
         async def copy() -> float:
             with contextlib.suppress(TimeoutError):
@@ -197,6 +200,11 @@ class Copies:
             await on_copied()
             return 0.0
 
+        async def survey() -> float:
+            await self._survey(await in_thread(self._machines.alive))
+            return SURVEY_S
+
+        tasks.repeat("folder-marks", survey)
         tasks.repeat("state-copies", copy, backoff=Backoff(0.0, 0.0))  # each attempt begins with a pause
 
     async def _check(self) -> None:
@@ -303,10 +311,27 @@ class Copies:
         matches = self._matches(zones, alive)
         if self._wanted is not None and not any(matches.values()):  # the machines' labels have changed
             matches = self._matches(self._wanted.zones, alive)
+        if any(len(found) > 1 for found in matches.values()):  # a keeper stays beside its storage node
+            homes = await self._survey(alive)
+            matches |= {name: [homes[name]] if homes[name] else [] for name in matches.keys() & homes.keys()}
         self._where = {name: found[0] for name, found in matches.items() if len(found) == 1}
         for name in matches.keys() - self._where.keys():
             self._why[name] = "several Ray nodes have its labels" if matches[name] else "its machine is away"
         await in_thread(self._machines.keep_only, set(self._where.values()))
+
+    async def _survey(self, alive: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+        """Return the home of each node with data that Ray could start on several machines."""
+        state, zones, unsure = self._state, self._state.config.zones, {}
+        places = state.nodes.places
+        for node in nodes_with_data(state.topology()) if len(alive) > 1 else ():
+            wanted = selector(zones, places[node]) if zones is not None and node in places else {}
+            if sum(wanted.items() <= labels.items() for labels in alive.values()) > 1:
+                unsure[node] = wanted
+        if not unsure:
+            self.outdated_folders = {}
+            return {}
+        homes, self.outdated_folders = await in_thread(self._machines.survey, unsure, state.cluster_id)
+        return homes
 
     def _matches(self, zones: ZonesConfig | None, alive: Mapping[str, Mapping[str, str]]) -> dict[str, list[str]]:
         if zones is None:

@@ -2,7 +2,7 @@
 
 The copies need no running node, because the state says which nodes to start. They lie outside the folders of the
 storage nodes, so that wiping or restoring a node's folder loses no Paxos promise. They hold the cluster's secret, so
-only their owner may read them. This module does not use Ray.
+only their owner may read them. This module makes no call to Ray.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from typing import NamedTuple
 import msgspec
 
 from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity
+from ...cluster.identity.homes import MARKS, Folders
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
+from ..runtime.folder_search import own_disk
 from .register import Copy, Kept, Request, handle
 
 FOLDER = "router-copies"
@@ -57,6 +59,8 @@ class CopyFiles:
 
         Raises OSError, and Refused if the node or the copy belong to another cluster.
         """
+        if (self._data_dir / MARKS / keeper).exists() and not _is_home(self._data_dir, keeper, cluster_id):
+            raise Refused("its machine is away")  # its promises are there, and must not be given a second time
         if not self._folder.is_dir():
             if not self._may_create:
                 self._data_dir.stat()  # it was moved or removed under the running cluster
@@ -89,6 +93,10 @@ class CopyFiles:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             return msgspec.json.decode((self._data_dir / node / IDENTITY_FILE).read_bytes(), type=_Owner).cluster_id
         return ""
+
+
+def _is_home(data_dir: Path, node: str, cluster_id: str) -> bool:
+    return not Folders(node, cluster_id, {"here": own_disk(data_dir)}).is_marked("here")
 
 
 def _listed(folder: Path) -> list[Path]:

@@ -6,7 +6,7 @@ These actors have no name, and end with the Router. Ray tasks would start a proc
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +14,12 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.errors import TimeTierError, Unavailable
+from ...cluster.identity.homes import Folders
 from ..runtime.actor_classes import remote_class
-from .copy_files import CopyFiles
+from ..runtime.folder_search import FolderSearch, Labels, is_blank
+from .copy_files import CopyFiles, Found
+
+_LOOK_S = 10.0  # a change of the settings may wait for a look
 
 
 class Machines:
@@ -24,8 +28,11 @@ class Machines:
     def __init__(self, data_dir: Path) -> None:
         self.own: str = ray.get_runtime_context().get_node_id()
         self._data_dir = str(data_dir)
+        self._own_files = CopyFiles(self._data_dir, may_create=False)
         self._actors: dict[str, Any] = {}
         self._starting = threading.Lock()
+        self._search: FolderSearch | None = None
+        self._searching = threading.Lock()
 
     def is_router_restarted(self) -> bool:
         """Return whether Ray has restarted this Router. If not, a command such as `timetier up` has started it."""
@@ -36,11 +43,28 @@ class Machines:
         list_nodes: Any = ray.nodes
         return {node["NodeID"]: node["Labels"] for node in list_nodes() if node["Alive"]}
 
+    def survey(self, nodes: Mapping[str, Labels], cluster_id: str) -> tuple[dict[str, str], dict[str, list[str]]]:
+        """Find the homes of nodes whose labels fit several machines, and mark the others; see `identity/homes.py`.
+
+        Return the home of each node ("" if it is away), and by machine the nodes with an outdated folder there.
+        """
+        with self._searching:
+            search = self._search = self._search or FolderSearch(self._data_dir, _LOOK_S)
+            search.renew(nodes, cluster_id)
+            search.mark(nodes, cluster_id)
+            outdated: dict[str, list[str]] = {}
+            for node in nodes:
+                for machine in Folders(node, cluster_id, search.disks).outdated():
+                    outdated.setdefault(machine, []).append(node)
+            return {node: search.home(node, cluster_id, labels).machine for node, labels in nodes.items()}, outdated
+
     def call(self, machine: str, method: str, *arguments: Any) -> Any:
         """Call a method of `CopyFiles` on a machine, at most once, without a time limit. Raises TimeTierError."""
         try:
             if machine == self.own:
-                return getattr(CopyFiles(self._data_dir, may_create=False), method)(*arguments)
+                return getattr(self._own_files, method)(*arguments)
+            if method == "scan" and is_blank(machine, self._data_dir):  # it may lack TimeTier, which the actor needs
+                return Found([], [], [])
             return ray.get(getattr(self._actor(machine), method).remote(*arguments))
         except ray.exceptions.RayTaskError as error:
             raise _failure(error.cause) from None

@@ -109,6 +109,7 @@ class RouterService:
             "growth": None if topology.growth is None else msgspec.to_builtins(topology.growth),
             "restoring": None if topology.restoring is None else msgspec.to_builtins(topology.restoring),
             "places": {node: msgspec.to_builtins(place) for node, place in state.nodes.places.items()},
+            "outdated_folders": {} if self._copies is None else self._copies.outdated_folders,
             "copies": {"current": [], "alarm": ""} if self._copies is None else self._copies.status(),
             "prefix": {"alarm": "" if self.storage is None else self.storage.prefixes.alarm},
             "consumers": [] if self.storage is None else self.storage.lag.groups,

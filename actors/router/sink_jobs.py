@@ -239,8 +239,10 @@ class _Task:
     def __init__(self, arguments: list[str], work: str = "sink") -> None:
         import ray
 
+        from ..runtime.ray_nodes import ON_THE_HEAD
+
         address = ray.get_runtime_context().gcs_address
-        run = ray.remote(num_cpus=0, max_retries=0)(_run_program)
+        run = ray.remote(num_cpus=0, max_retries=0, resources=ON_THE_HEAD)(_run_program)  # as a job does
         self._result = run.options(name=f"timetier {work}").remote(arguments, address)
 
     def stop(self) -> None:

@@ -19,6 +19,16 @@ from ...cluster.status.actors import ActorProcess
 from ...cluster.support.task_runner import TaskRunner
 from .process_facts import process_facts
 
+CONCURRENT_CALLS = 10_000  # each long poll of the Router, and each call of a `ray://` client to a node, takes a slot
+LASTING: dict[str, Any] = {
+    "num_cpus": 0,
+    "lifetime": "detached",
+    "max_restarts": -1,
+    "max_task_retries": 0,  # otherwise Ray would retry calls whose outcome is unknown
+    "get_if_exists": True,
+}
+"""The options of all named actors of a cluster."""
+
 _PACKAGE = __name__.rsplit(".", 2)[0] + "."
 # The stored name of a class is its module's path and its own name. It has to stay the same when the file moves.
 _STORED_PATHS = {
@@ -37,6 +47,11 @@ def remote_class(actor_class: type) -> Any:
     return _derive(actor_class)[0] if actor_class.__module__.startswith(_PACKAGE) else ray.remote(actor_class)
 
 
+def plain_class(actor: object) -> type:
+    """Return the class that was passed to `remote_class` for this actor."""
+    return next(one for one in type(actor).__mro__ if one in _classes)
+
+
 def __getattr__(name: str) -> type:
     """Return the derived class for `pickle`, by a name such as `router/actor:Router`."""
     path, _, class_name = name.partition(":")
@@ -48,13 +63,13 @@ def __getattr__(name: str) -> type:
 
 class _Reporting:
     def process_facts(self) -> ActorProcess:
-        """Return the facts of this process, its `ray_node`, and the `reserved_cpus` that Ray keeps free for it.
+        """Return the facts of this process, and the `reserved_cpus` that Ray keeps free for it.
 
         An actor whose `status` is no `ActorStatus` reports its background work here, by an attribute `tasks`.
         """
         context: Any = ray.get_runtime_context()
         cpus = round(context.get_assigned_resources().get("CPU", 0))
-        facts: ActorProcess = {**process_facts(), "ray_node": context.get_node_id(), "reserved_cpus": cpus}
+        facts: ActorProcess = {**process_facts(), "reserved_cpus": cpus}
         if isinstance(tasks := getattr(self, "tasks", None), TaskRunner):
             facts["tasks"] = tasks.status()
         return facts

@@ -29,7 +29,7 @@ FINAL_STATES = SERVING_STATES | {REFUSED, STOPPED, "fenced"}
 """States that waiting does not change."""
 
 AWAY = "away"
-"""State of a node whose zone or machine has no live Ray node. Only `cluster_status` reports it."""
+"""State of a node whose zone, or the machine with its data, has no live Ray node."""
 
 
 def gateway_name(zone: str, number: int) -> str:

@@ -11,7 +11,7 @@ from typing import TypeVar, cast
 from ...cluster.status.actors import ProcessFacts
 from ...cluster.version import release_facts
 from .environments import lost_environment
-from .ray_nodes import own_actor_id
+from .ray_nodes import own_actor_id, own_machine
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
 
@@ -25,6 +25,9 @@ def process_facts() -> ProcessFacts:
         **release_facts(),
         "python": sys.executable,
         "actor_id": own_actor_id(),
+        "ray_node": own_machine(),
+        # A worker has the environment of its raylet. Only Linux has the monitor.
+        "memory_monitor": sys.platform == "linux" and os.environ.get("RAY_memory_monitor_refresh_ms") != "0",  # noqa: SIM112
         "uptime_s": round(time.monotonic() - _STARTED_S, 3),
         "cpu_s": round(time.process_time(), 3),
         "cpus": os.cpu_count(),

@@ -482,3 +482,22 @@ def worker_end(worker: Worker) -> WorkerEnd | None:
     if found is None or found.is_alive:
         return None
     return WorkerEnd(_EXIT_TYPE.get().Name(found.exit_type), found.exit_detail, found.end_time_ms)
+
+
+# ---------------------------------------------------------------- the machines of a user's Ray
+
+_AUTOSCALER_KEY = PrivateName(StartupPhase.CLUSTER, "ray._private.ray_constants", "DEBUG_AUTOSCALING_STATUS")
+_SYSTEM_CONFIG = PrivateName(StartupPhase.CLUSTER, "ray._private.state", "state.get_system_config")
+_UNMANAGED = re.compile("node_[0-9a-f]{56}")  # the group of a machine that no autoscaler has started
+
+
+def autoscaled_addresses() -> dict[str, str]:
+    """Return the group of each machine that version 1 of Ray's autoscaler manages. Only version 2 sets a label."""
+    status = json.loads(_STORED_VALUE.get()(_AUTOSCALER_KEY.get()) or "{}")
+    groups = status.get("autoscaler_report", {}).get("node_type_mapping") or {}
+    return {address: group for address, group in groups.items() if not _UNMANAGED.fullmatch(group)}
+
+
+def has_monitor_turned_off() -> bool:
+    """Return whether the head's `--system-config` turns the memory monitor off. False over `ray://`: it can't tell."""
+    return not uses_client() and _SYSTEM_CONFIG.get()().get("memory_monitor_refresh_ms") == 0

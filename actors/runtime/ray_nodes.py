@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.config.placement import NodePlace, how_to_start, machines_of, selector
-from .ray_internals import HEAD_RESOURCE
+from .ray_internals import HEAD_RESOURCE, uses_client
 
 if TYPE_CHECKING:
     from ...cluster.config.model import NetworkConfig, ZonesConfig
@@ -17,12 +18,41 @@ ON_THE_HEAD: dict[str, float] = {HEAD_RESOURCE: 0.001}
 """Resource that only Ray's head node has: an actor that requires it is started and restarted only there."""
 
 
+class Machine(NamedTuple):
+    """A live Ray node."""
+
+    address: str
+    labels: Mapping[str, str]
+    is_head: bool
+
+
+def live_machines() -> dict[str, Machine]:
+    """Return the machines that Ray counts as alive, by the ids of their Ray nodes."""
+    list_nodes: Any = ray.nodes
+    return {
+        node["NodeID"]: Machine(node["NodeManagerAddress"], node["Labels"], HEAD_RESOURCE in node["Resources"])
+        for node in list_nodes()
+        if node["Alive"]
+    }
+
+
+def own_machine() -> str:
+    """Return the id of this actor's Ray node; "" in any other process, which may see other disks than its Ray node."""
+    return str(ray.get_runtime_context().get_node_id()) if not uses_client() and own_actor_id() else ""
+
+
+def preferring(machine: str, labels: Mapping[str, str]) -> dict[str, Any]:
+    """Return the options that keep an actor on a Ray node while that lives, and afterwards on any with these labels."""
+    there = NodeAffinitySchedulingStrategy(machine, soft=True)
+    # One byte: Ray places an actor that asks for no resource at random, whatever it prefers.
+    return {"scheduling_strategy": there, "label_selector": dict(labels), "memory": 1}
+
+
 def alive_machines(zones: ZonesConfig | None) -> list[NodePlace]:
     """Return the machines of the zones that have a live Ray node. Ray detects a dead one within about 15 s."""
     if zones is None:
         return []
-    list_nodes: Any = ray.nodes
-    return machines_of(zones, [node["Labels"] for node in list_nodes() if node["Alive"]])
+    return machines_of(zones, [machine.labels for machine in live_machines().values()])
 
 
 def why_away(zones: ZonesConfig, place: NodePlace, alive: list[NodePlace]) -> str | None:

@@ -33,6 +33,7 @@ from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
+from ..runtime.ray_nodes import ON_THE_HEAD
 
 POLL_S = 1.0
 _WITHIN_S = 3_600.0
@@ -221,7 +222,9 @@ def _usage(state: NodeStatus) -> LoopUsage:
 
 def start_autoscaler(namespace: str, *options: Any) -> Any:
     """Start the actor unless it runs, and return its handle immediately. `options`: further arguments of the class."""
-    return start_actor(Autoscaler, AUTOSCALER, namespace, namespace, *options, max_concurrency=100)
+    return start_actor(
+        Autoscaler, AUTOSCALER, namespace, namespace, *options, max_concurrency=100, resources=ON_THE_HEAD
+    )
 
 
 def stop_autoscaler(namespace: str) -> None:

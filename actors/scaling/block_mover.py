@@ -36,6 +36,7 @@ from ..runtime.actor_log import start_actor_log
 from ..runtime.names import BLOCK_MOVER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
+from ..runtime.ray_nodes import ON_THE_HEAD
 
 _NICENESS = 10  # the same low priority as the sink, so that reads are not slowed down
 _FIRST_PAUSE_S = 0.5
@@ -170,4 +171,4 @@ def _active_sink(runs: list[SinkRun], now_s: float) -> str:
 
 def start_block_mover(namespace: str) -> Any:
     """Start the actor unless it runs, and return its handle immediately."""
-    return start_actor(BlockMover, BLOCK_MOVER, namespace, namespace, max_concurrency=100)
+    return start_actor(BlockMover, BLOCK_MOVER, namespace, namespace, max_concurrency=100, resources=ON_THE_HEAD)

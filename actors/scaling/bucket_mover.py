@@ -37,6 +37,7 @@ from ..runtime.actor_log import start_actor_log
 from ..runtime.names import MOVER
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_errors import root_cause
+from ..runtime.ray_nodes import ON_THE_HEAD
 
 RETRY_S = 1.0
 IDLE_S = 30.0
@@ -202,4 +203,4 @@ class BucketMover:
 
 def start_bucket_mover(namespace: str) -> Any:
     """Start the actor unless it runs, and return its handle immediately."""
-    return start_actor(BucketMover, MOVER, namespace, namespace, max_concurrency=100)
+    return start_actor(BucketMover, MOVER, namespace, namespace, max_concurrency=100, resources=ON_THE_HEAD)

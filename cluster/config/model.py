@@ -107,7 +107,7 @@ class Config(Section):
     )
     zones: ZonesConfig | None = Field(
         default=None,
-        description="placement of nodes in zones; null = chosen by Ray, and any two nodes may share a machine",
+        description="placement of nodes in zones; null = all nodes are on one machine, Ray's head",
     )
     network: NetworkConfig = Field(default=NetworkConfig(), description="addresses and certificates of the nodes")
     dashboard: DashboardConfig = Field(default=DashboardConfig(), description="address of the dashboard")

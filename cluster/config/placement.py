@@ -7,7 +7,8 @@ numbers. Nodes without data (cache nodes, and cold nodes of an object store) are
 any machine of their zone.
 
 Within a zone a node goes to the machine with the fewest nodes of its tier. Machines are identified by a label that is
-the same after each restart (`zones.host_label`); without one a zone has a single machine.
+the same after each restart (`zones.host_label`); without one a zone has a single machine for new nodes. If the labels
+of a place fit several machines later, the folders decide: see `identity/homes.py`.
 """
 
 from __future__ import annotations

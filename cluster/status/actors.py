@@ -20,6 +20,8 @@ class ProcessFacts(ReleaseFacts, total=False):
     python: str  # the path of the interpreter
     lost_environment: str  # why Ray could not start it again; only if that is so
     actor_id: str | None  # in Ray
+    ray_node: str  # the id of its Ray node; before release 0.6 only `ActorProcess` has it
+    memory_monitor: bool  # the environment of its Ray node leaves Ray's memory monitor on
     uptime_s: float
     cpu_s: float  # processor time of all threads
     cpus: int | None  # of the machine
@@ -30,7 +32,6 @@ class ProcessFacts(ReleaseFacts, total=False):
 class ActorProcess(ProcessFacts, total=False):
     """The result of the method `process_facts`, which every actor has."""
 
-    ray_node: str  # the id of its Ray node
     reserved_cpus: int  # processors that Ray keeps free for it
 
 

@@ -8,6 +8,9 @@ from .nodes import NodeStatus
 from .router import RouterStatus
 from .scaling import AutoscalerStatus
 
+MAY_END = "machine may end"
+"""The kind of note that is shown as a warning."""
+
 
 class Alarm(TypedDict):
     """A problem that needs an operator's attention."""
@@ -16,6 +19,13 @@ class Alarm(TypedDict):
     alarm: str  # the description
     kind: str  # such as "node" or "sink": see `RULES` in `actors/monitoring/alarms.py`
     advice: str  # what an operator can do; "" if the description says it
+
+
+class Note(TypedDict):
+    """A risk that is no failure. See `actors/monitoring/machine_notes.py`."""
+
+    kind: str  # "machine may end", "shared machine", "outdated folder" or "memory monitor"
+    text: str
 
 
 class Outage(TypedDict):
@@ -86,3 +96,4 @@ class ClusterStatus(LocalHistory):
     # `cluster_status` adds these to the result of `assess`.
     namespace: NotRequired[str]
     versions: NotRequired[Versions]
+    notes: NotRequired[list[Note]]

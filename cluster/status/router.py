@@ -74,6 +74,7 @@ class RouterStatus(ActorStatus, total=False):
     growth: RebalancingFields | None  # the last change of the number of storage groups
     restoring: RestoringFields | None  # a restore in progress
     places: dict[str, PlaceFields]  # by node
+    outdated_folders: dict[str, list[str]]  # by Ray node: the nodes whose folders there were replaced by newer ones
     copies: CopiesStatus
     prefix: PrefixStatus
     consumers: list[GroupLag]  # measured twice a minute

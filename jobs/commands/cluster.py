@@ -16,7 +16,7 @@ from ...actors.runtime.local_stores import is_local_folder
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.status.cluster import ClusterStatus
+from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
 from .common import (
@@ -32,7 +32,7 @@ from .common import (
     show,
 )
 from .dashboard import dashboard_place
-from .status import headline_and_alarms
+from .status import headline_and_alarms, note_line
 
 _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
 
@@ -66,6 +66,11 @@ _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
     is_flag=True,
     help="Keep running until SIGTERM or Ctrl-C, and then stop the cluster; for systemd and containers.",
 )
+@click.option(
+    "--one-machine",
+    is_flag=True,
+    help="Create a cluster without zones in a Ray of several machines: all its data are on the head.",
+)
 # Passed by the supervisor: its data folder, spelled as at the first start, whereas --data-dir resolves links.
 @click.option("--supervised", type=click.Path(path_type=Path), hidden=True)
 @cluster_options
@@ -74,6 +79,7 @@ def up(
     timeout_s: float,
     client_port: int | None,
     foreground: bool,
+    one_machine: bool,
     supervised: Path | None,
     cluster: ClusterOptions,
 ) -> int:
@@ -103,6 +109,7 @@ def up(
         _make_data_folder(folder)
         make_folder_durably(folder / "ray")
         options = [f"--config={config_file}"] * (config_file is not None) + ["--json"] * cluster.as_json
+        options += ["--one-machine"] * one_machine
         return supervise_in_foreground(orders, options, note)
     environment = dict(os.environ)  # before Ray changes it
 
@@ -139,6 +146,7 @@ def up(
                 data_dir=folder,
                 timeout_s=timeout_s,
                 progress=report_start,
+                one_machine=one_machine,
             )
     except BaseException as error:
         has_ray = cluster.address is not None or find_local_ray(folder) is not None
@@ -274,12 +282,27 @@ def _stop(cluster: ClusterOptions, folder: Path, *, is_local: bool) -> None:
     enter(folder, cluster.address)
     from ...actors.control.launch import stop_cluster
 
+    warnings = _warnings_of_down(cluster.namespace)
     stopped = stop_cluster(cluster.namespace)
     if is_local and stopped:
         note_ending(folder, DOWN, "it was stopped by `timetier down`")
     ray_stopped = cluster.address is None and _stop_own_ray(folder)
     text = f"stopped {len(stopped)} actors" + (" and the local Ray" if ray_stopped else "") + "; data is kept"
-    show({"stopped": stopped, "ray_stopped": ray_stopped}, text, as_json=cluster.as_json)
+    text = "\n".join([text, *map(note_line, warnings)])
+    result = {"stopped": stopped, "ray_stopped": ray_stopped, **({"notes": warnings} if warnings else {})}
+    show(result, text, as_json=cluster.as_json)
+
+
+def _warnings_of_down(namespace: str) -> list[Note]:
+    """Return the notes on machines that may be ended once the cluster no longer keeps them busy."""
+    from ...actors.monitoring.machine_notes import passing_machines
+    from ...actors.monitoring.status import cluster_status
+    from ...actors.runtime.ray_nodes import live_machines
+
+    with contextlib.suppress(TimeTierError):  # a cluster of any release and in any state can be stopped
+        if passing_machines(live_machines()):
+            return [one for one in cluster_status(namespace)["notes"] if one["kind"] == MAY_END]
+    return []
 
 
 def _stop_own_ray(folder: Path) -> bool:

@@ -14,7 +14,7 @@ from ...actors.runtime.ray_session import default_data_dir
 from ...cluster.errors import Unavailable
 from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.actors import ActorStatus
-from ...cluster.status.cluster import ClusterStatus, LocalHistory, UpgradeStatus
+from ...cluster.status.cluster import MAY_END, ClusterStatus, LocalHistory, Note, UpgradeStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
@@ -94,7 +94,12 @@ def headline_and_alarms(found: ClusterStatus) -> list[str]:
     if slow := [node["node"] for node in found["nodes"] if node.get("native") is False]:
         who = "all nodes" if len(slow) == len(found["nodes"]) else ", ".join(slow)
         lines.append(f"note: without the modules in C, large calls are slower on {who}; installing needs a C compiler")
-    return lines
+    return lines + [note_line(note) for note in found.get("notes", ())]
+
+
+def note_line(note: Note) -> str:
+    """Format a note of the status."""
+    return f"{'WARNING' if note['kind'] == MAY_END else 'note'}: {one_line(note['text'])}"
 
 
 def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = False) -> str:

@@ -115,3 +115,9 @@ def places_of(
 def object_store_nodes(shape: Topology) -> set[str]:
     """Return the cold nodes that keep their files in an object store."""
     return {node for group in shape.all_cold_groups if shape.prefix_of(group) for node in shape.cold_nodes(group)}
+
+
+def nodes_with_data(shape: Topology) -> list[str]:
+    """Return the nodes that keep data on the disks of their machine."""
+    without = object_store_nodes(shape)
+    return [node for node in shape.node_names() if tier_of(node) != "cache" and node not in without]
