@@ -146,6 +146,7 @@ class BulkWrite:
         key, failed, is_in_doubt = None, len(pending), False
         if self._key is not None:
             key = IdempotencyKey(f"{self._key}/rows/{self._written}").with_(unordered_form=self._unordered_form)
+            key.is_first = self._has_own_key  # no other call has it, and `is_in_doubt` speaks for the attempts here
         while pending:
             try:
                 await self._table.put_many(pending, idempotency_key=key)

@@ -119,7 +119,7 @@ class TableStore(Protocol):
         requests_per_s: float | None = None,
         bytes_per_s: int | None = None,
     ) -> IssuedToken:
-        """Return a short-lived token for the end user `subject`. The cluster keeps nothing of it.
+        """Return a short-lived token for the end user `subject`. The cluster does not keep it.
 
         The store must be that of a gateway, or InvalidRequest is raised. Its token, the *parent*, must have `--issue`
         and all rights that it passes on, or Forbidden is raised.
@@ -145,6 +145,7 @@ class TableStore(Protocol):
         *,
         id: str | bytes = b"",
         content_type: str | None = None,
+        filename: str | None = None,
         subject: str | None = None,
         expires_in_s: float = 300,
         requests_per_s: float | None = None,
@@ -155,8 +156,9 @@ class TableStore(Protocol):
         It needs the same store as `issue_token`, and the right to read the item, which `table`, `owner`, `timestamp`
         and `id` name. The item need not exist yet.
 
-        `content_type`: a type of image, video or audio, except SVG. `subject`: the link ends when this user is revoked,
-        and counts towards their limits. `expires_in_s`, `requests_per_s`, `bytes_per_s`: see `issue_token`.
+        `content_type`: a type of image, video or audio, except SVG. `filename`: under which browsers save the value;
+        by default the table and the timestamp. `subject`: the link ends when this user is revoked, and counts towards
+        their limits. `expires_in_s`, `requests_per_s`, `bytes_per_s`: see `issue_token`.
         """
         raise InvalidRequest(f"issue_link() {_NEEDS_PARENT}")
 

@@ -6,8 +6,8 @@ import { errorOf, type Problem } from "./wire.js";
 const NO_CONNECTION = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$/;
 const BAD_CERTIFICATE = /CERT|UNABLE_TO_VERIFY/;
 
-/** The errors of attempts that surely reached no gateway. */
-export const unsent = new WeakSet<object>();
+/** The errors of attempts that surely had no effect: they reached no gateway, or were over a limit. */
+export const unapplied = new WeakSet<object>();
 
 /** Return the error for a `fetch` that has failed. Runtimes hide the reason in `cause`, and browsers keep it secret. */
 export function failureOfFetch(cause: unknown, url: string): TimeTierError {
@@ -28,7 +28,7 @@ export function failureOfFetch(cause: unknown, url: string): TimeTierError {
     reason += `. If the gateway runs, check that gateway.cors_origins has ${origin}`;
   }
   const error = new TimeTierError("unavailable", `a request to ${url} failed: ${reason}`, { cause });
-  if (has(NO_CONNECTION)) unsent.add(error);
+  if (has(NO_CONNECTION)) unapplied.add(error);
   return error;
 }
 
@@ -36,6 +36,7 @@ export function refusalOf({ status, headers }: Response, body: string): TimeTier
   const error = errorOf(problemIn(body) ?? problemOfProxy(status));
   const seconds = Number(headers.get("Retry-After"));
   if (seconds > 0) error.retryAfterMs ??= 1000 * seconds;
+  if (status === 429 && !headers.has("Request-Resent")) unapplied.add(error); // a proxy sets that header
   return error;
 }
 
@@ -51,7 +52,9 @@ export function afterDoubt(last: TimeTierError, ifVersion = -1): TimeTierError {
     return last;
   }
   const message = `${last.message}. The write may have been applied: repeat it with this error's idempotencyKey`;
-  return new TimeTierError("outcome_unknown", message, { cause: last });
+  const error = new TimeTierError("outcome_unknown", message, { cause: last });
+  if (last.retryAfterMs) error.retryAfterMs = last.retryAfterMs;
+  return error;
 }
 
 function problemIn(body: string): Problem | undefined {

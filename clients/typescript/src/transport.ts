@@ -2,7 +2,7 @@
 
 import { isBytes } from "./bytes.js";
 import { invalid, isTransient, TimeTierError } from "./errors.js";
-import { afterDoubt, failureOfFetch, refusalOf, unsent } from "./failures.js";
+import { afterDoubt, failureOfFetch, refusalOf, unapplied } from "./failures.js";
 import { tokenSource, type TokenSource } from "./tokens.js";
 import type { ConnectOptions, OnceKey, Warning, WriteOptions } from "./types.js";
 import { backOff, throwIfAborted, within } from "./waiting.js";
@@ -92,7 +92,7 @@ export class Transport {
       this.attempt<T & { warnings?: Warning[] }>(request, FIELDS_OF_WRITES).catch((error: unknown) => {
         // With the caller's own key, an earlier call may have been applied even if this one reached nobody.
         const isNew = options.idempotencyKey === undefined;
-        isInDoubt ||= error instanceof TimeTierError && isTransient(error) && !(isNew && unsent.has(error));
+        isInDoubt ||= error instanceof TimeTierError && isTransient(error) && !(isNew && unapplied.has(error));
         throw error;
       });
     const result = await this.retry(attempt, signal).catch((error: unknown) => {
@@ -134,7 +134,7 @@ export class Transport {
       const tokens = request.tokens ?? this.tokens;
       const token = tokens.get();
       const secret = await within(token, "fetching a token", Infinity, request.signal).catch((error: unknown) => {
-        if (error instanceof TimeTierError) unsent.add(error);
+        if (error instanceof TimeTierError) unapplied.add(error);
         throw error;
       });
       try {

@@ -106,6 +106,8 @@ export interface Rates {
 export interface LinkOptions extends CallOptions, Rates {
   /** A type of image, video or audio, except SVG. */
   contentType?: string;
+  /** The name under which browsers save the value. By default the table and the timestamp. */
+  filename?: string;
   /** The link ends when this user is revoked, and counts towards their limits. */
   subject?: string;
   /** 300 by default. */

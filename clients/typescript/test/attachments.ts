@@ -83,9 +83,11 @@ test("a source that fails writes nothing, and says so", async () => {
 
 test("a link gives the value to anybody", async () => {
   const item = { owner: "linked", ...(await files.append("linked", small)) };
-  const response = await fetch((await store.issueLink("t", item, { contentType: "image/png", bytesPerS: 1e6 })).url);
+  const options = { contentType: "audio/webm;codecs=opus", filename: "voice.webm", bytesPerS: 1e6 };
+  const response = await fetch((await store.issueLink("t", item, options)).url);
+  assert.equal(response.headers.get("Content-Disposition"), 'attachment; filename="voice.webm"');
   assert.deepEqual(
     [response.headers.get("Content-Type"), new Uint8Array(await response.arrayBuffer())],
-    ["image/png", small],
+    [options.contentType, small],
   );
 });

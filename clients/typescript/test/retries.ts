@@ -99,6 +99,23 @@ test("a write that reached nobody says so, and why", async (context) => {
   await assert.rejects(noToken.append("a", "a"), { code: "unavailable", message: /token.*offline/ });
 });
 
+test("a write over its limit is refused, unless an attempt may have been applied", async (context) => {
+  const user = `hasty ${Math.random()}`; // other runtimes may have used the same gateway
+  const issued = await store.issueToken(user, { verbs: ["append"], owners: [user], requestsPerS: 0.01 });
+  const { table, faults } = await proxy(context, [], { token: issued.token, retryMs: 20_000 });
+  const refusal = async () => {
+    const error = await table.append(user, "b").catch((error) => error);
+    return [error.code, error.retryAfterMs > 0];
+  };
+  await table.append(user, "a");
+  assert.deepEqual(await refusal(), ["rate_limited", true]);
+  for (const fault of [respond(502), respond(429, {}, { "Request-Resent": "true" })]) {
+    faults.push(fault);
+    assert.deepEqual(await refusal(), ["outcome_unknown", true]);
+  }
+  assert.equal(await store.table("t").count(user), 1);
+});
+
 test("the success of another server is not taken for a write's", async (context) => {
   const { table } = await proxy(context, [respond(200, { ok: true }), respond(401)], { retryMs: 0 });
   await assert.rejects(table.put("a", 1n, "a"), { code: "outcome_unknown", message: /not a gateway's/ });

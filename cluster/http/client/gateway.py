@@ -2,6 +2,7 @@
 
 A response is *lost* if the request was sent but no gateway answered: the connection broke, or a proxy answered instead.
 Even a write that one gateway refused may have been applied by another, because proxies resend requests.
+Only status 429 is taken at its word, unless a proxy says that it has resent the request.
 
 All attempts of a write therefore carry the same `Idempotency-Key`. After an attempt whose outcome is unknown, no error
 says that nothing was applied, unless that holds for all attempts (`keyed_writes.after_doubt`).
@@ -35,8 +36,8 @@ from ...errors import (
     Unavailable,
     WriteManyError,
 )
-from ..schema.errors import Problem, error_of
-from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, format_key
+from ..schema.errors import Problem, RateLimited, error_of
+from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, RESENT_HEADER, format_key
 from ..schema.large_json import Document
 from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
@@ -155,8 +156,8 @@ class GatewayClient:
                     raise
                 is_lost = isinstance(error, _ResponseLost)
                 lost += is_lost
-                was_refused = isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, _NotSent)
-                is_in_doubt |= is_lost or (was_refused and effect != "read")
+                if not isinstance(error, _NotSent | RateLimited):
+                    is_in_doubt |= is_lost or (isinstance(error, Unavailable | OutcomeUnknown) and effect != "read")
                 hint_s = error.fields.get("retry_after_s")
                 if hint_s is None or self.closing:
                     break
@@ -166,8 +167,11 @@ class GatewayClient:
                 await asyncio.sleep(max(hint_s, backoff_s) * random.uniform(1.0, 1.25))
                 backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
         if is_in_doubt and effect != "read":
-            raise after_doubt(error, if_version)
-        if isinstance(error, _ResponseLost | _NotSent):
+            unknown = after_doubt(error, if_version)
+            if isinstance(error, RateLimited):
+                unknown = OutcomeUnknown(unknown.message, retry_after_s=error.retry_after_s)
+            raise unknown
+        if isinstance(error, _ResponseLost | _NotSent | RateLimited):
             error = Unavailable(error.message, **error.fields)
         raise error if key is None else key.error_for(error)
 
@@ -315,18 +319,22 @@ class GatewayClient:
     def _error(self, response: h11.Response, body: bytes, sent_bytes: int) -> TimeTierError:
         """Convert a response to an error. A proxy's body is never quoted, because it may echo the token."""
         status = response.status_code
+        is_limited = status == 429 and RESENT_HEADER.lower().encode() not in dict(response.headers)
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             problem = msgspec.json.decode(body, type=Problem)
             if problem.code == "internal":
                 return _ResponseLost(problem.message)
             error = error_of(problem)
+            if isinstance(error, RateLimited) and not is_limited:
+                return Unavailable(error.message, **error.fields)
             if type(error) is not TimeTierError:  # other servers have JSON with `code` and `message`, too
                 return error
         message = f"{self.address.url} responds with status {status}"
         after = dict(response.headers).get(b"retry-after", b"")
         hint_s = float(after) if after.isdigit() else 0.0
         if status in (408, 429):
-            return Unavailable(f"{message}: a proxy refuses the request", retry_after_s=hint_s)
+            kind = RateLimited if is_limited else Unavailable
+            return kind(f"{message}: a proxy refuses the request", retry_after_s=hint_s)
         if status == 413:
             return TooLarge(
                 f"{message}: a proxy refuses a body of {sent_bytes:,} bytes. Raise its limit (nginx: "

@@ -215,6 +215,7 @@ class RemoteStore(TableStore):
         *,
         id: str | bytes = b"",
         content_type: str | None = None,
+        filename: str | None = None,
         subject: str | None = None,
         expires_in_s: float = 300,
         requests_per_s: float | None = None,
@@ -224,7 +225,7 @@ class RemoteStore(TableStore):
         _, key = arguments.item_address(table.encode(), self.buckets, (owner, timestamp, id), per_second)
         at, item_id = split_item_key(key)
         fields = _given(table=table, owner_base64=owner_bytes(owner), timestamp=str(at), id_base64=item_id)
-        fields |= _given(content_type=content_type, subject=subject, expires_in_s=expires_in_s)
+        fields |= _given(content_type=content_type, filename=filename, subject=subject, expires_in_s=expires_in_s)
         fields |= _given(requests_per_s=requests_per_s, bytes_per_s=bytes_per_s)
         issued = await self._call("POST", "/v1/links", types.IssuedLink, _checked_json(fields, types.LinkBody))
         return IssuedLink(self._gateway.address.url + issued.path, issued.path, issued.expires)

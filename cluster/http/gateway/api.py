@@ -14,7 +14,7 @@ from aiohttp import web
 
 from ...client.keyed_writes import OnceKey
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
-from ..schema.errors import NoRoute, WrongMethod, code_of
+from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
 from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, parse_digest, parse_key
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT
@@ -22,8 +22,10 @@ from .bodies import read_body
 from .error_messages import in_http_terms
 from .events import is_event_source, retry_response
 from .health import PATHS, Health
+from .recent_writes import RecentWrites
 from .requests import Request, Route, parsed_query, query_fields, unquoted, version_of
 from .responses import error_response, json_response
+from .rights import DerivedRights
 from .routes import ROUTES
 from .scoped import open_table
 from .table_limit import TableLimit
@@ -32,6 +34,7 @@ from .token_cache import TokenCache
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
     from .limits import Call
+    from .subject_rates import StoredRates
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +51,7 @@ class Api:
         self.token_cache = TokenCache(store)
         self.health = Health(store)
         self._table_limit = TableLimit(store, max_tables)
+        self._recent_writes = RecentWrites()
         self._routes: dict[tuple[object, ...], dict[str, Route]] = {}
         for route in ROUTES:
             methods = self._routes.setdefault(_route_key(f"/v1{route.path}".split("/")), {})
@@ -74,6 +78,8 @@ class Api:
         try:
             request = await self._parse_request(call, route, parts, query)
             may_be_applied = request.route.changes_data
+            if request.key is not None:
+                self._recent_writes.count(request.key, 1)
             result = await request.route.handler(request)
             if request.warnings:
                 result.warnings = request.warnings
@@ -81,9 +87,8 @@ class Api:
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
                 _clear_traceback(error)
-                if route is not None and route.takes_key:  # an earlier attempt with this key may have been applied
-                    with suppress(KeyError, InvalidRequest):
-                        error = parse_key(call.request.headers[KEY_HEADER], "").error_for(error)
+                if route is not None and route.takes_key:
+                    error = self._error_of_write(call, error, has_begun=request is not None)
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
                     return retry_response(error)
                 if isinstance(error, WriteManyError) and request is not None and request.warnings:
@@ -97,6 +102,27 @@ class Api:
                 return error_response(OutcomeUnknown(f"{failed}. The write may or may not have been applied"))
             return error_response(TimeTierError(failed))
 
+    def _error_of_write(self, call: Call, error: TimeTierError, *, has_begun: bool) -> TimeTierError:
+        """Return the error to send, given that another attempt with the request's key may have been applied."""
+        try:
+            key = parse_key(call.request.headers[KEY_HEADER], "" if call.rights is None else call.rights.key_scope)
+        except (KeyError, InvalidRequest):
+            return error
+        if isinstance(error, RateLimited):
+            if has_begun:
+                self._recent_writes.count(key, -1)
+            if key not in self._recent_writes:
+                return error
+        return key.error_for(error)
+
+    async def _rates_for(self, call: Call, rights: DerivedRights) -> list[DerivedRights | StoredRates]:
+        # The Python client asks for the policies of tables every few seconds, which would use up a low rate. The answer
+        # comes from memory, as a refusal would.
+        if call.route == "getToken" and call.request.headers.get("User-Agent") == PYTHON_AGENT:
+            return []
+        of_subject = None if rights.link is None else await self.token_cache.rates_of(rights, rights.subject)
+        return [rights] if of_subject is None else [rights, of_subject]
+
     async def _parse_request(self, call: Call, route: Route | None, parts: list[str], query: str) -> Request:
         """Parse and validate a request. The token comes first, so an unauthenticated caller learns nothing else."""
         http, headers = call.request, call.request.headers
@@ -109,7 +135,7 @@ class Api:
             elif route.is_link:
                 token = parts[-1]
         rights = await self.token_cache.check(token)
-        await call.admit(rights)
+        await call.admit(rights, await self._rates_for(call, rights) if isinstance(rights, DerivedRights) else ())
         if route is None:
             allow = ", ".join(self._routes.get(_route_key(parts), ()))
             if not allow:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator
+from contextlib import nullcontext
 
 import xxhash
 from aiohttp import web
@@ -21,6 +22,7 @@ from .limits import TRANSFER_BYTES, UNCOUNTED_BYTES
 from .requests import Request
 from .responses import VALUE_HEADERS, StreamedResponse, not_modified
 
+_PIECE_S = 4  # a download with a `bytes_per_s` reads at once what it sends in this time
 _one_range = re.compile(r"bytes=([0-9]{0,100})-([0-9]{0,100})", re.IGNORECASE).fullmatch
 _strong_etag = re.compile(r'"([0-9]{1,19})"').fullmatch
 
@@ -67,7 +69,7 @@ async def _value_response(request: Request, timeline: bytes, item: Item, version
         return web.Response(status=status, body=item.value[span.start : span.stop], headers=headers)
     download = _Download(request, timeline, item, head, span)
     if http.method == "GET":
-        await request.call.reserve_large(TRANSFER_BYTES)
+        await request.call.reserve_large(download.held_bytes)
         if not await download.read_next():  # read before sending headers, so that an error can set the status
             return None
     return StreamedResponse(download.pieces(), status, headers, length=len(span))
@@ -91,18 +93,25 @@ def byte_range(header: str, length: int) -> range | None:
 
 
 class _Download:
-    """Reads a byte range of a large value, keeping one part in memory at a time."""
+    """Reads a byte range of a large value, keeping one part in memory at a time.
+
+    One with a low `bytes_per_s` may last an hour. It keeps less, so that it does not take the memory of other callers.
+    """
 
     def __init__(self, request: Request, timeline: bytes, item: Item, head: Head, span: range) -> None:
         self._request, self._timeline, self._item, self._head = request, timeline, item, head
         self._unread = span
         self._piece = b""
+        self._piece_bytes = min([PART_BYTES, *[rate * _PIECE_S for rate in request.call.byte_rates]])
+        self._is_slowed = self._piece_bytes < PART_BYTES
+        self.held_bytes = 2 * self._piece_bytes if self._is_slowed else TRANSFER_BYTES
         self._checksum = xxhash.xxh3_128() if len(span) == head.length else None
 
     async def read_next(self) -> bool:
         """Read the next part. Return False if the item has changed, and its parts are gone."""
-        span = self._unread[: PART_BYTES - self._unread.start % PART_BYTES]
-        piece = await self._request.store.whole_values.read_range(self._timeline, self._item, span)
+        span = self._unread[: min(PART_BYTES - self._unread.start % PART_BYTES, self._piece_bytes)]
+        async with ReadReservation(self._request.call, TRANSFER_BYTES) if self._is_slowed else nullcontext():
+            piece = await self._request.store.whole_values.read_range(self._timeline, self._item, span)
         if piece is None:
             return False
         self._piece, self._unread = piece, self._unread[len(span) :]

@@ -9,6 +9,7 @@ from msgspec import UNSET
 
 from ...client.arguments import table_bytes
 from ...errors import InvalidRequest
+from ...gates import Gate
 from ...keys import owner_bytes, owner_text
 from ..schema import types
 from ..schema.names import joined
@@ -36,7 +37,7 @@ async def issue_token(request: Request) -> types.IssuedToken:
             parent.require(table, verb)
     owners, prefix = _owners_within(parent, asked)
     if asked.max_value_bytes or asked.requests_per_s or asked.bytes_per_s:
-        require_finished_upgrade(request, "tokens with limits on sizes and rates")
+        require_finished_upgrade(request, LINKS_AND_LIMITS, "tokens with limits on sizes and rates")
     rights = await derive(
         request,
         asked,
@@ -51,7 +52,9 @@ async def issue_token(request: Request) -> types.IssuedToken:
         max_value_bytes=asked.max_value_bytes or None,
     )
     assert rights.expires is not None
-    return types.IssuedToken(sign(rights, parent), rights.expires)
+    token = sign(rights, parent)
+    await request.token_cache.record_rates(parent, rights)
+    return types.IssuedToken(token, rights.expires)
 
 
 async def derive(request: Request, asked: types.IssueBody | types.LinkBody, **fields: Any) -> DerivedRights:
@@ -68,8 +71,8 @@ async def derive(request: Request, asked: types.IssueBody | types.LinkBody, **fi
     )
 
 
-def require_finished_upgrade(request: Request, what: str) -> None:
-    if not LINKS_AND_LIMITS.is_open(request.store.view.routing.topology.cluster_version):
+def require_finished_upgrade(request: Request, gate: Gate, what: str) -> None:
+    if not gate.is_open(request.store.view.routing.topology.cluster_version):
         raise InvalidRequest(f"{what} can be issued once the upgrade is finished: `timetier upgrade --finish`")
 
 

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from aiohttp import HttpVersion11, web
@@ -23,11 +23,13 @@ from ..schema.errors import RateLimited
 from .connections import MIN_BYTES_PER_TICK, READ_TIMEOUT_TICKS, SLICE_BYTES, Connection
 from .event_json import PieceCache
 from .quotas import Quota, SharedAllocation
+from .rates import RateBuckets
 from .rights import DerivedRights, Rights
 from .value_checks import check_size
 
 if TYPE_CHECKING:
     from ...config.gateway import GatewayConfig
+    from .subject_rates import StoredRates
 
 T = TypeVar("T")
 
@@ -38,7 +40,6 @@ STALL_TICKS = 3  # ticks without progress, after which a client counts as stalle
 TRANSFER_BYTES = 4 * PART_BYTES  # memory for streaming one large value as a raw body, in either direction
 _ENCODING_BYTES = 2 << 20  # a piece of a large value, with its JSON
 QUEUE_TIMEOUT_S = 30.0  # longer than the time-out of a stalled client, and shorter than the time-outs of proxies
-MAX_BYTES_BEHIND_S = 20.0  # a subject whose transfers would wait longer for its `bytes_per_s` is refused
 MAX_JSON_DEPTH = 16
 _STOPPING = "the gateway is stopping: connect again"
 # The limit on watched owners, over all streams of a zone. It equals what one replica accepts. A token may use a third
@@ -84,30 +85,12 @@ class Limits:
         self.uploads = Quota("bytes of large values", sys.maxsize, 10 * eighth)
         self.piece_cache = PieceCache()
         self.is_draining = False
-        self._rate = config.token_requests_per_s
-        self._full_at: dict[Hashable, float] = {}  # when each account's token bucket is full again
-        self._paid_at: dict[Hashable, float] = {}  # when each account's rate will have covered the bytes that it moved
-
-    def check_rate(self, token: Hashable, now: float, own_rate: float | None = None) -> None:
-        """Count a request against the gateway's rate limit, or the token's lower `own_rate`. Raises RateLimited."""
-        rate, full_at = min(own_rate or self._rate, self._rate), max(self._full_at.get(token, now), now)
-        if (early_s := full_at - now - max(0.0, 1 - 1 / rate)) > 1e-6:
-            raise RateLimited(f"a token may send {rate:.10g} requests a second to a gateway", retry_after_s=early_s)
-        self._full_at[token] = full_at + 1 / rate
-
-    def count_bytes(self, token: Hashable, now: float, size: int, bytes_per_s: int) -> float:
-        """Count a transfer, and return how long it must wait to keep the rate. A second's bytes need not wait."""
-        self._paid_at[token] = paid_at = max(self._paid_at.get(token, now), now) + size / bytes_per_s
-        return paid_at - now - 1
-
-    def forget_idle(self, now: float) -> None:
-        self._full_at = {token: at for token, at in self._full_at.items() if at > now}
-        self._paid_at = {token: at for token, at in self._paid_at.items() if at > now}
+        self.rates = RateBuckets(config.token_requests_per_s)
 
     def tick(self) -> None:
         for quota in (self.calls, self.streams, self.watched, self.bytes, self.restarts, self.large, self.uploads):
             quota.tick()  # `reading` and `scans` are left out: a read in progress cannot be evicted
-        self.forget_idle(time.monotonic())
+        self.rates.forget_idle(time.monotonic())
         self.piece_cache.clear()
 
 
@@ -120,15 +103,14 @@ class Call:
 
     __slots__ = (
         "_body_limit",
-        "_bytes_per_s",
         "_cors",
         "_eviction_reason",
         "_is_value",
         "_quotas",
         "_received",
-        "_rights",
         "_waiting",
         "account",
+        "byte_rates",
         "connection",
         "family",
         "is_parked",
@@ -137,6 +119,7 @@ class Call:
         "limits",
         "request",
         "reserved",
+        "rights",
         "route",
         "stream",
         "task",
@@ -156,22 +139,21 @@ class Call:
         self.connection = connection = cast("Connection", request.protocol)
         connection.call, connection.ticks_left = self, READ_TIMEOUT_TICKS
         self._cors = cors
-        self._rights: Rights | None = None
-        self._body_limit = self._received = self._bytes_per_s = 0
+        self.rights: Rights | None = None
+        self.byte_rates: Collection[int] = ()  # each `bytes_per_s` that applies
+        self._body_limit = self._received = 0
         self._is_value = False  # whether the body is a raw value
         self._quotas = {limits.calls}  # the quotas to release at the end
         self._waiting: asyncio.Task[object] | None = None  # set while the call waits for its body or for quota
         self._eviction_reason = ""  # empty unless the call was evicted
 
-    async def admit(self, rights: Rights) -> None:
-        """Apply the rate and concurrency limits to an authenticated request."""
-        self._rights, self.family, self.account = rights, rights.family, rights.account
-        now, derived = time.monotonic(), rights if isinstance(rights, DerivedRights) else None
-        self.limits.check_rate(self.account, now, derived.requests_per_s if derived else None)
-        if derived and (rate := derived.bytes_per_s):
-            if (early_s := self.limits.count_bytes(self.account, now, 0, rate) - MAX_BYTES_BEHIND_S) > 0:
-                raise RateLimited(f"{rights.title} may move {rate} bytes a second at a gateway", retry_after_s=early_s)
-            self._bytes_per_s = rate
+    async def admit(self, rights: Rights, rates: Sequence[DerivedRights | StoredRates]) -> None:
+        """Apply the gateway's limits, and these `rates`, to an authenticated request."""
+        self.rights, self.family, self.account = rights, rights.family, rights.account
+        request_rates = [one.requests_per_s for one in rates if one.requests_per_s]
+        byte_rates = {one.bytes_per_s for one in rates if one.bytes_per_s}
+        self.limits.rates.count_request(self.account, time.monotonic(), request_rates, byte_rates)
+        self.byte_rates = byte_rates
         if not self.limits.calls.try_acquire(self, 1):
             await self.acquire(self.limits.calls, 1)
         if not self.connection.pin():
@@ -211,13 +193,14 @@ class Call:
 
     def count_bytes(self, size: int) -> float:
         """Count bytes against the token's `bytes_per_s`, and return how long to wait before the next ones."""
-        if not (self._bytes_per_s and size):
+        if not (self.byte_rates and size):
             return 0.0
-        return self.limits.count_bytes(self.account, time.monotonic(), size, self._bytes_per_s)
+        now = time.monotonic()
+        return max(self.limits.rates.count_bytes(self.account, now, size, rate) for rate in self.byte_rates)
 
     def _check_size(self, size: int) -> None:
         if self._is_value:
-            check_size(self._rights, size)
+            check_size(self.rights, size)
         if size > self._body_limit:
             raise TooLarge(f"the body is larger than {self._body_limit} bytes: send less", limit=self._body_limit)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from aiohttp import web
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from ...client.arguments import item_address, table_bytes
 from ...errors import Unauthorized
@@ -15,9 +16,10 @@ from ..schema import types
 from ..schema.names import joined, time_of
 from .derived_tokens import sign
 from .downloads import item_response
+from .file_names import content_disposition, default_name
 from .issuing import derive, require_finished_upgrade
 from .requests import Request
-from .rights import DerivedRights, LinkedItem, check_subject
+from .rights import FILE_NAMES, LINKS_AND_LIMITS, DerivedRights, LinkedItem, check_subject
 from .scoped import open_table
 
 
@@ -34,7 +36,9 @@ async def issue_link(request: Request) -> types.IssuedLink:
     request.rights.require(asked.table, "read", [owner])
     if asked.subject is not UNSET:
         check_subject(asked.subject)
-    require_finished_upgrade(request, "links")
+    require_finished_upgrade(request, LINKS_AND_LIMITS, "links")
+    if asked.filename:
+        require_finished_upgrade(request, FILE_NAMES, "links with a file name")
     raw, policy = table_bytes(asked.table), open_table(request.store, request.rights, asked.table).policy
     _, key = item_address(raw, request.store.buckets, (owner, time_of(asked.timestamp), item_id), policy.per_second)
     rights = await derive(
@@ -45,7 +49,14 @@ async def issue_link(request: Request) -> types.IssuedLink:
         verbs=(),
         owners=(owner,),
         link=LinkedItem(split_item_key(key)[0], item_id, (asked.content_type or "").strip()),
+        filename=asked.filename or "",
     )
+    if rates := await request.token_cache.rates_of(request.rights, rights.subject, is_fresh=True):
+        rights = replace(  # the link may outlive the token that has them
+            rights,
+            requests_per_s=rights.requests_per_s or rates.requests_per_s,
+            bytes_per_s=rights.bytes_per_s or rates.bytes_per_s,
+        )
     assert rights.expires is not None
     return types.IssuedLink(f"/v1/links/{sign(rights, request.rights)}", rights.expires)
 
@@ -60,6 +71,9 @@ async def get_link(request: Request) -> web.StreamResponse:
         raise Unauthorized("this is a token, not a link: POST /v1/links makes one")
     table = open_table(request.store, rights, rights.tables[0])
     response = await item_response(request, table, (rights.owners[0], rights.link.timestamp, rights.link.id))
-    if rights.link.content_type and response.status != 304:
-        response.headers["Content-Type"] = rights.link.content_type
+    if response.status != 304:
+        name = rights.filename or default_name(table.name, rights.link.timestamp, rights.link.content_type)
+        response.headers["Content-Disposition"] = content_disposition(name)
+        if rights.link.content_type:
+            response.headers["Content-Type"] = rights.link.content_type
     return response

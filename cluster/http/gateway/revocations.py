@@ -68,13 +68,14 @@ class Revocations:
         self._timeline = timeline_key(b"_timetier", b"revoked-" + digest[:16].hex().encode(), store.buckets)
         self._revoked_at: dict[bytes, int] = {}  # by the hash of a subject: the version of its last row
         self._segments: deque[_Segment] = deque()
+        self.version = 0  # of the last row in the copy
         self._floor = 0
         self._end = b""
         self._is_trimming = False
 
     def has_revoked(self, subject: str, issued_at: int) -> bool:
         """Return whether a subject's token, issued at log version `issued_at`, is revoked."""
-        return issued_at < max(self._floor, self._revoked_at.get(_hash_of(subject), 0))
+        return issued_at < max(self._floor, self._revoked_at.get(hash_of(subject), 0))
 
     async def read_version(self) -> int:
         """Read the log's current version. With a stale version, an earlier revocation could apply to a new token."""
@@ -99,7 +100,7 @@ class Revocations:
                 await self._trim()
             finally:
                 self._is_trimming = False
-        row = msgspec.msgpack.encode(_Row(subject=_hash_of(subject)))
+        row = msgspec.msgpack.encode(_Row(subject=hash_of(subject)))
         await self._store.write_one(WriteRequest(self._timeline, bytes((APPEND,)), [_INSTANT], [row]), key)
 
     async def remove_all(self) -> None:
@@ -133,7 +134,7 @@ class Revocations:
         segment.subjects.append(row.subject)
         segment.last_s = max(segment.last_s, written_s)
         self._end = segment.end = item_key(item.timestamp, item.id) + b"\x00"
-        self._revoked_at[row.subject] = segment.version = item.version
+        self._revoked_at[row.subject] = segment.version = self.version = item.version
         self._raise_floor(row.floor)
 
     def _raise_floor(self, floor: int) -> None:
@@ -144,5 +145,5 @@ class Revocations:
                     self._revoked_at.pop(subject, None)
 
 
-def _hash_of(subject: str) -> bytes:
+def hash_of(subject: str) -> bytes:
     return hashlib.sha256(subject.encode()).digest()[:16]

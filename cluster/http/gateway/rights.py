@@ -23,6 +23,7 @@ MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
 ROTATION = Gate(3)  # an earlier gateway would refuse every secret of a rotated token
 LINKS_AND_LIMITS = Gate(3)  # an earlier gateway would refuse a derived token that has these fields
+FILE_NAMES = Gate(4)  # likewise
 NO_OWNER = (b"",)  # as `owners`, where () stands for all. No timeline has this name.
 
 
@@ -154,6 +155,7 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
     - `author_field`: a JSON field that must equal `subject` in every value written, or "" for no such check.
     - `max_value_bytes`, `requests_per_s`, `bytes_per_s`: limits below the gateway's own, or None.
     - `link`: set if the token is a link. Its `subject` may then be "".
+    - `filename`: of a link's download, or "" for the default.
     """
 
     subject: str
@@ -164,6 +166,7 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
     requests_per_s: Annotated[float | None, LINKS_AND_LIMITS] = None
     bytes_per_s: Annotated[int | None, LINKS_AND_LIMITS] = None
     link: Annotated[LinkedItem | None, LINKS_AND_LIMITS] = None
+    filename: Annotated[str, FILE_NAMES] = ""
 
     @property
     def title(self) -> str:
@@ -179,7 +182,8 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
 
     @property
     def account(self) -> Hashable:
-        return self.family, self.subject
+        # Links without a subject are followed by strangers to each other, so each is an account of its own.
+        return self.family, self.subject or (self.tables, self.owners, self.link, self.expires)
 
     @property
     def has_all_owners(self) -> bool:

@@ -124,7 +124,8 @@ class Gateway:
                 except Unavailable as error:  # rare for writes, which reserve memory for their result up front
                     lost = OutcomeUnknown(f"there is no room for the result of the write: {error.message}")
                     response = error_response(error if call.route in _READS else lost)
-            call.count_bytes(size)  # a short response does not wait, but the subject's next transfers do
+            if request.method != "HEAD":
+                call.count_bytes(size)  # a short response does not wait, but the subject's next transfers do
             self._requests[call.route][response.status] += 1
             if call.stream is None:
                 self._seconds[call.route] += 0.0 if call.is_parked else time.monotonic() - began

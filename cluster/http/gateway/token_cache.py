@@ -27,6 +27,7 @@ from ...support.task_runner import TaskRunner
 from .derived_tokens import looks_derived, verify
 from .revocations import Revocations
 from .rights import DerivedRights, Rights
+from .subject_rates import StoredRates, SubjectRates
 from .tokens import TOKEN, digest_of, read_tokens, read_version
 
 if TYPE_CHECKING:
@@ -99,6 +100,7 @@ class _Refresher:
 class _Family(NamedTuple):
     revocations: Revocations
     refresher: _Refresher
+    rates: SubjectRates
 
 
 class TokenCache:
@@ -153,6 +155,20 @@ class TokenCache:
     async def refresh_revocations(self, rights: Rights) -> None:
         """Wait until the cached revocation log is fresh enough to trust. Raises Unavailable."""
         await self._family(rights).refresher.refresh()
+
+    async def record_rates(self, parent: Rights, issued: DerivedRights) -> None:
+        """Make the links of a new token's subject obey its rates. Raises Unavailable."""
+        await self._family(parent).rates.record(issued)
+
+    async def rates_of(self, rights: Rights, subject: str, *, is_fresh: bool = False) -> StoredRates | None:
+        """Return the rates for the links of a subject in this token's family, if it has any. Raises Unavailable."""
+        family = self._family(rights)
+        found = await family.rates.latest(subject, is_fresh=is_fresh) if subject else None
+        if found is None or found.expires <= time.time():
+            return None
+        if is_fresh and await family.revocations.read_version() > max(found.issued_at, family.revocations.version):
+            await family.refresher.read_since(self._now(), is_known=True)
+        return None if family.revocations.has_revoked(subject, found.issued_at) else found
 
     def on_invalidated(self, rights: Rights, callback: Callable[[], object]) -> Callable[[], None]:
         """Call `callback` once when the token is revoked or expires. Return a function that unregisters it.
@@ -209,7 +225,7 @@ class TokenCache:
         if rights.family not in self._families:
             revocations = Revocations(self._store, rights.family)
             refresher = _Refresher(f"the revocations of token {rights.name!r}", revocations.catch_up, self._now)
-            self._families[rights.family] = _Family(revocations, refresher)
+            self._families[rights.family] = _Family(revocations, refresher, SubjectRates(self._store, rights.family))
         return self._families[rights.family]
 
     async def _update(self) -> None:
@@ -218,7 +234,7 @@ class TokenCache:
             self._known = {digest: one for rights in tokens for digest, one in rights.by_secret().items()}
             self._stored = {rights.family: rights for rights in tokens}
             self._parents = {rights.name: rights for rights in tokens if rights.signing_key}
-        for family, (_, refresher) in list(self._families.items()):
+        for family, (_, refresher, _) in list(self._families.items()):
             if family not in self._stored and (refresher.read_task is None or refresher.read_task.done()):
                 del self._families[family]
 

@@ -27,6 +27,7 @@ from ...scripting.drive import drive
 from ...timelines.shares import CONSUMERS
 from .revocations import Revocations
 from .rights import ALL_TABLES, ROTATION, Rights, check_subject
+from .subject_rates import SubjectRates
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
@@ -69,7 +70,7 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
             if expired:
                 for parent in map(_decoded, expired):
                     if parent is not None and parent.signing_key:
-                        await Revocations(store, parent.family).remove_all()
+                        await _remove_subjects(store, parent)
                 keys = [(_OWNER, 0, item.id) for item in expired]
                 (request,) = arguments.delete_requests(_TABLE, buckets, keys, MICROSECONDS).conditional(version)
                 version = await store.write_one(request)
@@ -117,7 +118,7 @@ async def revoke_token(store: AsyncStore, name: str) -> None:
         # removes its revocation log.
         ended = msgspec.json.encode(msgspec.structs.replace(rights, expires=0.0, old_secrets=()))
         await store.write_one(arguments.put_request(_TABLE, buckets, (_OWNER, 0, ended, name), None, MICROSECONDS))
-        await Revocations(store, rights.family).remove_all()
+        await _remove_subjects(store, rights)
     await store.write_one(arguments.delete_request(_TABLE, buckets, (_OWNER, 0, name), None, MICROSECONDS))
 
 
@@ -233,3 +234,8 @@ async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
     if pages.errors:
         raise pages.errors[0]
     return to_pages(pages)[0]
+
+
+async def _remove_subjects(store: AsyncStore, parent: Rights) -> None:
+    await Revocations(store, parent.family).remove_all()
+    await SubjectRates(store, parent.family).remove_all()

@@ -282,13 +282,17 @@ class IssueBody(Rates):
     max_value_bytes: Annotated[int, Meta(ge=1, le=1 << 50)] | UnsetType = UNSET
 
 
-MediaType = Annotated[str, Meta(pattern="^(image|video|audio)/[a-z0-9.-]{1,64}$", examples=["image/png"])]
+# No parameter has a slash: browsers take the last type of a list, as in `image/png;a=b,text/html`.
+_TYPE = "((image|video|audio)/[A-Za-z0-9._-]{1,64}|application/octet-stream)"
+_PARAMETER = '( ?; ?[A-Za-z0-9_-]{1,32}=([A-Za-z0-9.,_+-]{1,128}|"[A-Za-z0-9., _+-]{1,128}"))'
+MediaType = Annotated[str, Meta(pattern=f"^{_TYPE}{_PARAMETER}{{0,4}}$", examples=["image/png"])]
 
 
 class LinkBody(Rates):
     """The item that a new link stands for.
 
     `content_type` is sent with the value. It must be a type of image, video or audio, and not SVG, which has scripts.
+    It may have parameters, as in `audio/webm;codecs=opus`. `filename` is the name under which browsers save the value.
     With a `subject`, the link ends when that subject is revoked, and counts towards its limits.
     """
 
@@ -301,6 +305,7 @@ class LinkBody(Rates):
     subject: Subject | UnsetType = UNSET
     content_type: MediaType | UnsetType = UNSET
     expires_in_s: Annotated[float, Meta(ge=1, le=MAX_TOKEN_LIFE_S)] = 300
+    filename: Annotated[str, Meta(min_length=1, max_length=255)] | UnsetType = UNSET
 
 
 class RevokeBody(Strict):

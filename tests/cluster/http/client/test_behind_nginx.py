@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -202,6 +203,47 @@ def test_the_block_of_the_manual(gateway: ServedGateway, tmp_path: Path) -> None
         log = tmp_path / "timetier.log"
         until(lambda: "GET /v1/tables/t/watch 200" in log.read_text(), "the stream to be logged")
         assert gateway.token not in log.read_text() + (tmp_path / "access.log").read_text()
+
+
+def test_no_log_of_the_block_has_a_link_or_a_token(gateway: ServedGateway, tmp_path: Path) -> None:
+    with timetier.connect(gateway.url, token=gateway.new_token(verbs=("read", "write", "issue"))) as store:
+        store.table("t").put("linked", NOW, b"private")
+        link = store.issue_link("t", "linked", NOW).path
+    paths = [link, "/" + link, "/wrong" + link, link.replace("ttd_", "%74td_")]
+    paths.append(f"/v1/tables/t/watch?access_token={gateway.token}")
+
+    def get(path: str) -> int:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status
+
+    with ExitStack() as stack:
+        with gateway_of(gateway.tiers) as ending:
+            port = stack.enter_context(nginx(tmp_path, [ending.port], tls=False))
+            assert get(link) == 200
+        assert list(map(get, paths)) == [502, 502, 404, 502, 502]
+        until(lambda: (tmp_path / "timetier.log").read_text().count("\n") == 6, "all requests to be logged")
+    logs = "".join(file.read_text() for file in tmp_path.glob("*.log"))
+    assert link[-20:] not in logs and gateway.token not in logs
+    assert f"127.0.0.1:{ending.port} 502" in logs
+
+
+def test_a_429_does_not_deny_a_write_that_nginx_has_resent(gateway: ServedGateway, tmp_path: Path) -> None:
+    with timetier.connect(gateway.url, token=gateway.new_token(verbs=("delete", "issue"))) as store:
+        token = store.issue_token("ann", verbs=["delete"], owners=["resent"], requests_per_s=0.01).token
+    assert gateway.request("GET", "/v1/token", token=token).status == 200
+
+    def take_a_request_and_die() -> None:
+        with dying, dying.accept()[0] as connection:
+            connection.recv(1 << 16)
+
+    with socket.create_server(("127.0.0.1", 0)) as dying:
+        threading.Thread(target=take_a_request_and_die, daemon=True).start()
+        ports = [gateway.port, dying.getsockname()[1]]  # in turn: connecting takes the first
+        with nginx(tmp_path, ports, tls=False) as port, table_at(port, token) as table:
+            for error in (OutcomeUnknown, Unavailable):
+                with pytest.raises(error):
+                    table.delete_timeline("resent")
 
 
 def test_the_settings_of_the_manual_have_room_for_more_streams_than_the_defaults(

@@ -272,7 +272,7 @@ def test_a_lost_write_is_repeated_and_applied_once(
     ("statuses", "of_write", "of_read"),
     [
         ([413], TooLarge, TooLarge),
-        ([429], OutcomeUnknown, Unavailable),  # a proxy before this one may have sent it elsewhere, too
+        ([429], Unavailable, Unavailable),
         ([408, 413], OutcomeUnknown, TooLarge),
         ([502, 429], OutcomeUnknown, Unavailable),
         ([0, 401], OutcomeUnknown, InvalidRequest),

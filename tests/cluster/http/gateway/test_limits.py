@@ -39,12 +39,12 @@ def test_a_token_gets_its_rate_and_a_burst_of_one_second(rate: int) -> None:
     limits = Limits(GatewayConfig(token_requests_per_s=rate), 16)
     for now in (100.0, 200.0):
         for _ in range(rate):
-            limits.check_rate("a", now)
+            limits.rates.count_request("a", now)
         with pytest.raises(RateLimited) as caught:
-            limits.check_rate("a", now)
+            limits.rates.count_request("a", now)
         assert caught.value.retry_after_s == pytest.approx(1 / rate, rel=0.01)
-        limits.check_rate("b", now)
+        limits.rates.count_request("b", now)
         for step in range(1, 2 * rate):
-            limits.check_rate("a", now + step / rate)
-    limits.forget_idle(300.0)
-    assert not limits._full_at
+            limits.rates.count_request("a", now + step / rate)
+    limits.rates.forget_idle(300.0)
+    assert not limits.rates._full_at

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -13,7 +14,7 @@ from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, serve_gateway
 from support.waiting import until
 from timetier.cluster.gates import Gate
-from timetier.cluster.http.gateway import issuing
+from timetier.cluster.http.gateway import issuing, links
 from timetier.cluster.http.gateway.rights import VERBS
 from timetier.cluster.version import CLUSTER_VERSION
 
@@ -67,13 +68,51 @@ def test_no_value_is_sent_as_a_page(gateway: ServedGateway, back_end: timetier.S
         "image/png; x",
         "image/png\r\nX: y",
         "image/a,text/html",
+        "image/png;a=b,text/html",
+        'image/png;a="b",text/html',
+        "image/svg+xml;charset=utf-8",
     ):
         with pytest.raises(timetier.InvalidRequest, match="content_type"):
             back_end.issue_link("t", "page", NOW, content_type=wrong)
     for given, sent in ((None, "application/octet-stream"), ("image/png", "image/png"), ("image/png\n", "image/png")):
         headers = follow(gateway, back_end.issue_link("t", "page", NOW, content_type=given).path).headers
         names = "Content-Type", "Content-Disposition", "Content-Security-Policy", "X-Content-Type-Options"
-        assert [headers[name] for name in names] == [sent, "attachment", "sandbox", "nosniff"]
+        assert [headers[name].partition(";")[0] for name in names] == [sent, "attachment", "sandbox", "nosniff"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "extension"),
+    [
+        ("audio/webm;codecs=opus", ".webm"),
+        ("video/webm;codecs=vp8,opus", ".webm"),
+        ('video/mp4; codecs="avc1.42E01E, mp4a.40.2"', ".mp4"),
+        ("image/jpeg", ".jpg"),
+        ("image/exe", ""),
+        ("video/MP2T", ""),
+        ("application/octet-stream", ""),
+    ],
+)
+def test_a_download_has_its_type_and_a_name(
+    gateway: ServedGateway, back_end: timetier.Store, kind: str, extension: str
+) -> None:
+    back_end.table("t").put("typed", NOW, b"x")
+    headers = follow(gateway, back_end.issue_link("t", "typed", NOW, content_type=kind).path).headers
+    assert headers["Content-Type"] == kind
+    assert headers["Content-Disposition"] == f'attachment; filename="t-{NOW}{extension}"'
+
+
+def test_a_file_name_stays_a_name(gateway: ServedGateway, back_end: timetier.Store) -> None:
+    back_end.table("t").put("named", NOW, b"x")
+    for name, sent in {
+        "report (2).pdf": '"report (2).pdf"',
+        "../a\\b\r\nc\u202e": '".._a_b__c_"',
+        'ë";%': "\"____\"; filename*=UTF-8''%C3%AB%22%3B%25",
+    }.items():
+        headers = follow(gateway, back_end.issue_link("t", "named", NOW, filename=name).path).headers
+        assert headers["Content-Disposition"] == f"attachment; filename={sent}"
+    for wrong in ("", "x" * 256):
+        with pytest.raises(timetier.InvalidRequest, match="filename"):
+            back_end.issue_link("t", "named", NOW, filename=wrong)
 
 
 def test_a_link_is_no_token_and_a_token_is_no_link(gateway: ServedGateway, back_end: timetier.Store) -> None:
@@ -100,6 +139,12 @@ def test_a_link_ends_with_its_time_or_its_subject(gateway: ServedGateway, back_e
 def test_links_and_limits_wait_for_the_end_of_an_upgrade(
     back_end: timetier.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(links, "FILE_NAMES", Gate(CLUSTER_VERSION + 1))
+    payload = back_end.issue_link("t", "a", NOW).path.split(".")[1]
+    assert b"filename" not in base64.urlsafe_b64decode(payload + "==")
+    with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):
+        back_end.issue_link("t", "a", NOW, filename="a")
+    monkeypatch.setattr(links, "LINKS_AND_LIMITS", Gate(CLUSTER_VERSION + 1))
     monkeypatch.setattr(issuing, "LINKS_AND_LIMITS", Gate(CLUSTER_VERSION + 1))
     assert back_end.issue_token("ann", verbs=["read"], owners=[]).token
     with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):

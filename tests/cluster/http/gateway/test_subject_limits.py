@@ -8,19 +8,22 @@ import http.client
 import json
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 import timetier
-from servers.gateway import ServedGateway, serve_gateway
-from support.waiting import TIMEOUT_S
+from servers.gateway import ServedGateway, gateway_of, serve_gateway
+from support.waiting import TIMEOUT_S, until
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.http.gateway.limits import Limits
 from timetier.cluster.http.gateway.rights import VERBS
+from timetier.cluster.http.gateway.tokens import revoke_token
 from timetier.cluster.http.schema.errors import RateLimited
 
+GATEWAY = "timetier.cluster.http.gateway"
 ITEMS = "/v1/tables/t/owners/a/items"
 
 
@@ -66,11 +69,111 @@ def test_the_tokens_of_a_subject_share_its_requests(gateway: ServedGateway) -> N
     assert [reply.status for reply in replies] == [200, 429, 200] and int(replies[1].headers["Retry-After"]) > 1
 
 
+def link(gateway: ServedGateway, size: int = 1, **fields: Any) -> str:
+    gateway.tiers.table().put("linked", size, bytes(size))
+    item = {"table": "t", "owner": "linked", "timestamp": str(size)}
+    return str(gateway.request("POST", "/v1/links", item | fields).json["path"])
+
+
+def statuses(gateway: ServedGateway, *paths: str) -> list[int]:
+    return [gateway.request("GET", path, token="").status for path in paths]
+
+
+@pytest.mark.medium
+def test_links_share_the_rate_of_their_subject_at_every_gateway(gateway: ServedGateway) -> None:
+    earlier = link(gateway, subject="viewer")
+    token = issue(gateway, "viewer", requests_per_s=0.01)
+    later, generous = link(gateway, subject="viewer"), link(gateway, subject="viewer", requests_per_s=100)
+    with gateway_of(gateway.tiers) as other:
+        for one in (other, gateway):
+            assert statuses(one, earlier, earlier, later, generous) == [200, 429, 429, 429]
+            assert one.request("GET", ITEMS, token=token).status == 429
+    gateway.request("POST", "/v1/tokens/-/revoke", {"subject": "viewer"})
+    assert statuses(gateway, *[link(gateway, subject="viewer")] * 2) == [200, 200]
+
+
+def test_a_link_keeps_the_rate_of_a_token_that_it_outlives(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issue(gateway, "outlived", requests_per_s=0.01)
+    kept, now = link(gateway, subject="outlived", expires_in_s=86_400), time.time
+    monkeypatch.setattr(f"{GATEWAY}.token_cache.time", SimpleNamespace(time=lambda: now() + 4_000))
+    fresh = link(gateway, subject="outlived", expires_in_s=86_400)
+    assert statuses(gateway, kept, kept, fresh, fresh) == [200, 429, 200, 200]
+
+
+@pytest.mark.medium
+def test_stored_rates_go_after_two_days_or_with_their_parent(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "token", gateway.new_token(verbs=(*VERBS, "issue")))
+    for day in (10, 11, 12):
+        monkeypatch.setattr(f"{GATEWAY}.subject_rates._today", lambda day=day: day)
+        issue(gateway, f"day {day}", requests_per_s=0.01)
+    assert statuses(gateway, *[link(gateway, subject="day 11")] * 2) == [200, 429]
+    run, cache = gateway.tiers.thread.run, gateway.server.api.token_cache
+    parent = run(cache.check(gateway.token))
+    timeline = cache._family(parent).rates._timeline
+    assert [item.timestamp for item in run(gateway.store.read_page(timeline, b"", 9)).items] == [12, 11]
+    run(revoke_token(gateway.store, parent.name))
+    assert not run(gateway.store.read_page(timeline, b"", 9)).items
+
+
+@pytest.mark.parametrize("subject", [{}, {"subject": "twofold"}])
+def test_the_rate_of_one_link_holds_up_no_other(gateway: ServedGateway, subject: dict[str, str]) -> None:
+    slow, faster, free = (
+        link(gateway, **subject, **rate) for rate in ({"requests_per_s": 0.01}, {"requests_per_s": 5}, {})
+    )
+    assert statuses(gateway, slow, slow, faster, free) == [200, 429, 200, 200]
+    assert statuses(gateway, link(gateway, requests_per_s=0.01)) == [200]
+    assert gateway.request("GET", ITEMS, token=issue(gateway, "twofold")).status == 200
+
+
+@pytest.mark.medium
+def test_slowed_downloads_leave_the_memory_to_others(gateway: ServedGateway) -> None:
+    issue(gateway, "slowed", bytes_per_s=16_384)
+    path, limits = link(gateway, 5 << 20, subject="slowed"), gateway.server._limits
+    with ExitStack() as stack:
+        connection = stack.enter_context(closing(http.client.HTTPConnection("127.0.0.1", gateway.port)))
+        connection.request("GET", path)
+        assert stack.enter_context(connection.getresponse()).status == 200
+        assert 0 < limits.large.used <= 128 << 10
+    until(lambda: not limits.large.used)
+
+
+@pytest.mark.medium
+def test_a_write_over_the_rate_is_refused_and_not_in_doubt(
+    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("timetier.cluster.client.bulk_writes.RETRY_S", 0.0)
+    token = issue(gateway, "slow mode", requests_per_s=0.01)
+    with timetier.connect(gateway.url, token=token) as store:
+        table = store.table("t")
+        first = table.append("lobby", b"first", idempotency_key="first")
+        for write in (
+            lambda: table.append("lobby", b""),
+            lambda: table.append("lobby", bytes(3 << 20)),
+            lambda: table.pop("lobby", first.timestamp, id=first.id),
+            lambda: table.write([("lobby", first.timestamp, b"")]),
+            lambda: table.delete_timeline("lobby"),
+        ):
+            with pytest.raises(timetier.Unavailable) as refused:
+                write()
+            assert refused.value.retry_after_s
+        with pytest.raises(timetier.WriteManyError, match="2 Unavailable"):
+            table.append_many([("lobby", b""), ("hall", b"")])
+        with pytest.raises(timetier.OutcomeUnknown):  # it may have been applied through another gateway
+            table.append("lobby", b"", idempotency_key="own")
+    assert gateway.tiers.table().count("lobby") == 1
+    for key, status in (("new", 429), ("new", 429), ("first", 504)):  # the last as a browser resends it
+        assert gateway.request("POST", ITEMS, b"", token=token, headers={"Idempotency-Key": key}).status == status
+
+
 def test_a_token_cannot_raise_the_rate_of_the_gateway() -> None:
     limits = Limits(GatewayConfig(token_requests_per_s=1), 100)
-    limits.check_rate("a", 0.0, 1_000)
+    limits.rates.count_request("a", 0.0, [1_000])
     with pytest.raises(RateLimited, match="1 requests a second"):
-        limits.check_rate("a", 0.0, 1_000)
+        limits.rates.count_request("a", 0.0, [1_000])
 
 
 @pytest.mark.medium
@@ -95,7 +198,7 @@ def test_uploads_and_downloads_wait_for_the_rate(gateway: ServedGateway, monkeyp
     assert 100 < pauses[-1] < 200
     for token in (writer, reader):
         assert gateway.request("GET", "/v1/token", token=token).error == (429, "rate_limited")
-    limits = gateway.server._limits
+    limits = gateway.server._limits.rates
     limits.forget_idle(time.monotonic() + 201)
     assert not limits._paid_at
 
