@@ -287,11 +287,20 @@ def test_a_write_of_a_sender_that_knows_no_version_is_repeated_with_the_one_it_i
     assert hand.slept == []
 
 
-def test_a_stale_answer_after_an_attempt_of_unknown_fate_is_never_repeated() -> None:
+def test_a_stale_retry_keeps_its_version_and_ends_when_a_majority_has_forgotten() -> None:
     hand = Hand()
-    error = hand.write(in_turn(cut_off, written((STALE, 50)), written((OK, 51))))
+    assert hand.write(in_turn(cut_off, written((STALE, 50)), written((OK, 51)))) == 51
+    assert [unpack_i64(message.seen) for message in hand.writes] == [[0]] * 3
+    hand = Hand()
+    error = hand.write(in_turn(cut_off, written((STALE, 50)), written((STALE, 50)), written((OK, 51))))
     assert isinstance(error, OutcomeUnknown)
-    assert len(hand.calls) == 2
+    assert len(hand.calls) == 3
+
+
+def test_a_write_that_a_busy_timeline_outruns_twice_is_looked_for_further_back() -> None:
+    hand = Hand()
+    assert hand.write(in_turn(written((STALE, 500)), written((STALE, 900)), written((OK, 1_300)))) == 1_300
+    assert [message.is_retry for message in hand.writes] == [False, False, True]
 
 
 def test_a_conflict_names_the_present_version() -> None:
