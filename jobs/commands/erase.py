@@ -99,6 +99,11 @@ async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[
             result.unchecked.append("a table may have been missed, since data are moving between storage groups")
         if not (result.items or deleted or PAST_TABLES.is_open(topology.cluster_version)):
             result.unchecked.append("empty and dropped tables can't be searched before `timetier upgrade --finish`")
+        outdated = (await store.router_call("status")).get("outdated_folders", {})
+        if nodes := sorted({node for some in outdated.values() for node in some}):
+            result.unchecked.append(
+                f"no purge reaches the outdated folders of {', '.join(nodes)}: see `timetier status`"
+            )
         return result, store.config
 
 

@@ -7,6 +7,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from functools import wraps
 from pathlib import Path
 from random import Random
 
@@ -14,6 +15,7 @@ import pytest
 import timetier
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
+from timetier.local_store.router import LocalRouter
 
 Run = Callable[..., str]
 
@@ -189,6 +191,15 @@ def test_an_erasure_names_an_owner_that_only_a_backup_has_or_that_is_written_mea
     store.table("t").put("alice", 1, b"x")
     monkeypatch.setattr("timetier.jobs.commands.erase._purge", lambda *_: store.table("new").put("alice", 1, b"x"))
     assert "written again, and has 1 item in table new" in run("erase alice --yes", 1)
+    status = LocalRouter.status
+
+    async def with_an_outdated_folder(router: LocalRouter) -> dict[str, object]:
+        return await status(router) | {"outdated_folders": {"another machine": ["storage-0-1"]}}
+
+    monkeypatch.setattr(LocalRouter, "status", wraps(status)(with_an_outdated_folder))
+    store.close()
+    with timetier.local(store.folder):
+        assert "outdated folders of storage-0-1" in run("erase alice --yes --no-purge", 1)
 
 
 @pytest.mark.medium
