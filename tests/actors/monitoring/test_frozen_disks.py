@@ -12,6 +12,7 @@ from support.statuses import advice_on
 from support.waiting import until
 from timetier.actors.lifecycle.actor_calls import start_actor
 from timetier.actors.monitoring.status import cluster_status
+from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.support import disk_probes, system_calls
 from timetier.cluster.support.disk_probes import DiskProbes, why_hung
 from timetier.jobs.command_line import commands
@@ -26,7 +27,8 @@ def test_a_silent_actor_is_stalled_only_if_its_folder_hangs(ray_session: None, n
     wanted = {"router": "stalled", "storage-0-0": "stalled", "cold-0-0": "unreachable"}
     for name, state in wanted.items():
         (os.mkfifo if state == "stalled" else os.mkdir)(tmp_path / name)
-    actors, seen = [start_actor(Silent, name, namespace) for name in reversed(wanted)], []
+    actors = [start_actor(Silent, name, namespace) for name in reversed(wanted)]
+    seen: list[ClusterStatus] = []
 
     def states() -> dict[str, str]:
         seen.append(cluster_status(namespace, patience_s=2.0 + len(seen), data_dir=tmp_path))
