@@ -13,6 +13,7 @@ from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights, Verb
 from ..cluster.http.gateway.server import Gateway
 from ..cluster.http.gateway.tokens import create_token, digest_of, read_tokens, revoke_token
 from ..cluster.support.durable_file import write_durably
+from ..cluster.support.own_folder import OwnFolder
 from ..cluster.timelines.shares import CONSUMERS
 
 TOKEN_NAME = "dev"
@@ -20,9 +21,11 @@ TOKEN_FILE = "gateway-token"
 _DRAIN_S = 2.0
 
 
-async def start_gateway(store: ClusterStore, port: int | None, stack: AsyncExitStack) -> GatewayAccess:
+async def start_gateway(
+    store: ClusterStore, folder: OwnFolder, port: int | None, stack: AsyncExitStack
+) -> GatewayAccess:
     """Serve a store on a port; None for the configured one. `stack` stops the gateway. Raises ConfigError."""
-    settings, token = store.config.gateway, await _token(store)
+    settings, token = store.config.gateway, await _token(store, folder)
     port = settings.port if port is None else port
     gateway = Gateway(store, settings)
     stack.push_async_callback(gateway.drain, _DRAIN_S)
@@ -35,9 +38,9 @@ async def start_gateway(store: ClusterStore, port: int | None, stack: AsyncExitS
     return GatewayAccess(gateway.url, token)
 
 
-async def _token(store: ClusterStore) -> str:
+async def _token(store: ClusterStore, folder: OwnFolder) -> str:
     """Return a token with all rights. It is kept beside the data, so that an application's settings outlive a stop."""
-    path = store.config.data_dir / TOKEN_FILE
+    path = folder.path / TOKEN_FILE
     _, tokens = await read_tokens(store)
     known = next((rights for rights in tokens if rights.name == TOKEN_NAME), None)
     if known is not None:
@@ -47,5 +50,6 @@ async def _token(store: ClusterStore) -> str:
         await revoke_token(store, TOKEN_NAME)
     consume: list[Verb] = ["consume"] if CONSUMERS.is_open(store.view.routing.topology.cluster_version) else []
     token = await create_token(store, Rights(name=TOKEN_NAME, tables=(ALL_TABLES,), verbs=(*VERBS, *consume, "issue")))
-    write_durably(path, token.encode())
+    with folder.entered() as anchor:
+        write_durably(anchor / TOKEN_FILE, token.encode())
     return token

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
-import secrets
 import shutil
 import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,7 +23,7 @@ from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.types import GatewayAccess
 from ..cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ..cluster.identity.folder_identity import Refused
-from ..cluster.support.durable_file import make_folder_durably
+from ..cluster.support.own_folder import FolderLock, OwnFolder
 from ..cluster.version import CLUSTER_VERSION
 from .clock import Clock
 from .config import ConfigLike, local_config
@@ -57,6 +55,7 @@ class LocalServer:
         self._changing = asyncio.Lock()  # held while parts start or stop
         self._gateway: GatewayAccess | None = None
         self._router: LocalRouter
+        self._own: OwnFolder
         # Unlike with `atexit`, its client ends first. This object stays referenced, so it is called only at exit.
         self._at_exit = weakref.finalize(self, self._stop_at_exit)
 
@@ -114,7 +113,10 @@ class LocalServer:
             stack = self._stack
             self.folder = folder = self._choose_folder()
             state = self._open_state(folder)
-            self.socket = socket_path(os.fsencode(folder), "router")
+            with self._own.entered() as anchor:
+                # Clients find the store again after a restart, but never another one that has taken its path.
+                facts = anchor.stat()
+                self.socket = socket_path(b"%b %d %d" % (bytes(folder), facts.st_dev, facts.st_ino), "router")
             stack.callback(shutil.rmtree, self.socket.parent, ignore_errors=True)
             nodes = Nodes(state, self.socket.parent, self.clock)
             await nodes.start(stack)
@@ -126,21 +128,22 @@ class LocalServer:
             stack.enter_context(local_stores.noted_in(folder, folder, self.socket))
 
     def _choose_folder(self) -> Path:
-        given = self._given_folder
-        if given is None:
-            given = tempfile.mkdtemp(prefix="timetier-")
-            self._stack.callback(shutil.rmtree, given, ignore_errors=True)
-        return Path(given).expanduser().resolve()
+        given = tempfile.mkdtemp(prefix="timetier-") if self._given_folder is None else self._given_folder
+        self._own = OwnFolder(Path(given).expanduser().resolve())
+        self._stack.callback(self._own.close)
+        if self.is_temporary:
+            self._stack.callback(_remove, self._own.open())
+        return self._own.path
 
     def _open_state(self, folder: Path) -> RouterState:
         is_new, given = not local_stores.has_data(folder), self._given_config
         if not is_new and not local_stores.is_local_folder(folder):
             raise ConfigError(f"{folder} has a cluster's data: start it with `timetier up`, or use another folder")
         config = None if given is None and not is_new else local_config({} if given is None else given, folder)
-        make_folder_durably(folder)
-        self._stack.enter_context(_locked(folder))
+        self._stack.callback(lock_store(self._own.open(create=True)).release)
         # A new session brings a new secret: the folder may be a copy.
-        state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=secrets.token_hex(8))
+        state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
+        self._stack.callback(state.store.folder.close)
         state.settings.raise_cluster_version(CLUSTER_VERSION)  # no process of an earlier release is left
         return state
 
@@ -160,7 +163,7 @@ class LocalServer:
             if self._gateway is None:
                 async with contextlib.AsyncExitStack() as stack:
                     store = await stack.enter_async_context(await self._connect())
-                    self._gateway = await start_gateway(store, port, stack)
+                    self._gateway = await start_gateway(store, self._own, port, stack)
                     self._stack.push_async_exit(stack.pop_all())
             return self._gateway
 
@@ -186,20 +189,24 @@ def _outlast_thread_pools(loop: asyncio.AbstractEventLoop) -> None:
     loop.run_in_executor = run_in_executor  # type: ignore[assignment, method-assign]
 
 
-@contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
-    """Keep other local stores out of a folder. The kernel ends the lock with the process, however that ends."""
-    with (folder / local_stores.LOCK_FILE).open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            other = local_stores.find_local_store(folder)
-            where = "" if other is None else f" in process {other.pid}"
-            raise Unavailable(
-                f"the local store in {folder} is open already{where}: close it there, or reach it by "
-                "timetier.connect() with TIMETIER_DATA set to that folder"
-            ) from None
-        try:
-            yield
-        finally:
-            fcntl.flock(lock, fcntl.LOCK_UN)  # a forked process has the file open too
+def lock_store(folder: OwnFolder) -> FolderLock:
+    """Keep other local stores out of a folder. Raises Unavailable if one is there, OSError."""
+    try:
+        with folder.entered() as anchor:
+            return FolderLock(anchor, local_stores.LOCK_FILE)
+    except BlockingIOError:
+        other = local_stores.find_local_store(folder.path)
+        where = "" if other is None else f" in process {other.pid}"
+        raise Unavailable(
+            f"the local store in {folder.path} is open already{where}: close it there, or reach it by "
+            "timetier.connect() with TIMETIER_DATA set to that folder"
+        ) from None
+
+
+def _remove(folder: OwnFolder) -> None:
+    """Remove a temporary folder, unless another one has taken its place."""
+    with contextlib.suppress(OSError), folder.entered() as anchor:
+        for path in anchor.iterdir():
+            shutil.rmtree(path, ignore_errors=True)
+            path.unlink(missing_ok=True)
+        folder.path.rmdir()

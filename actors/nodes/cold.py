@@ -14,13 +14,17 @@ from hashlib import blake2b
 from pathlib import Path
 
 from ...cluster.cold.damage_record import DAMAGE_FILE
+from ...cluster.cold.disk_markers import Damaged, read_marker
+from ...cluster.cold.file_system import SystemFiles
 from ...cluster.cold.object_service import ObjectColdService
 from ...cluster.cold.service import ColdService
+from ...cluster.errors import Unavailable
 from ...cluster.identity.folder_identity import has_identity
 from ...cluster.logs.writer import flush_log
 from ...cluster.object_stores.cloud import open_store
 from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
+from ...cluster.support.own_folder import OwnFolder
 from ..router.stub import TOPOLOGY_FILE, jittered_backoff
 from .node_actor import NodeActor, NodeSpec
 from .service_options import cold_options
@@ -66,7 +70,7 @@ class ColdNode(NodeActor):
             lost=self.identity.learning,
             on_whole=self._on_refilled,
             counters=self.counters,
-            **cold_options(self.config),
+            **cold_options(self.config, self.identity),
         )
 
     async def _open_folder(self) -> None:
@@ -77,7 +81,8 @@ class ColdNode(NodeActor):
         self._place = self._place_in(self.topology)
         if self._place:
             return
-        await asyncio.to_thread(_remove_if_unused, self.folder)  # a node of an object store may have had this name
+        # A node of an object store may have had this name.
+        await asyncio.to_thread(_remove_if_unused, OwnFolder(self.folder))
         await super()._open_folder()
         backoff = jittered_backoff()
         for place in self.config.cold.disk_dirs or ():
@@ -105,7 +110,7 @@ class ColdNode(NodeActor):
     async def retire(self) -> None:
         await super().retire()
         if self._place:
-            await asyncio.to_thread(_remove_if_unused, self.folder)
+            await asyncio.to_thread(_remove_if_unused, self._plain_folder)
 
     async def may_learn(self) -> bool:
         """Return whether an empty folder may be refilled: if the operator declared it lost, or all disks are mounted.
@@ -122,7 +127,13 @@ class ColdNode(NodeActor):
     def data_folders(self) -> list[Path]:
         """Return the data folder, and those on disks outside of it that are mounted."""
         places = [Path(place) / self.spec.name for place in self.config.cold.disk_dirs or ()]
-        return [self.folder, *(place for place in places if place.is_dir())]
+        return [*super().data_folders(), *(place for place in places if place.is_dir() and not self._is_foreign(place))]
+
+    def _is_foreign(self, disk: Path) -> bool:
+        with suppress(Damaged, Unavailable, OSError):
+            marker = read_marker(SystemFiles(), disk)
+            return marker is not None and marker.cluster_id != self.topology.cluster_id
+        return False
 
     def _on_refilled(self) -> None:
         """Record that all disks are refilled: from now on an empty folder counts as a loss again."""
@@ -130,14 +141,14 @@ class ColdNode(NodeActor):
             self._tasks.spawn("end-of-refill", asyncio.to_thread(self.identity.end_learning))
 
 
-def _remove_if_unused(folder: Path) -> None:
+def _remove_if_unused(folder: OwnFolder) -> None:
     """Remove a node's folder if all it has is what a node of an object store saves."""
-    with suppress(OSError):
-        paths = list(folder.iterdir())
+    with suppress(OSError), folder.open().entered() as anchor:
+        paths = list(anchor.iterdir())
         if paths and all(path.name.startswith((TOPOLOGY_FILE, DAMAGE_FILE)) for path in paths):
             for path in paths:
                 path.unlink()
-            folder.rmdir()
+            folder.path.rmdir()
 
 
 def _claim(folder: Path) -> socket.socket | None:

@@ -61,11 +61,12 @@ from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.storage import STALLED
 from ...cluster.support.counters import Counters
 from ...cluster.support.disk_probes import DiskProbes, why_hung
-from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.support.durable_file import write_durably
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
+from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import release_facts, why_too_old
@@ -130,6 +131,7 @@ class NodeActor:
         self._was_restarted = was_restarted()
         self._certificates: Certificates | None = None
         self.folder = Path(self.config.data_dir) / spec.name
+        self._plain_folder = OwnFolder(self.folder)  # of a node without an identity
         start_actor_log(self.config.data_dir, spec.name)
         self._state_log = StateLog(self._status, SERVING_STATES | {STARTING, "joining"})
         self.counters = Counters()
@@ -234,19 +236,24 @@ class NodeActor:
     async def retire(self) -> None:
         """Stop, and rename the data folder, since this node leaves the cluster: if it returns, it starts empty."""
         logger.info("leaves the cluster")
+        found = [] if self.identity is None else await asyncio.to_thread(self.data_folders)
+        folders = [await asyncio.to_thread(OwnFolder(path).open) for path in found]
         await self.stop()
-        if self.identity is not None:
-            now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
-            for folder in self.data_folders():
-                renamed = await asyncio.to_thread(folder.rename, folder.with_name(f"{folder.name}.removed-{now}"))
-                await asyncio.to_thread(self.discard, renamed)
+        for folder in folders:
+            await asyncio.to_thread(self._set_aside, folder)
+
+    def _set_aside(self, folder: OwnFolder) -> None:
+        now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
+        with contextlib.closing(folder), contextlib.suppress(FolderLost), folder.entered() as anchor:
+            renamed = folder.path.rename(folder.path.with_name(f"{folder.path.name}.removed-{now}"))
+            self.discard(renamed if anchor == folder.path else anchor)
 
     def discard(self, folder: Path) -> None:
         """Delete the files of a retired data folder that must not be kept."""
 
     def data_folders(self) -> list[Path]:
-        """Return all folders with data of this node."""
-        return [self.folder]
+        """Return all folders with data of this node, and none that has taken the place of one."""
+        return [self.folder] if self.identity is not None and self.identity.is_in_place() else []
 
     def measure(self) -> None:
         """Set the gauges that are not kept up to date anyway."""
@@ -509,8 +516,8 @@ class NodeActor:
     def _save_topology(self) -> None:
         """Save the topology beside the data. It only speeds up the next start, so a failure is only logged."""
         try:
-            make_folder_durably(self.folder)
-            write_durably(self.folder / TOPOLOGY_FILE, encode_topology_file(self.topology, ray_session()))
+            with (self.identity or self._plain_folder.open(create=True)).entered() as anchor:
+                write_durably(anchor / TOPOLOGY_FILE, encode_topology_file(self.topology, ray_session()))
         except OSError as error:
             logger.warning("%s can't save its topology: %s", self.spec.name, error)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ...cluster.config.model import Config
+from ...cluster.identity.folder_identity import Identity
 
 
 def cache_options(config: Config) -> dict[str, Any]:
@@ -25,16 +26,17 @@ def cache_options(config: Config) -> dict[str, Any]:
     }
 
 
-def cold_options(config: Config) -> dict[str, Any]:
+def cold_options(config: Config, identity: Identity) -> dict[str, Any]:
     """Return the named arguments of a `ColdService`."""
     from ...cluster.cold.file_system import FilesBesideStorage
+    from ...cluster.cold.own_files import OwnFiles
     from ...cluster.cold.scrubber import ScrubSettings
 
     cold = config.cold
     return {
         "disks": cold.disks,
         "disk_dirs": cold.disk_dirs,
-        "files": FilesBesideStorage(Path(config.data_dir), config.storage.disk_reserve_mb << 20),
+        "files": OwnFiles(FilesBesideStorage(Path(config.data_dir), config.storage.disk_reserve_mb << 20), identity),
         "disk_timeout_s": cold.disk_timeout_s,
         "rebuild_mb_per_s": cold.rebuild_mb_per_s,
         "read_threads": cold.read_threads,

@@ -200,7 +200,7 @@ class Router:
         service = await self._startup.opened()
         folder = service.state.config.data_dir
         try:
-            return dict(msgspec.to_builtins(service.note_environment(folder, is_finished=is_finished)))
+            return dict(msgspec.to_builtins(service.note_environment(is_finished=is_finished)))
         except OSError as error:
             raise Unavailable(f"the Router can't note its environment in {folder}: {error.strerror}") from None
 

@@ -275,7 +275,8 @@ class BackupRuns:
 
     def _save(self) -> None:
         try:
-            write_durably(self._path, msgspec.json.encode(self._record))
+            with self._state.store.folder.entered() as anchor:
+                write_durably(anchor / self._path.name, msgspec.json.encode(self._record))
         except OSError as error:
             logger.warning("can't save %s (%s): after a restart a backup may run early", self._path, error.strerror)
 

@@ -2,7 +2,7 @@
 
 The copies need no running node, because the state says which nodes to start. They lie outside the folders of the
 storage nodes, so that wiping or restoring a node's folder loses no Paxos promise. They hold the cluster's secret, so
-only their owner may read them. This module makes no call to Ray.
+only their owner may read them.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity
+from ...cluster.errors import Unavailable
+from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity, is_in_use
 from ...cluster.identity.homes import MARKS, Folders
-from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
+from ...cluster.support.durable_file import private_opener, write_durably
+from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ..runtime.folder_search import own_disk
+from ..runtime.ray_nodes import ray_session
 from .register import Copy, Kept, Request, handle
+from .stub import TOPOLOGY_FILE, decode_topology_file
 
 FOLDER = "router-copies"
 _CRC_BYTES = 4
@@ -53,6 +57,7 @@ class CopyFiles:
         self._data_dir = Path(data_dir)
         self._folder = self._data_dir / FOLDER
         self._may_create = may_create
+        self._own = OwnFolder(self._folder)
 
     def ask(self, keeper: str, cluster_id: str, request: Request, static_map: bytes = b"") -> Kept:
         """Handle a request to the keeper beside this storage node, durably. `static_map`: is stored, too, if given.
@@ -61,11 +66,27 @@ class CopyFiles:
         """
         if (self._data_dir / MARKS / keeper).exists() and not _is_home(self._data_dir, keeper, cluster_id):
             raise Refused("its machine is away")  # its promises are there, and must not be given a second time
-        if not self._folder.is_dir():
-            if not self._may_create:
-                self._data_dir.stat()  # it was moved or removed under the running cluster
-            make_folder_durably(self._folder)
-        path = self._folder / f"{keeper}.copy"
+        if not self._may_create:
+            self._data_dir.stat()  # it was moved or removed under the running cluster
+        while True:
+            try:
+                with self._own.open(create=True).entered() as anchor:
+                    return self._answer(anchor, keeper, cluster_id, request, static_map)
+            except FolderLost:
+                if not self._runs_here(keeper, cluster_id):
+                    raise
+                self._own = OwnFolder(self._folder)
+
+    def _runs_here(self, node: str, cluster_id: str) -> bool:
+        """Return whether a node of this very cluster, not of a copy, has taken the data folder, such as a new disk."""
+        folder = self._data_dir / node
+        with contextlib.suppress(OSError, Unavailable):
+            saved = decode_topology_file((folder / TOPOLOGY_FILE).read_bytes(), ray_session())
+            return saved.cluster_id == cluster_id and is_in_use(folder)
+        return False
+
+    def _answer(self, folder: Path, keeper: str, cluster_id: str, request: Request, static_map: bytes) -> Kept:
+        path = folder / f"{keeper}.copy"
         with open(path.with_suffix(".lock"), "ab", opener=private_opener) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # a former Router may still be running
             before = _read(path) or _File(self._owner(keeper) or cluster_id, Kept())
@@ -97,6 +118,12 @@ class CopyFiles:
 
 def _is_home(data_dir: Path, node: str, cluster_id: str) -> bool:
     return not Folders(node, cluster_id, {"here": own_disk(data_dir)}).is_marked("here")
+
+
+def clusters_of_copies(data_dir: Path) -> dict[Path, str]:
+    """Return the cluster that each keeper's file in a data folder belongs to. Raises OSError."""
+    paths = [path for path in _listed(data_dir / FOLDER) if path.suffix == ".copy"]
+    return {path: file.cluster_id for path in paths if (file := _read(path)) is not None}
 
 
 def _listed(folder: Path) -> list[Path]:

@@ -64,7 +64,7 @@ class RouterService:
         self._supervises_moves = False
         self._former: Environment | None = None  # what `timetier upgrade --undo` returns to
         try:
-            self.note_environment(state.config.data_dir)
+            self.note_environment()
         except OSError as error:
             logger.warning("can't note its environment: %s", error)
         logger.info("serves the cluster %s in the namespace %r", state.cluster_id, namespace)
@@ -75,9 +75,9 @@ class RouterService:
         export_metrics(tasks, [CountersExporter(ROUTER, ROUTER, "", self._counters)])
         self._begin_work()
 
-    def note_environment(self, folder: Path, *, is_finished: bool = False) -> EnvironmentRecord:
+    def note_environment(self, *, is_finished: bool = False) -> EnvironmentRecord:
         """Record on disk which Python environment runs the Router. Raises OSError."""
-        record = note_environment(folder, is_finished=is_finished)
+        record = note_environment(self.state.store.folder, is_finished=is_finished)
         self._former = record.former
         return record
 

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from ...cluster.support.durable_file import write_durably
+from ...cluster.support.own_folder import OwnFolder
 from ...cluster.version import __version__
 
 _PINNED = "TIMETIER_PINNED_PYTHON"
@@ -92,13 +93,15 @@ def read_record(data_dir: Path) -> EnvironmentRecord | None:
         return None
 
 
-def note_environment(data_dir: Path, *, is_finished: bool = False) -> EnvironmentRecord:
-    """Record that the Router runs from this process's environment, and return the record. Raises OSError."""
+def note_environment(folder: OwnFolder, *, is_finished: bool = False) -> EnvironmentRecord:
+    """Record in the Router's folder that it runs from this process's environment. Return the record. Raises OSError."""
+    data_dir = folder.path.parent
     own, known = own_environment(), read_record(data_dir)
     last = EnvironmentRecord(own) if known is None or is_finished else known
     record = last.moved_to(own, is_pinned=bool(pinned_python()))
     if record != known:
-        write_durably(_path(data_dir), msgspec.json.encode(record))
+        with folder.entered() as anchor:
+            write_durably(anchor / _path(data_dir).name, msgspec.json.encode(record))
     return record
 
 

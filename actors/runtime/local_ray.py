@@ -6,6 +6,7 @@ token, so that only users who can read the data folder may use the cluster.
 
 A copy of a data folder contains the description, too, but of the original's Ray. So the head keeps a file of its folder
 open and locked, `<data folder>/ray/running`: in a moved folder this is the same file, in a copy it is another one.
+It locks `ray/` too, in case somebody deletes that file.
 
 `jobs/supervisor.py` restarts it after a crash. Whoever cleans up after a crash first keeps the evidence (`endings.py`).
 
@@ -33,6 +34,7 @@ import msgspec
 
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
+from ...cluster.support.own_folder import is_locked
 from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs, read_ending, write_ending
 from .ports import free_ports, require_client_port
 from .processes import children_named, is_of_earlier_boot, process_family, send_signal, start_time, wait_for_exit
@@ -316,7 +318,8 @@ def _start(
     with (
         open(log_path, "wb", opener=private_opener) as log,
         _marker_path(data_dir).open("wb") as marker,
-        _kept_from_cleaners(temp_dir) as kept,
+        _locked_folder(_folder(data_dir), fcntl.LOCK_EX) as own,
+        _locked_folder(Path(temp_dir), fcntl.LOCK_SH) as kept,  # else systemd-tmpfiles empties it after some days
     ):
         fcntl.flock(marker, fcntl.LOCK_EX)  # the head inherits the lock, and holds it until it ends
         process = subprocess.Popen(
@@ -327,7 +330,7 @@ def _start(
             start_new_session=True,
             cwd=data_dir,
             env=_child_environment(data_dir, temp_dir),
-            pass_fds=[marker.fileno(), kept],
+            pass_fds=[marker.fileno(), own, kept],
         )
         number = os.fstat(marker.fileno()).st_ino
     record = LocalRay(
@@ -361,12 +364,12 @@ def _start(
 
 
 @contextlib.contextmanager
-def _kept_from_cleaners(folder: str) -> Iterator[int]:
-    """Yield a descriptor that locks a folder: else systemd-tmpfiles removes what is in it after some days."""
+def _locked_folder(folder: Path, kind: int) -> Iterator[int]:
+    """Yield a descriptor that locks a folder."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):  # not all file systems can lock folders
-            fcntl.flock(descriptor, fcntl.LOCK_SH)
+            fcntl.flock(descriptor, kind)
         yield descriptor
     finally:
         os.close(descriptor)
@@ -485,17 +488,12 @@ def _is_own(data_dir: Path, record: LocalRay) -> bool:
     """Return whether a head was started from this folder, and not from one that this folder is a copy of."""
     if not record.mark:
         return True
+    if _is_running(record):
+        return is_locked(_folder(data_dir), _marker_path(data_dir).name)
     try:
-        with _marker_path(data_dir).open("rb") as marker:
-            if not _is_running(record):
-                return os.fstat(marker.fileno()).st_ino == record.mark
-            try:
-                fcntl.flock(marker, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return True
+        return _marker_path(data_dir).stat().st_ino == record.mark
     except FileNotFoundError:
-        pass  # the folder is an incomplete copy
-    return False
+        return False  # the folder is an incomplete copy
 
 
 def _read_record(data_dir: Path) -> LocalRay | None:

@@ -7,7 +7,10 @@ too, unless that has data of its own: a program that is meant for those must nev
 from __future__ import annotations
 
 import contextlib
+import json
 import os
+import re
+import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,12 +19,13 @@ from typing import ClassVar
 import msgspec
 
 from ...cluster.gates import Gate
-from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.support.durable_file import write_durably
+from ...cluster.support.own_folder import OwnFolder
 from .local_ray import find_local_ray
 from .ray_session import default_data_dir, is_connected
 
 NAMESPACE = "timetier"
-LOCK_FILE = "local-store.lock"  # held while the store runs. It stays, and tells the folder from a cluster's.
+LOCK_FILE = "local-store.lock"
 _NOTE_FILE = "local-store.json"
 LOCAL_STORES = Gate(3)  # they begin with this cluster version
 
@@ -37,9 +41,18 @@ class RunningStore(msgspec.Struct, frozen=True):
     noted_in: str
 
 
+def new_session() -> str:
+    """Return what a local store has in the place of a Ray session's name. No name of Ray has this form."""
+    return secrets.token_hex(8)
+
+
 def is_local_folder(folder: Path) -> bool:
-    """Return whether a local store has ever used a folder."""
-    return (folder / LOCK_FILE).exists()
+    """Return whether a folder is a local store's. The Router's state tells; the lock file counts only without one."""
+    try:
+        session = json.loads((folder / "router" / "state.json").read_bytes())["state"]["ray_session"]
+        return re.fullmatch("[0-9a-f]{16}", session) is not None
+    except (OSError, ValueError, LookupError, TypeError):
+        return (folder / LOCK_FILE).exists()
 
 
 def has_data(folder: Path) -> bool:
@@ -77,12 +90,13 @@ def local_store_for(address: str | None, namespace: str, folder: Path | None = N
 def noted_in(place: Path, folder: Path, socket_path: Path) -> Iterator[None]:
     """Keep a note of this process's store in the folder `place` during the block. Raises OSError."""
     note = RunningStore(str(socket_path), str(folder.resolve()), os.getpid(), str(place.resolve()))
-    path, text = place / _NOTE_FILE, msgspec.json.encode(note)
-    make_folder_durably(place)
-    write_durably(path, text)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            if path.read_bytes() == text:
-                path.unlink()
+    text = msgspec.json.encode(note)
+    with contextlib.closing(OwnFolder(place).open(create=True)) as own:
+        with own.entered() as anchor:
+            write_durably(anchor / _NOTE_FILE, text)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError), own.entered() as anchor:
+                if (anchor / _NOTE_FILE).read_bytes() == text:
+                    (anchor / _NOTE_FILE).unlink()

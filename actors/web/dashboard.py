@@ -48,7 +48,8 @@ from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
 from ...cluster.status.summary import headline
 from ...cluster.support.backoff import Backoff
-from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.support.durable_file import write_durably
+from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
@@ -108,6 +109,7 @@ class Dashboard:
         self._events_problem = ""
         self._events_due_s = 0.0
         self._reading_events = asyncio.Lock()
+        self._folder: OwnFolder
         self._token_file: Path
         self._backups = BackupLog()
         self._backups_file: Path
@@ -144,7 +146,7 @@ class Dashboard:
         assert self._site is not None
         async with self._saving:
             try:
-                token = await asyncio.to_thread(replace_token, self._token_file)
+                token = await asyncio.to_thread(self._replace_token)
             except OSError as error:
                 raise Unavailable(
                     f"can't write {self._token_file} ({error.strerror}): the token is as before"
@@ -215,9 +217,15 @@ class Dashboard:
         shown = "127.0.0.1" if host in ("0.0.0.0", "::") else host
         return f"http://{f'[{shown}]' if ':' in shown else shown}:{port}/"
 
+    def _replace_token(self) -> str:
+        with self._folder.open(create=True).entered() as anchor:
+            return replace_token(anchor / self._token_file.name)
+
     def _read_backups(self, config: Config) -> None:
-        self._backups_file = Path(config.data_dir) / DASHBOARD / "backups.json"
+        self._folder = OwnFolder(Path(config.data_dir) / DASHBOARD)
+        self._backups_file = self._folder.path / "backups.json"
         try:
+            self._folder.open(create=True)
             self._backups = BackupLog(self._backups_file.read_text(errors="replace"))
         except FileNotFoundError:
             pass  # none was taken yet
@@ -226,8 +234,8 @@ class Dashboard:
 
     def _save_backups(self, text: str) -> None:
         try:
-            make_folder_durably(self._backups_file.parent)
-            write_durably(self._backups_file, text.encode())
+            with self._folder.open(create=True).entered() as anchor:
+                write_durably(anchor / self._backups_file.name, text.encode())
         except OSError as error:
             logger.warning("can't save the list of backups: %s", error)
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from ..support.durable_file import make_folder_durably, write_durably
+from ..support.durable_file import write_durably
+from ..support.own_folder import OwnFolder
 
 DAMAGE_FILE = "damage.json"
 WHOLE_FILE, NO_FILE = -1, -2  # in the place of a block's offset: the file's structure is damaged; it is missing
@@ -35,14 +37,19 @@ class DamageRecord:
 
     def __init__(self, node: str, folder: Path | None) -> None:
         self._node = node
-        self._path = None if folder is None else folder / DAMAGE_FILE
+        self._folder = None if folder is None else OwnFolder(folder)
         self.reasons: dict[Place, str] = {}
+        if self._folder is None:
+            return
+        path = self._folder.path / DAMAGE_FILE
+        with suppress(OSError):  # a save tries again, and reports it
+            self._folder.open(create=True)
         try:
-            if self._path is not None and self._path.exists():
-                saved = msgspec.json.decode(self._path.read_bytes(), type=list[_DamagedPlace])
+            if path.exists():
+                saved = msgspec.json.decode(path.read_bytes(), type=list[_DamagedPlace])
                 self.reasons = {(one.file, one.offset): one.reason for one in saved}
         except (OSError, msgspec.MsgspecError) as error:
-            logger.error("%s can't be read (%s): run `timetier scrub --now`", self._path, error)
+            logger.error("%s can't be read (%s): run `timetier scrub --now`", path, error)
 
     def __len__(self) -> int:
         return len(self.reasons)
@@ -70,14 +77,14 @@ class DamageRecord:
         self.forget([place for place in self.reasons if place[0] in files])
 
     def _save(self) -> None:
-        if self._path is None:
+        if self._folder is None:
             return
+        entries = [_DamagedPlace(*place, reason) for place, reason in self.reasons.items()]
         try:
-            if self.reasons:
-                make_folder_durably(self._path.parent)
-                entries = [_DamagedPlace(*place, reason) for place, reason in self.reasons.items()]
-                write_durably(self._path, msgspec.json.encode(entries))
-            else:
-                self._path.unlink(missing_ok=True)
+            with self._folder.open(create=True).entered() as anchor:
+                if entries:
+                    write_durably(anchor / DAMAGE_FILE, msgspec.json.encode(entries))
+                else:
+                    (anchor / DAMAGE_FILE).unlink(missing_ok=True)
         except OSError as error:
             logger.warning("%s can't save the damage that it knows of: %s", self._node, error)

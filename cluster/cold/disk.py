@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from ..errors import Unavailable
 from ..messages.cold import DISK_ABSENT, DISK_FAILED, DISK_REASON, DISK_REPLACING, DISK_SERVES
-from .disk_markers import Damaged, DiskMarker, read_marker
+from .disk_markers import DiskMarker, require_marker
 from .file_system import FileSystem
 
 STATES = {DISK_SERVES: "serving", DISK_FAILED: "failed", DISK_ABSENT: "absent", DISK_REPLACING: "replacing"}
@@ -107,14 +107,7 @@ class Disk:
 
     def check_mounted(self) -> None:
         """Raise OSError (ENODEV) unless the disk's own marker is there: else nothing may be written to the folder."""
-        try:
-            found = read_marker(self._system, self.folder)
-        except (Damaged, Unavailable):
-            return  # whatever its content, it is there: the next start reports what is wrong with it
-        if found is None:
-            raise OSError(errno.ENODEV, "its marker is gone: it is not mounted any more")
-        if self.marker is not None and found.disk_id != self.marker.disk_id:
-            raise OSError(errno.ENODEV, "another disk is mounted in its place")
+        require_marker(self._system, self.folder, "" if self.marker is None else self.marker.disk_id)
 
     def fail(self, reason: str) -> None:
         """Take the disk out of service."""

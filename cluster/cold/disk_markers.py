@@ -12,6 +12,7 @@ mistaken for a new disk. Both files are JSON with a checksum and are replaced as
 
 from __future__ import annotations
 
+import errno
 import json
 import secrets
 import zlib
@@ -83,6 +84,18 @@ def new_disk_id() -> str:
 def read_marker(files: FileSystem, folder: Path) -> DiskMarker | None:
     """Return the marker of a disk, None if there is none. Raises Damaged, OSError."""
     return _read(files, folder / MARKER_FILE, DiskMarker)
+
+
+def require_marker(files: FileSystem, folder: Path, disk_id: str) -> None:
+    """Raise OSError (ENODEV) unless the folder has the marker of this disk; "" for any."""
+    try:
+        found = read_marker(files, folder)
+    except (Damaged, Unavailable):
+        return  # whatever its content, it is there: the next start reports what is wrong with it
+    if found is None:
+        raise OSError(errno.ENODEV, "its marker is gone: it is not mounted any more")
+    if disk_id not in ("", found.disk_id):
+        raise OSError(errno.ENODEV, "another disk is mounted in its place")
 
 
 def write_marker(files: FileSystem, folder: Path, marker: DiskMarker) -> None:

@@ -126,6 +126,7 @@ class DiskSet:
         Returns the state in which it may be used: DISK_SERVES or DISK_REPLACING. Raises NotOurs, Damaged, OSError.
         """
         slot = self._slots[disk.ordinal]
+        self._files.claim_disk(disk.folder, "")
         marker = read_marker(self._files, disk.folder)
         if slot.pending == ERASE:
             if marker is None or marker.disk_id != slot.disk_id:
@@ -143,6 +144,8 @@ class DiskSet:
             marker = self._format(disk, slot)
         if slot.pending != NOTHING or slot.disk_id != marker.disk_id:
             self._settle(disk.ordinal, marker.disk_id)
+        self._require_in_service(disk)
+        self._files.claim_disk(disk.folder, marker.disk_id)
         disk.marker = marker
         return DISK_REPLACING if marker.rebuilding else DISK_SERVES
 

@@ -55,6 +55,9 @@ class OpenFile(Protocol):
 class FileSystem(NameOperations, Protocol):
     """Folders and files. All methods raise OSError, including FileNotFoundError where a file must exist."""
 
+    def claim_disk(self, folder: Path, disk_id: str) -> None:
+        """Declare that changes in `folder` are meant for the disk that is there now. `disk_id`: "" if not yet known."""
+
     def make_folder(self, folder: Path) -> None:
         """Create a folder and missing parents, accessible only to the owner."""
 
@@ -111,6 +114,9 @@ class _SystemFile:
 
 class SystemFiles(SystemNameOperations):
     """Implements `FileSystem` with the operating system."""
+
+    def claim_disk(self, folder: Path, disk_id: str) -> None:
+        """Do nothing: these calls go by path. A node makes them through `OwnFiles`."""
 
     def make_folder(self, folder: Path) -> None:
         for step in missing_folders(folder):

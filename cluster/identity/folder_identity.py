@@ -14,27 +14,29 @@ A replica's votes are promises, so it may vote only if the folder surely is its 
   replica whose acknowledged folder is lost could break promises that it has forgotten: it is refused, or starts
   as a learner.
 
-A lock on `LOCK` keeps two processes from opening one folder. The kernel releases it when its holder ends, however it
-ends.
+A lock keeps two processes from opening one folder. Whatever a node changes there, it changes within `Identity.entered`,
+so never in another folder that has taken the path.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
 import secrets
+import shlex
 import threading
+import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 from ..errors import TimeTierError
 from ..gates import GatedFormat
 from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
+from ..support.own_folder import FolderLock, FolderLost, OwnFolder, is_locked
 from ..version import FIRST_CLUSTER_VERSION
+from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 from .lives import PAST_LIVES
 
 # 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
@@ -44,7 +46,6 @@ FORMATS = GatedFormat({1: 5, 2: 6})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"
-LOCK_FILE = "LOCK"
 
 _FIELDS: dict[str, type] = {
     "format": int,
@@ -82,8 +83,8 @@ class Identity:
 
     _random_bits: Callable[[int], int] = staticmethod(secrets.randbits)
 
-    def __init__(self, folder: Path, lock: int, fields: dict[str, Any], *, fresh: bool) -> None:
-        self.folder = folder
+    def __init__(self, own: OwnFolder, lock: FolderLock | None, fields: dict[str, Any], *, fresh: bool) -> None:
+        self.folder = own.path
         self.format: int = max(fields["format"], FORMATS.at(FIRST_CLUSTER_VERSION))
         self.cluster_id: str = fields["cluster_id"]
         self.node: str = fields["node"]
@@ -94,7 +95,8 @@ class Identity:
         self.formatted: bool = fields["formatted"]
         self.learning: bool = fields["learning"]
         self.fresh = fresh
-        self._lock: int | None = lock
+        self._own, self._lock = own, lock
+        self._on_disk: tuple[bytes, ...] = ()  # what its file may hold: two texts during a save, none before the first
         self._changing = threading.Lock()  # the node's actor and its service change it from different threads
 
     @property
@@ -106,6 +108,21 @@ class Identity:
     def cluster_version(self) -> int:
         """The cluster version that introduced the folder's format."""
         return max(since for since, number in FORMATS.numbers.items() if number <= self.format)
+
+    @contextmanager
+    def entered(self) -> Iterator[Path]:
+        """Yield the folder's anchor; see `OwnFolder`. Raises FolderLost, also if the folder was emptied or refilled."""
+        with self._own.entered() as anchor:
+            self._own_text(anchor)
+            yield anchor
+
+    def is_in_place(self) -> bool:
+        """Return False if the folder at its path lacks this very identity, also after `close`; True if a disk fails."""
+        try:
+            self._own_text(self.folder)
+        except OSError as error:
+            return not isinstance(error, FolderLost)
+        return True
 
     def begin_life(self) -> None:
         """Durably record a new start of the node. Raises OSError."""
@@ -142,8 +159,8 @@ class Identity:
     def close(self) -> None:
         """Release the folder."""
         if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+            self._lock.release()
+        self._own.close()
 
     def _next_life(self) -> None:
         self.past = [*self.past, self.life_number][-PAST_LIVES:] if self.boot else []
@@ -169,9 +186,24 @@ class Identity:
                 raise
 
     def _save(self) -> None:
-        body = self._fields()
-        text = json.dumps({**body, "crc": _checksum(body)}, indent=1) + "\n"
-        write_durably(self.folder / IDENTITY_FILE, text.encode())
+        text = _encode(self._fields())
+        with self._own.entered() as anchor:
+            self._on_disk = self._own_text(anchor), text
+            write_durably(anchor / IDENTITY_FILE, text)
+            self._on_disk = (text,)
+
+    def _own_text(self, anchor: Path) -> bytes:
+        """Return the content of the file. Raises FolderLost unless this object has written it."""
+        while True:
+            expected = self._on_disk
+            try:
+                text = (anchor / IDENTITY_FILE).read_bytes()
+            except FileNotFoundError:
+                text = b""
+            if not expected or text in expected:
+                return text
+            if expected is self._on_disk:  # else another thread has saved meanwhile
+                raise FolderLost.at(self.folder)
 
     def _fields(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in _FIELDS}
@@ -202,14 +234,17 @@ def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool,
         )
     make_folder_durably(folder)
     try:
-        lock = _lock_folder(folder)
-        try:
-            identity = _read_or_format(folder, lock, cluster_id, node, learning=not may_format)
+        with ExitStack() as undo:
+            own = OwnFolder(folder).open()
+            undo.callback(own.close)
+            lock = lock_folder(own)
+            undo.callback(lock.release)
+            identity = _read_or_format(own, lock, cluster_id, node, learning=not may_format)
             identity.begin_life()
-        except BaseException:
-            os.close(lock)
-            raise
-    except FileNotFoundError:
+            with identity.entered() as anchor:
+                keep_stamp(folder, anchor)
+            undo.pop_all()
+    except (FileNotFoundError, FolderLost):
         raise FolderGone(f"data folder {folder} was removed while it was being opened") from None
     return identity
 
@@ -229,7 +264,31 @@ def first_fields(cluster_id: str, node: str, *, learning: bool) -> dict[str, Any
     }
 
 
-def _read_or_format(folder: Path, lock: int, cluster_id: str, node: str, *, learning: bool) -> Identity:
+def read_cluster_id(folder: Path) -> str:
+    """Return the cluster that a folder's identity names. Raises Refused, OSError."""
+    return str(_read(folder / IDENTITY_FILE)["cluster_id"])
+
+
+def rebuilt_identity(cluster_id: str, node: str, incarnation: int) -> bytes:
+    """Return an identity file for complete and current data whose own was overwritten.
+
+    Its earlier lives are unknown. A node has fewer than one a second, so the time is a boot above all of them, and no
+    ballot is used again. A full list of lives before that one makes peers accept whichever they saw last.
+    """
+    boot = int(time.time())
+    past = [earlier << TOKEN_BITS for earlier in range(boot - PAST_LIVES, boot)]
+    fields = first_fields(cluster_id, node, learning=False)
+    return _encode(fields | {"incarnation": incarnation, "boot": boot, "past": past, "formatted": True})
+
+
+def how_to_mend(folder: Path) -> str:
+    """Return the advice for the folder of a node or the Router that has files of another cluster."""
+    command = f"timetier mend {shlex.quote(str(folder.parent))}"
+    return f"If another store was still running at this path, and has overwritten files here, run `{command}`"
+
+
+def _read_or_format(own: OwnFolder, lock: FolderLock, cluster_id: str, node: str, *, learning: bool) -> Identity:
+    folder = own.path
     if has_identity(folder):
         fields = _read(folder / IDENTITY_FILE)
         for name, mine in (("cluster_id", cluster_id), ("node", node)):
@@ -237,14 +296,15 @@ def _read_or_format(folder: Path, lock: int, cluster_id: str, node: str, *, lear
                 raise Refused(
                     f"data folder {folder} belongs to another {name.replace('_id', '')}: its {name} is "
                     f"{fields[name]}, not {mine}. Configure the right data folder"
+                    + (f". {how_to_mend(folder)}" if name == "cluster_id" else "")
                 )
-        return Identity(folder, lock, fields, fresh=False)
+        return Identity(own, lock, fields, fresh=False)
     if not _is_empty(folder):
         raise Refused(
             f"data folder {folder} holds files but no {IDENTITY_FILE}: it is not a folder of {node}, or it is damaged. "
             "Restore the file from a copy, or choose an empty folder"
         )
-    return Identity(folder, lock, first_fields(cluster_id, node, learning=learning), fresh=True)
+    return Identity(own, lock, first_fields(cluster_id, node, learning=learning), fresh=True)
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -271,34 +331,29 @@ def _read(path: Path) -> dict[str, Any]:
 
 def is_in_use(folder: Path) -> bool:
     """Return whether a running node has this folder open. Raises OSError."""
-    with (folder / LOCK_FILE).open("rb") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
+    return is_locked(folder, LOCK_FILE)
+
+
+def _encode(body: dict[str, Any]) -> bytes:
+    return (json.dumps({**body, "crc": _checksum(body)}, indent=1) + "\n").encode()
 
 
 def _checksum(body: dict[str, Any]) -> int:
     return zlib.crc32(json.dumps(body, sort_keys=True).encode())
 
 
-def _lock_folder(folder: Path) -> int:
-    descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def lock_folder(own: OwnFolder) -> FolderLock:
+    """Lock the folder of a node. Raises FolderLocked, OSError."""
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with own.entered() as anchor:
+            return FolderLock(anchor, LOCK_FILE)
     except BlockingIOError:
-        os.close(descriptor)
-        raise FolderLocked(f"data folder {folder} is open in another process: stop that one first") from None
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
+        raise FolderLocked(f"data folder {own.path} is open in another process: stop that one first") from None
 
 
 def _is_empty(folder: Path) -> bool:
-    """Return whether nothing was ever stored: a lock file and an unfinished identity file don't count."""
+    """Return whether nothing was ever stored: lock, stamp and an unfinished identity file don't count."""
     if not folder.exists():
         return True
-    ignored = {LOCK_FILE, IDENTITY_FILE + TEMPORARY_SUFFIX}
+    ignored = {LOCK_FILE, ORIGIN_FILE, STAMP_FILE, IDENTITY_FILE + TEMPORARY_SUFFIX}
     return all(path.name in ignored for path in folder.iterdir())

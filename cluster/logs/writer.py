@@ -2,7 +2,7 @@
 
 The caller only formats a line and queues it. A thread does all I/O, so a full or hung disk costs lines, which are
 counted, and nothing else. The file is open only while it is written: several processes may share it, and it may be
-removed at any time.
+removed at any time. Lines wait while another folder, or none, is in the place of the data folder.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..support.durable_file import make_folder_durably, private_opener
+from ..support.durable_file import private_opener
+from ..support.own_folder import OwnFolder
 from ..version import __version__
 from .lines import FILE_NAME, FOLDER, Event, error_text, files_of, parse, safe_text
 
@@ -103,7 +104,8 @@ class LogFile(logging.Handler):
         self._lost = 0
         self._windows: dict[tuple[str, int], _Window] = {}
         self._is_closed = False
-        self._makes_folder = makes_folder
+        self._makes_folder = self._prunes = makes_folder
+        self._data_dir = OwnFolder(data_dir)
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -166,6 +168,7 @@ class LogFile(logging.Handler):
             with self._changed:
                 self._changed.wait_for(lambda: self._queue or self._is_closed, WINDOW_S / 20)
                 if self._is_closed:
+                    self._data_dir.close()
                     return
                 self._end_windows(time.monotonic())
                 lines = list(self._queue)
@@ -182,13 +185,13 @@ class LogFile(logging.Handler):
     def _write(self, lines: list[bytes]) -> int:
         """Append lines to the file. Return how many of them are there in whole."""
         written = 0
-        with contextlib.suppress(OSError):
-            if self._makes_folder:
-                make_folder_durably(self.folder)
-                self._makes_folder = False  # a data folder that is removed or moved must not come back
-                _prune(self.folder)
-            self.folder.mkdir(mode=0o700, exist_ok=True)
-            paths = files_of(self.folder, self.node)
+        with contextlib.suppress(OSError), self._data_dir.open(create=self._makes_folder).entered() as data_dir:
+            folder = data_dir / FOLDER
+            folder.mkdir(mode=0o700, exist_ok=True)
+            if self._prunes:
+                self._prunes = False
+                _prune(folder)
+            paths = files_of(folder, self.node)
             while written < len(lines):
                 with open(paths[0], "ab+", buffering=0, opener=private_opener) as file:
                     size = os.fstat(file.fileno()).st_size

@@ -9,5 +9,4 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 - Background work: `anti_entropy.py` with `catch_up.py`, `rejoin.py`, `bucket_placement.py` with `bucket_copies.py`,
   `file_purger.py` with `compactions.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.
-- `folder_stamp.py` tells a copy of the node's folder from the original.
 """

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..errors import Corrupt
-from ..identity.folder_identity import Identity, Refused
+from ..identity.folder_identity import Identity, Refused, how_to_mend
+from ..identity.folder_stamp import birth_ns
 from ..replica.state.rows import IDENTITY_KEY
-from ..support.durable_file import make_folder_durably
+from ..support.own_folder import FolderLost
 from .rocksdb.engine import DurableEngine, EngineFailed, RocksEngine
 
 if TYPE_CHECKING:
@@ -25,29 +27,35 @@ OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
 
 
-def rocks_opener(config: StorageConfig, replica: int = 0) -> OpenEngine:
-    """Return a function that opens RocksDB with the settings in `config`, for a replica by its number."""
+def rocks_opener(config: StorageConfig, replica: int = 0, identity: Identity | None = None) -> OpenEngine:
+    """Return a function that opens RocksDB with the settings in `config`, for a replica by its number.
+
+    `identity`: of the node, through whose open folder it then goes.
+    """
 
     def open_rocks(folder: Path, create: bool) -> DurableEngine:
-        if create:
-            _make_private(folder)
-        return RocksEngine(
-            folder,
-            create=create,
-            cache_mb=config.engine_cache_mb,
-            write_buffer_mb=config.engine_write_buffer_mb,
-            replica=replica,
-        )
+        with nullcontext(folder.parent) if identity is None else identity.entered() as parent:
+            return RocksEngine(
+                folder,
+                create=create,
+                cache_mb=config.engine_cache_mb,
+                write_buffer_mb=config.engine_write_buffer_mb,
+                replica=replica,
+                way=parent / folder.name,
+            )
 
     return open_rocks
 
 
-def _make_private(folder: Path) -> None:
-    """Create a private folder for an engine: RocksDB would create one that everybody can read."""
-    try:
-        make_folder_durably(folder)
-    except OSError as error:
-        raise EngineFailed(f"can't create the folder {folder}: {error.strerror}") from error
+def owners_of_engines(folder: Path) -> list[tuple[str, str, int]]:
+    """Return the cluster, node and incarnation that each engine of a stopped node names. Raises as `RocksEngine`."""
+    owners = []
+    for place in folder.glob(f"{ENGINE_FOLDER}*"):
+        with closing(RocksEngine(place, create=False, cache_mb=8, write_buffer_mb=16)) as engine:
+            if row := engine.get(IDENTITY_KEY):
+                cluster_id, node, incarnation = row.decode().split()
+                owners.append((cluster_id, node, int(incarnation)))
+    return owners
 
 
 def remove_engine(folder: Path) -> None:
@@ -72,14 +80,26 @@ class DataFolder:
         self._identity = identity
         self._open_engine = open_engine
         self._remove = remove
+        self._births: dict[Path, int] = {}  # of the folder of the last engine: a copy in its place may lack promises
 
     def open(self) -> DurableEngine:
         """Open the engine of the current incarnation and write the node's identity into it.
 
-        Raises Corrupt when it is damaged or its rows are gone, Refused when it belongs to another node, EngineFailed.
+        Raises Corrupt when it is damaged or its rows are gone, Refused when it belongs to another node, EngineFailed,
+        and FolderLost.
         """
         identity = self._identity
-        engine = self._open_engine(self._folder_of(identity.incarnation), identity.learning or not identity.formatted)
+        place, create = self._folder_of(identity.incarnation), identity.learning or not identity.formatted
+        try:
+            with identity.entered():
+                if not create and (known := self._births.get(place)) and birth_ns(place) not in (0, known):
+                    raise FolderLost.at(place)
+                engine = self._open_engine(place, create)
+        except FolderLost:
+            raise
+        except OSError as error:
+            raise EngineFailed(f"can't open the database in {place}: {error.strerror or error}") from None
+        self._births = {place: birth_ns(place)}
         try:
             self._check(engine)
             engine.put(IDENTITY_KEY, self._row())
@@ -92,7 +112,8 @@ class DataFolder:
 
     def remove(self, incarnation: int) -> None:
         """Remove the engine of an incarnation, if there is one. Raises OSError."""
-        self._remove(self._folder_of(incarnation))
+        with self._identity.entered() as anchor:
+            self._remove(anchor / self._folder_of(incarnation).name)
 
     def _folder_of(self, incarnation: int) -> Path:
         return self.folder / (ENGINE_FOLDER if incarnation <= 1 else f"{ENGINE_FOLDER}-{incarnation}")
@@ -109,5 +130,5 @@ class DataFolder:
         if found is not None and found != self._row():
             raise Refused(
                 f"{place} contains the database of {found.decode()}, not of {self._row().decode()}: move each data "
-                "folder back to its node"
+                f"folder back to its node. {how_to_mend(self.folder)}"
             )

@@ -22,10 +22,11 @@ from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
 from ..scripting.drive import drive
+from ..support.own_folder import FolderLost
 from .context import NodeContext
 from .data_folder import DataFolder
 from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
-from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed
+from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
 Rows = tuple[bytes, bytes]
 """A range of rows: (lowest key, key above the highest one)."""
@@ -123,6 +124,11 @@ class LifeCycle:
         self._node.counters.add("lives_ended_by_errors")
         self._node.tasks.spawn("reopen", self._reopen(self._end(str(error)), error))
 
+    def check_folder(self) -> None:
+        """End this life if its files are no longer at their path."""
+        if _is_misplaced(self.engine):
+            self.end_without_folder()
+
     def end_without_folder(self) -> None:
         """End this life, since its folder is gone: the engine would go on writing to files that no start finds."""
         if self.replica is not None:
@@ -132,10 +138,10 @@ class LifeCycle:
         if self._may_rejoin:
             otherwise = f"Else run `timetier restart {self._node.name}`, and it copies its data from its peers"
         else:
-            otherwise = "Else restore the data from a backup"
+            otherwise = "Else start the store anew, or restore its data from a backup"
         return (
-            f"its data folder {self._identity.folder} was removed or unmounted while it ran. If that very folder "
-            f"comes back (not an older copy), it goes on by itself. {otherwise}"
+            f"its data folder {self._identity.folder} was removed, replaced or unmounted while it ran. If that very "
+            f"folder comes back (not an older copy), it goes on by itself. {otherwise}"
         )
 
     def rejoin_if_fenced(self) -> None:
@@ -183,7 +189,11 @@ class LifeCycle:
         doubtful = why.rows if isinstance(why, EngineDamaged) else None
         damaged_at = self._node.now() if isinstance(why, Corrupt | EngineDamaged) else math.inf
         del why  # its traceback may hold an iterator, which keeps the lock of the closed database
-        await self._abandon(ended)
+        try:
+            if _is_misplaced(ended):
+                await asyncio.sleep(REOPEN_S)  # closing creates files, at which a removal in progress would fail
+        finally:
+            await self._abandon(ended)
         must_begin = ended is not None
         while self.replica is None:
             await asyncio.sleep(REOPEN_S if self._node.now() - damaged_at < DAMAGED_FOR_S else DAMAGED_FOR_S)
@@ -206,8 +216,7 @@ class LifeCycle:
                 logger.warning("%s has damaged data: %s", self._node.name, self.failed)
             except Exception as error:
                 # Any error may be transient, and a node that gave up would need an operator to notice.
-                is_gone = isinstance(error, FileNotFoundError) and not self._identity.folder.exists()
-                self.failed = self._folder_is_gone() if is_gone else str(error)
+                self.failed = self._folder_is_gone() if isinstance(error, FolderLost) else str(error)
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
         self._began()
 
@@ -309,3 +318,7 @@ class LifeCycle:
                 )
                 has_failed = True
         self.keeps_old_engines = has_failed
+
+
+def _is_misplaced(engine: DurableEngine | None) -> bool:
+    return isinstance(engine, RocksEngine) and not engine.is_in_place()

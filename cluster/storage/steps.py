@@ -180,6 +180,7 @@ class Steps:
             self._node.background.throttle.note_disk(began, self._node.now())
             self._node.counters.add("fsyncs")
             self._node.counters.add("fsync_us", int((self._node.now() - began) * 1e6))
+        self._life.check_folder()  # what was flushed into a removed folder is not durable
         if self._life.replica is not replica:
             self.schedule_end()
             return

@@ -26,6 +26,7 @@ from typing import Protocol
 from ..identity.folder_identity import Identity, has_identity
 from ..replica.state.native import open_cache
 from ..replica.state.version_cache import HEADER_BYTES, CacheOwner, VersionCache
+from ..support.own_folder import is_at
 from ..support.system_calls import reserve
 
 logger = logging.getLogger(__name__)
@@ -103,7 +104,8 @@ class SharedVersions:
         """Remove the file while it is locked, so that no other process can have begun to use it."""
         if self._file >= 0:
             with contextlib.suppress(OSError):  # it may have been removed already
-                self._path.unlink()
+                if is_at(self._path, os.fstat(self._file)):
+                    self._path.unlink()
             os.close(self._file)
             self._file = -1
 

@@ -17,7 +17,7 @@ from ....cluster.cold_placement import ColdPlacement
 from ....cluster.config.model import Config
 from ....cluster.config.placement import NodePlace
 from ....cluster.errors import Corrupt
-from ....cluster.identity.folder_identity import Refused
+from ....cluster.identity.folder_identity import Refused, how_to_mend
 from ....cluster.placement.address import Address
 from ....cluster.placement.cold_rebalancing import ColdRebalancing
 from ....cluster.placement.rebalancing import Rebalancing
@@ -145,6 +145,7 @@ def read_map(path: Path, checksum: str) -> StaticMap:
     except Corrupt as error:
         raise Damaged(f"{error.message}; {remedy}") from None
     if found.checksum != checksum:
+        remedy += f". {how_to_mend(path.parent)}"
         raise Damaged(f"{path} is not the map of this cluster ({found.checksum} instead of {checksum}): {remedy}")
     return found
 

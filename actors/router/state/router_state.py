@@ -13,7 +13,8 @@ from ....cluster.errors import InvalidRequest
 from ....cluster.identity.folder_identity import Refused, has_identity
 from ....cluster.placement.static_map import load_map
 from ....cluster.placement.topology import BEGINNING, COPYING, Restoring, Topology
-from ....cluster.support.durable_file import make_folder_durably, write_durably
+from ....cluster.support.durable_file import write_durably
+from ....cluster.support.own_folder import OwnFolder
 from ....cluster.version import CLUSTER_VERSION
 from ..register import Copy
 from .file import MAP_FILE, StoredState, find_map, from_copy, in_folder, read_map, read_state, state_path
@@ -68,15 +69,16 @@ class RouterState:
             first = config or load_config(None, data_dir=data_dir).model_copy(update={"namespace": namespace})
             shape = first.topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="")
             places = places_of(first, shape, machines, {})
-            make_folder_durably(path.parent)
+            folder = OwnFolder(path.parent).open(create=True)
             static_map = load_map(first.buckets)
-            write_durably(path.with_name(MAP_FILE), static_map.to_bytes())
+            with folder.entered() as anchor:
+                write_durably(anchor / MAP_FILE, static_map.to_bytes())
             created = StoredState(
                 uuid.uuid4().hex, namespace, first.to_json(), secrets.token_hex(32), static_map.checksum
             )
             created.places, created.cold_placements, created.format = places, shape.cold_placements, shape.format
             created.ray_session, created.cluster_version = ray_session, CLUSTER_VERSION
-            store = StateStore(path, created, static_map)
+            store = StateStore(folder, created, static_map)
             store.save()
             return cls(store)
         opened = cls.load(data_dir, namespace, ray_session)
@@ -91,8 +93,9 @@ class RouterState:
         path = state_path(data_dir)
         if not path.exists():
             return None
+        folder = OwnFolder(path.parent).open()
         state = in_folder(read_state(path), data_dir, namespace)
-        store = StateStore(path, state, read_map(path.with_name(MAP_FILE), state.map_checksum))
+        store = StateStore(folder, state, read_map(path.with_name(MAP_FILE), state.map_checksum))
         store.join_ray_session(ray_session)
         store.reset_merge_base()
         return cls(store)
@@ -102,11 +105,11 @@ class RouterState:
         cls, data_dir: Path, namespace: str, copy: Copy, maps: Iterable[bytes], ray_session: str
     ) -> RouterState:
         """Like `load`, but from a copy. `maps`: encoded static maps. Only `StateStore.install` saves it."""
-        path = state_path(data_dir)
+        folder = OwnFolder(state_path(data_dir).parent)
         state = from_copy(copy, data_dir, namespace)
-        store = StateStore(path, state, find_map(maps, state), is_saved=False)
-        make_folder_durably(path.parent)
-        write_durably(path.with_name(MAP_FILE), store.static_map.to_bytes())
+        store = StateStore(folder, state, find_map(maps, state), is_saved=False)
+        with folder.open(create=True).entered() as anchor:
+            write_durably(anchor / MAP_FILE, store.static_map.to_bytes())
         store.join_ray_session(ray_session)
         store.data.epoch += EPOCH_GAP
         store.reset_merge_base()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import suppress
 
 import msgspec
 
@@ -18,11 +18,13 @@ from ....cluster.config.changes import name_keys
 from ....cluster.config.fields import closed_keys
 from ....cluster.config.model import Config
 from ....cluster.errors import InvalidRequest, Unavailable
+from ....cluster.identity.folder_identity import Refused
 from ....cluster.placement.static_map.map import SHIPPED_BUCKETS, StaticMap
 from ....cluster.placement.topology import Topology
+from ....cluster.support.own_folder import FolderLost, OwnFolder
 from ..register import Ballot, Copy
 from .changes import Changes
-from .file import StoredState, decode, from_copy, write_state
+from .file import StoredState, decode, from_copy, read_state, state_path, write_state
 from .table_policies import apply_to
 
 EPOCH_GAP = 1_000  # skipped after a recovery: a former Router may have published epochs that it had not copied yet
@@ -35,19 +37,20 @@ class StateStore:
     """The stored fields, and what is derived from them. To make a change, modify `data` and then call `save`.
 
     Keep no reference to `data` between calls: a merge or a failed save replaces the object. `on_save` is called after
-    each successful save. If `is_saved` is false, changes stay in memory.
+    each successful save. If `is_saved` is false, changes stay in memory. `folder`: the open `router/`.
     """
 
-    def __init__(self, path: Path, data: StoredState, static_map: StaticMap, *, is_saved: bool = True) -> None:
+    def __init__(self, folder: OwnFolder, data: StoredState, static_map: StaticMap, *, is_saved: bool = True) -> None:
         self.is_saved = is_saved
         self.on_save: Callable[[], None] = lambda: None
         self.data = data
-        self.data_dir = path.parents[1]
+        self.folder = folder
+        self.data_dir = folder.path.parent
         self.static_map = static_map
         self.config = Config.from_json(data.config)
         self.nodes = frozenset(self.topology().node_names())
         self.admitted: frozenset[str] = frozenset()  # cache nodes that are starting, and are not in the topology yet
-        self._path = path
+        self._path = state_path(self.data_dir)
         self._on_disk = self.encode()
         self._base = decode(self._on_disk)  # the merge base: the state when it was opened, drafted or last copied
 
@@ -99,13 +102,21 @@ class StateStore:
             return
         state = self.encode()
         try:
-            write_state(self._path, state)
+            self._write(state)
         except OSError as error:
             self._replace(decode(self._on_disk))
-            reason = f"the Router can't save its state in {self._path}: {error.strerror}: free some space"
+            remedy = "put it back, or start the store anew" if isinstance(error, FolderLost) else "free some space"
+            reason = f"the Router can't save its state in {self._path}: {error.strerror}: {remedy}"
             raise Unavailable(reason, retry_after_s=_RETRY_AFTER_S) from None
         self._on_disk = state
         self.on_save()
+
+    def _write(self, state: bytes) -> None:
+        with self.folder.entered() as anchor:
+            with suppress(FileNotFoundError, Refused):  # then the write mends it
+                if read_state(anchor / self._path.name).cluster_id != self.data.cluster_id:
+                    raise FolderLost.at(self.folder.path)  # it was emptied and filled again
+            write_state(anchor / self._path.name, state)
 
     def save_in_new_epoch(self) -> None:
         """Like `save`, for a change of the topology. Nodes and clients fetch a topology when its epoch is higher."""
@@ -147,7 +158,7 @@ class StateStore:
     def draft(self, found: Copy | None = None) -> StateStore:
         """Return a draft of this store, merged with the copy `found` if that is newer. Raises Refused."""
         own = self.data
-        draft = StateStore(self._path, decode(self.encode()), self.static_map, is_saved=False)
+        draft = StateStore(self.folder, decode(self.encode()), self.static_map, is_saved=False)
         draft.admitted = self.admitted
         if found is not None and found.ballot > own.ballot:
             logger.info("the Router takes a newer state from its copies")
@@ -165,7 +176,7 @@ class StateStore:
         self.data.ballot, self.admitted, self._base = ballot, draft.admitted, draft.data
         self.is_saved, self._on_disk = True, self.encode()
         try:
-            write_state(self._path, self._on_disk)
+            self._write(self._on_disk)
         except OSError as error:  # the change is committed anyway: the next start finds it in the copies
             logger.warning("the Router can't save its state in %s: %s", self._path, error.strerror)
 

@@ -23,6 +23,7 @@ from rocksdict import AccessType, Options, Rdict, ReadOptions
 
 from ...replica.state.engine import EngineFailed
 from ...support.process_usage import cpu_wait_s
+from .engine_folder import with_real_paths
 
 SECONDARY_FOLDER = "secondary"
 RETRY_S = 10.0  # after the secondary instance has failed
@@ -117,7 +118,7 @@ class BlockLoader:
                 if self._is_stopped:
                     self._idle.notify()
         if failure:
-            raise EngineFailed(failure)
+            raise EngineFailed(with_real_paths(failure))
 
     def _present_version(self) -> int | None:
         return self._db.property_int_value("rocksdb.current-super-version-number")

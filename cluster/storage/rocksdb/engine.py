@@ -37,9 +37,11 @@ from ...errors import Corrupt
 from ...identity.folder_identity import Refused
 from ...replica.state.engine import Engine
 from ...replica.state.engine import EngineFailed as EngineFailed
-from ...support.durable_file import sync_folder, write_durably
+from ...support.durable_file import make_folder_durably, sync_folder, write_durably
+from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import BlockLoader
+from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .tree_shape import MEMTABLES, TreeShape
@@ -95,11 +97,30 @@ class RocksEngine:
     Raises Corrupt when its files are damaged anywhere but in the unflushed end of the log: RocksDB's default recovery
     would silently drop acknowledged records. Raises EngineFailed for errors that may be transient, Refused when a later
     version of RocksDB has written the folder. `space`: what its deleted rows still take. `loader`: its reads in other
-    threads.
+    threads. `way`: another path to `folder`, such as one through an anchor.
     """
 
-    def __init__(self, folder: Path, *, create: bool, cache_mb: int, write_buffer_mb: int, replica: int = 0) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        create: bool,
+        cache_mb: int,
+        write_buffer_mb: int,
+        replica: int = 0,
+        way: Path | None = None,
+    ) -> None:
         self.folder = folder
+        self._watermark_path = folder / WATERMARK_FILE
+        self._own = _open_folder(folder, way or folder, create=create)
+        try:
+            with naming_real_paths():
+                self._open(self._own.anchor, create, cache_mb, write_buffer_mb, replica)
+        except BaseException:
+            self._own.release()
+            raise
+
+    def _open(self, folder: Path, create: bool, cache_mb: int, write_buffer_mb: int, replica: int) -> None:
         with _as_transient(f"can't open the database in {folder}"):
             flushed = _prepare(folder, create=create)
         options = Options(raw_mode=True)
@@ -164,6 +185,13 @@ class RocksEngine:
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
 
+    def is_in_place(self) -> bool:
+        """Return False if the next start would not find this database. One file stands for all folders above it."""
+        try:
+            return is_at(self._watermark_path, self._watermark.file_facts)
+        except OSError:
+            return True  # a disk that fails shows in the engine's own calls
+
     def put(self, key: bytes, value: bytes) -> None:
         self._batch.put(key, value)
 
@@ -210,7 +238,7 @@ class RocksEngine:
             reached = self._db.latest_sequence_number()  # later writes may miss this flush
             self._db.flush_wal(True)
             if not fsync_reaches_the_medium():  # whether RocksDB goes further there depends on how it was built
-                sync_folder(self.folder)
+                sync_folder(self._own.anchor)
         except Exception as error:
             raise self._refusal(f"RocksDB failed to flush its log: {error}", str(error)) from None
         self._watermark.note(reached)
@@ -220,6 +248,7 @@ class RocksEngine:
 
         One possible reason is damaged blocks that RocksDB found during a compaction; the message then names the file.
         """
+        text = with_real_paths(text)
         if not indicates_damage(message):
             return EngineFailed(text)
         for file in self._db.live_files():
@@ -243,7 +272,8 @@ class RocksEngine:
         except Exception as error:
             for key in keys:
                 self.get(key)  # raises an error that names the row
-            raise EngineFailed(f"RocksDB failed to read, but succeeded on a second attempt: {error}") from None
+            text = f"RocksDB failed to read, but succeeded on a second attempt: {error}"
+            raise EngineFailed(with_real_paths(text)) from None
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         self.commit()
@@ -337,7 +367,9 @@ class RocksEngine:
             database.close()
         except Exception as error:
             # As text: the error object would keep the database alive for as long as the log record exists.
-            logger.warning("failed to close the database after an earlier failure: %s", str(error))
+            logger.warning("failed to close the database after an earlier failure: %s", with_real_paths(str(error)))
+        del database
+        self._own.release()
         self._watermark.close()  # last: an error here must not leave the database locked
 
     def close(self) -> None:
@@ -351,7 +383,8 @@ class RocksEngine:
         except Exception as error:
             # It is closed all the same, and the next start reads from the log what it could not flush.
             if not (was_interrupted and str(error).startswith(_SHUT_DOWN)):
-                raise
+                raise EngineFailed(with_real_paths(str(error))) from None
+        self._own.release()
         self._watermark.close()
 
 
@@ -398,6 +431,22 @@ def _version_numbers(version: str) -> tuple[int, ...]:
     return tuple(map(int, found[0].split("."))) if found else ()
 
 
+def _open_folder(folder: Path, way: Path, *, create: bool) -> EngineFolder:
+    """Raises Corrupt if it is missing, EngineFailed."""
+    try:
+        if create:
+            make_folder_durably(way)  # RocksDB would create one that everybody can read
+        return EngineFolder(folder, way)
+    except OSError as error:
+        if isinstance(error, FileNotFoundError | NotADirectoryError) and not create:
+            raise _no_database(folder) from None
+        raise EngineFailed(f"can't open the database in {folder}: {error.strerror}") from None
+
+
+def _no_database(folder: Path) -> Corrupt:
+    return Corrupt(f"{folder} contains no database, although this replica was formatted before")
+
+
 def _prepare(folder: Path, *, create: bool) -> int:
     """Prepare a closed database for opening. Return the number of the last write that is known to be flushed.
 
@@ -405,7 +454,7 @@ def _prepare(folder: Path, *, create: bool) -> int:
     """
     if not (folder / "CURRENT").exists():
         if not create:
-            raise Corrupt(f"{folder} contains no database, although this replica was formatted before")
+            raise _no_database(folder)
         (folder / WATERMARK_FILE).unlink(missing_ok=True)  # left over from a database that is gone
     record_version(folder)
     flushed = read_watermark(folder)
@@ -506,7 +555,7 @@ def _raise_if_damaged(rows: Any, low: bytes, high: bytes) -> None:
 
 def _unreadable(error: Exception, low: bytes, high: bytes) -> EngineFailed:
     """Return the error for rows between `low` and `high` that could not be read."""
-    text = f"RocksDB failed to read: {error}"
+    text = with_real_paths(f"RocksDB failed to read: {error}")
     return EngineDamaged(text, rows=(low, high)) if indicates_damage(str(error)) else EngineFailed(text)
 
 

@@ -24,6 +24,7 @@ from ...support.system_calls import sync_data
 WATERMARK_FILE = "FLUSHED"
 WRITTEN_EVERY_S = 0.1
 DURABLE_EVERY_S = 5.0
+_DISK_SHARE = 1 / 20  # of its time that a slow disk spends on making the watermark durable
 
 _SLOT = Struct("<QI")  # number of the write, checksum of it
 _SLOT_BYTES = 512  # a disk writes this much atomically
@@ -41,6 +42,7 @@ class FlushWatermark:
         if not path.exists():
             write_durably(path, _encode(0).ljust(_SLOT_BYTES, b"\0") * 2)
         self._file = path.open("r+b", buffering=0)
+        self.file_facts = os.fstat(self._file.fileno())
         self._slot = 0
         self._now = clock
         self._noted_at = -math.inf
@@ -59,6 +61,7 @@ class FlushWatermark:
             if now - self._durable_at > DURABLE_EVERY_S:
                 self._durable_at = now
                 sync_data(self._file.fileno())
+                self._durable_at += (self._now() - now) / _DISK_SHARE
 
     def close(self) -> None:
         """Close the file."""

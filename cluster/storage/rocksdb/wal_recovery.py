@@ -90,7 +90,7 @@ def cut_log(folder: Path, flushed: int) -> None:
         ends[behind.path] = behind.start
         ends |= dict.fromkeys(paths[paths.index(behind.path) + 1 :], 0)
     for path, end in ends.items():
-        logger.warning("%s: truncated at byte %d: the rest is incomplete and was never flushed", path, end)
+        logger.warning("%s: truncated at byte %d: the rest is incomplete and was never flushed", path.resolve(), end)
         os.truncate(path, end)
 
 

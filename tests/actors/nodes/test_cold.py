@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from timetier.actors.nodes.node_actor import NodeActor, NodeSpec
 from timetier.actors.router.stub import TOPOLOGY_FILE
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.placement.topology import Topology
+from timetier.cluster.support.own_folder import OwnFolder
 
 ON_DISKS = small_topology(cold_groups=1)
 IN_STORE = replace(ON_DISKS, cold_placements=(ColdPlacement(0, 1, ObjectPrefix("s3://b/p")),))
@@ -35,7 +36,7 @@ def opened(folder: Path, topology: Topology, monkeypatch: pytest.MonkeyPatch) ->
     node = ColdNode(spec)
     config = Mock(cold=Mock(disk_dirs=None, rejoin=False), data_dir=str(folder.parent))
     vars(node).update(spec=spec, folder=folder, topology=topology, config=config, carrier=Mock())
-    vars(node).update(identity=None, _server=None, _service=None)
+    vars(node).update(identity=None, _plain_folder=OwnFolder(folder), _server=None, _service=None)
     asyncio.run(node._open_folder())
     return node
 
@@ -62,3 +63,19 @@ def test_a_node_restarts_if_its_saved_topology_was_of_another_place(
     assert not end.called
     node._update_topology(replace(ON_DISKS, epoch=IN_STORE.epoch + 2))
     assert end.called and b"s3://" not in (node.folder / TOPOLOGY_FILE).read_bytes()
+
+
+@pytest.mark.parametrize("topology", [ON_DISKS, IN_STORE])
+def test_a_node_neither_saves_into_nor_retires_a_folder_that_has_taken_its_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: Topology
+) -> None:
+    node = opened(tmp_path / "cold-0-0", topology, monkeypatch)
+    vars(node).update(stop=AsyncMock())
+    node._save_topology()
+    node.folder.rename(tmp_path / "aside")
+    node._save_topology()
+    node.folder.mkdir()
+    (node.folder / TOPOLOGY_FILE).write_bytes(b"another's")
+    node._save_topology()
+    asyncio.run(node.retire())
+    assert (node.folder / TOPOLOGY_FILE).read_bytes() == b"another's"

@@ -9,6 +9,7 @@ import shutil
 import threading
 import zlib
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +22,10 @@ from timetier.actors.router.actor import Router
 from timetier.actors.router.copies import Copies
 from timetier.actors.router.copy_files import FOLDER, CopyFiles
 from timetier.actors.router.machines import Machines
-from timetier.actors.router.register import Write
+from timetier.actors.router.register import Read, Write
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.router.stub import TOPOLOGY_FILE, encode_topology_file
 from timetier.cluster.config.model import Config, TableConfig, ZonesConfig
 from timetier.cluster.config.placement import NodePlace
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
@@ -417,3 +419,24 @@ async def test_a_copied_data_folder_has_copies_of_its_own(machines: Folders, laz
     await router.set_table("chats", POLICY, True)
     assert Config.from_json(await router.config()).data_dir == other.folder / "a"
     assert await (await machines.start()).set_tables() == {}
+
+
+def test_a_keeper_takes_a_new_folder_only_once_its_node_runs_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("timetier.actors.router.copy_files.ray_session", lambda: "own")
+    data, node = tmp_path / "data", "storage-0-0"
+    topology = RouterState.open(data, "ns", None).topology()
+    ask = functools.partial(CopyFiles(str(data), True).ask, node, topology.cluster_id, Read(), b"map")
+    ask()
+    shutil.rmtree(data)
+    with pytest.raises(OSError, match="was removed"):
+        ask()
+    with closing(open_identity(data / node, topology.cluster_id, node, may_format=True)):
+        (data / node / TOPOLOGY_FILE).write_bytes(encode_topology_file(topology, "that of a copy"))
+        with pytest.raises(OSError, match="was removed"):
+            ask()
+        assert not (data / FOLDER).exists()
+        (data / node / TOPOLOGY_FILE).write_bytes(encode_topology_file(topology, "own"))
+        ask()
+    assert (data / FOLDER / f"{node}.map").exists()

@@ -39,6 +39,15 @@ def test_a_folder_may_have_many_names(local_ray: LocalRay, tmp_path: Path) -> No
     assert remark_on_copy(original) == remark_on_copy(tmp_path / "other") == ""
 
 
+def test_a_ray_is_found_without_its_lock_file(local_ray: LocalRay) -> None:
+    marker = Path(os.environ["RAY_AUTH_TOKEN_PATH"]).with_name("running")
+    aside = marker.rename(marker.with_name("aside"))
+    try:
+        assert find_local_ray(marker.parent.parent) == local_ray
+    finally:
+        aside.rename(marker)
+
+
 def test_a_cluster_that_begins_in_another_ray_does_not_speak_to_the_nodes_of_before(tmp_path: Path) -> None:
     """They may be those of the original, of which this folder is a copy, on this machine or another one."""
     original, copy = tmp_path / "original", tmp_path / "copy"

@@ -12,6 +12,7 @@ from timetier.actors.router.actor import Router
 from timetier.actors.runtime import actor_classes, environments
 from timetier.actors.runtime.actor_classes import remote_class
 from timetier.actors.runtime.environments import Environment, note_environment, read_record
+from timetier.cluster.support.own_folder import OwnFolder
 
 OLD, NEW = Environment("/old/bin/python", "0.9.0"), Environment("/new/bin/python", "0.10.0")
 REBUILT = Environment("/rebuilt/bin/python", "0.9.0")
@@ -35,11 +36,12 @@ def test_the_way_back_outlasts_restarts_until_the_upgrade_is_finished(
     (tmp_path / "router/environment.json").write_text("damaged")
     for one in starts:
         monkeypatch.setattr(environments, "own_environment", lambda one=one: one)
-        record = note_environment(tmp_path)
+        record = note_environment(OwnFolder(tmp_path / "router").open())
     assert (record.current, record.former) == (starts[-1], former)
     assert read_record(tmp_path) == record
-    note_environment(tmp_path, is_finished=True)
-    assert note_environment(tmp_path).former is None
+    folder = OwnFolder(tmp_path / "router").open()
+    note_environment(folder, is_finished=True)
+    assert note_environment(folder).former is None
 
 
 def test_ray_stores_only_the_name_of_an_actors_class() -> None:

@@ -154,12 +154,15 @@ def test_removed_logs_come_back_but_no_data_folder_does(tmp_path: Path) -> None:
     shutil.rmtree(data / "logs")
     logger.info("again")
     assert texts(data) == ["again"]
-    shutil.rmtree(data)
+    data.rename(tmp_path / "aside")
     logger.info("waits")
     assert not writer._logs()[0].drain(0.02)
     assert not data.exists()
     data.mkdir()
-    assert texts(data) == ["waits"]
+    assert writer._logs()[0]._write([b"not into another store's folder\n"]) == 0
+    data.rmdir()
+    (tmp_path / "aside").rename(data)
+    assert texts(data) == ["again", "waits"]
 
 
 def test_lines_wait_for_room_on_a_full_disk(tmp_path: Path) -> None:

@@ -208,3 +208,13 @@ def test_a_mark_is_whole_at_any_time_and_never_ahead(tmp_path: Path) -> None:
     mark.close()
     with contextlib.closing(FlushWatermark(tmp_path)) as again:
         assert again.flushed in (9, 12)
+
+
+def test_a_slow_disk_seldom_flushes_the_watermark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    flushes: list[str] = []  # each takes two seconds
+    monkeypatch.setattr(f"{FlushWatermark.__module__}.sync_data", lambda _: flushes.append("watermark"))
+    with contextlib.closing(FlushWatermark(tmp_path, clock=lambda: 2.0 * len(flushes))) as mark:
+        for write in range(1, 101):
+            flushes.append("log")
+            mark.note(write)
+    assert flushes.count("watermark") == 5

@@ -62,7 +62,7 @@ def test_the_log_of_rocksdb_is_flushed_to_the_medium(tmp_path: Path, commands: l
 
 
 def test_the_watermark_is_flushed_to_the_medium(tmp_path: Path, commands: list[int]) -> None:
-    watermark = FlushWatermark(tmp_path, clock=iter([0.0, 60.0]).__next__)
+    watermark = FlushWatermark(tmp_path, clock=iter([0.0, 60.0, 60.0]).__next__)
     commands.clear()
     watermark.note(7)
     watermark.close()

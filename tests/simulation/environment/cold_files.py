@@ -212,6 +212,9 @@ class SimFiles:
     def free_bytes(self, folder: Path) -> int:
         return self._folder.disk.free_bytes(folder)
 
+    def claim_disk(self, folder: Path, disk_id: str) -> None:
+        """Do nothing, like `SystemFiles`."""
+
     def disk_bytes(self, folder: Path) -> int:
         return ROOMY_BYTES
 

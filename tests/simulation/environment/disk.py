@@ -11,6 +11,7 @@ import copy
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.staging import AREA_BYTES
 from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
+from timetier.cluster.support.own_folder import OwnFolder
 
 from ...helpers.fakes.memory_engine import Batch, BatchingEngine
 from .loop import Crashed, Life
@@ -373,11 +375,14 @@ class SimIdentity(Identity):
     """The production identity, stored on a `SimDisk`."""
 
     def __init__(self, disk: SimDisk, life: Life, folder: Path, fields: dict[str, Any], *, fresh: bool) -> None:
-        super().__init__(folder, -1, fields, fresh=fresh)
-        self._lock = None
+        super().__init__(OwnFolder(folder), None, fields, fresh=fresh)
         self._disk = disk
         self._life = life
         self._random_bits = disk.random.getrandbits
+
+    @contextmanager
+    def entered(self) -> Iterator[Path]:
+        yield self.folder
 
     def lose_data(self) -> None:
         if self.incarnation:
