@@ -463,6 +463,7 @@ class Trial:
         self._follow(_TAKE_OVER)
         assert [one for one in _ALL if (folders[one] / "storage-0-2" / IDENTITY_FILE).exists()] == [ZONE_C, WORKER]
         self._expect(f"timetier timeline alice --table notes {_TRIAL}", "hello")
+        self._do(HEAD, f"timetier tables set notes --cold-after 9d {_TRIAL}")  # the marked head keeps the state
         self._do(HEAD, f"timetier down {_TRIAL}")
 
     @contextlib.contextmanager

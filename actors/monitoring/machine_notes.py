@@ -7,17 +7,24 @@ from collections.abc import Iterable, Iterator, Mapping
 from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
 from ..runtime.names import AWAY, SERVING_STATES
-from ..runtime.ray_internals import autoscaled_addresses, has_monitor_turned_off
+from ..runtime.ray_internals import autoscaled_addresses, has_monitor_turned_off, named_actors, uses_client
 from ..runtime.ray_nodes import Machine, live_machines
 
 LASTING_LABEL = "timetier-disk"
 _SHOWN = 6
 
 
-def machine_notes(found: ClusterStatus) -> list[Note]:
+def machine_notes(namespace: str, found: ClusterStatus) -> list[Note]:
     """Return the notes on a running cluster, the gravest first. Blocks."""
     machines = live_machines()
     watched = [node["node"] for node in found["nodes"] if node.get("memory_monitor")]
+    if len(machines) > 1 and not all("ray_node" in node for node in found["nodes"]) and not uses_client():
+        # Nodes of earlier releases don't report their machine, nor do those that hang.
+        where = {actor.name: actor.worker.node_id for actor in named_actors(namespace, "ALIVE")}
+        nodes = [node.copy() for node in found["nodes"]]
+        for node in nodes:
+            node.setdefault("ray_node", where.get(node["node"], ""))
+        found = {**found, "nodes": nodes}
     notes = list(notes_on_data(found, machines, passing_machines(machines)))
     if watched and not has_monitor_turned_off():
         who = "all nodes" if len(watched) == len(found["nodes"]) else _listed(watched)
@@ -67,7 +74,7 @@ def notes_on_data(found: ClusterStatus, machines: Mapping[str, Machine], passing
         if together := [node for node in nodes if groups.count(group_of(node)) > 1]:
             text = f"replicas share the machine {machines[machine].address}, and would be lost together: "
             yield {"kind": "shared machine", "text": f"{text}{_listed(together)}. Only zones keep them apart"}
-    serving = {node["node"] for node in found["nodes"] if node["state"] in SERVING_STATES and "ray_node" in node}
+    serving = {node["node"] for node in found["nodes"] if node["state"] in SERVING_STATES and node.get("ray_node")}
     for machine, nodes in found["router"].get("outdated_folders", {}).items():
         unused = [node for node in nodes if node in serving and node not in held.get(machine, ())]
         if unused and machine in machines:

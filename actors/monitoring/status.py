@@ -123,7 +123,7 @@ def cluster_status(
     found = assess(router_status, nodes, autoscaler, topology, serving, helping)
     others: list[NamedProcess] = [*(state for name, state in states.items() if name != ROUTER), *helping]
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
-    found["notes"] = machine_notes(found)
+    found["notes"] = machine_notes(namespace, found)
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
 
 

@@ -30,7 +30,7 @@ from ...cluster.support.backoff import Backoff
 from ...cluster.support.task_runner import TaskRunner
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
-from .copy_files import Found
+from .copy_files import Found, is_marked
 from .machines import Machines
 from .register import Answers, Copy, Kept, NoMajority, Read, Step, Write, is_quorum, newest, run_round
 from .state.file import Damaged, cluster_of
@@ -314,6 +314,10 @@ class Copies:
         if any(len(found) > 1 for found in matches.values()):  # a keeper stays beside its storage node
             homes = await self._survey(alive)
             matches |= {name: [homes[name]] if homes[name] else [] for name in matches.keys() & homes.keys()}
+        for name in [name for name, found in matches.items() if zones is not None and found == [self._machines.own]]:
+            with contextlib.suppress(OSError):  # the keeper reports its disk
+                if await in_thread(is_marked, self._data_dir, name, self._state.cluster_id):
+                    matches[name] = []
         self._where = {name: found[0] for name, found in matches.items() if len(found) == 1}
         for name in matches.keys() - self._where.keys():
             self._why[name] = "several Ray nodes have its labels" if matches[name] else "its machine is away"

@@ -64,7 +64,7 @@ class CopyFiles:
 
         Raises OSError, and Refused if the node or the copy belong to another cluster.
         """
-        if (self._data_dir / MARKS / keeper).exists() and not _is_home(self._data_dir, keeper, cluster_id):
+        if self._may_create and is_marked(self._data_dir, keeper, cluster_id):  # the Router judges its own machine
             raise Refused("its machine is away")  # its promises are there, and must not be given a second time
         if not self._may_create:
             self._data_dir.stat()  # it was moved or removed under the running cluster
@@ -116,8 +116,11 @@ class CopyFiles:
         return ""
 
 
-def _is_home(data_dir: Path, node: str, cluster_id: str) -> bool:
-    return not Folders(node, cluster_id, {"here": own_disk(data_dir)}).is_marked("here")
+def is_marked(data_dir: Path, node: str, cluster_id: str) -> bool:
+    """Return whether the data of a node were seen on another machine than this. Raises OSError."""
+    return (data_dir / MARKS / node).exists() and Folders(node, cluster_id, {"here": own_disk(data_dir)}).is_marked(
+        "here"
+    )
 
 
 def clusters_of_copies(data_dir: Path) -> dict[Path, str]:
