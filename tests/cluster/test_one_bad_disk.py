@@ -96,6 +96,7 @@ def test_a_write_outlasts_a_replica_that_hangs_while_the_whole_log_passes(tmp_pa
     async def steps(tiers: ThreeTiers) -> None:
         network, topology = tiers.storage.network, tiers.storage.topology
         for node in tiers.storage.services.values():
+            assert node._life.replica is not None
             core = node._life.replica.core
             core.settings = dataclasses.replace(core.settings, log_keep_entries=4, request_id_entries=4)
         store = AsyncStore(network.carrier("newcomer"), topology, FixedSource(), settings=PATIENT)

@@ -31,6 +31,7 @@ BUGS = [
         "write handed on among slow disks",
         "a write is handed on only if a majority does better",
         [Edit("StallDetector.check", " and self._peers_do_better()", "")],
+        schedule="test_a_write_stays_on_a_slow_disk_that_every_majority_needs",
         plans="slow disks",
     ),
     Bug(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from groups.append_requests import appending
@@ -44,7 +45,7 @@ def retry(group: ScriptedGroup, message: Write, **more: bytes) -> tuple[int, int
     return answer.outcomes[0], unpack_i64(answer.versions)[0]
 
 
-def put(second: int, number: int = 0, item: int = 0, **more: int) -> Write:
+def put(second: int, number: int = 0, item: int = 0, **more: Any) -> Write:
     return write_message(ALICE, request_id(second, number), [(item, b"", b"late")], **more)
 
 
