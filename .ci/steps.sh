@@ -108,4 +108,10 @@ test_the_lowest_versions() {
     tests/actors/client/test_ray_dataset.py::test_filters_skip_items_and_may_call_functions \
     tests/actors/runtime/test_{ray_internals,proxies}.py \
     tests/cluster/{client/test_frames,client/values/test_encodings,datasets/test_repeatable_reads}.py
+  # As for a user who has an old NumPy: it stays, and pip adds the newest pyarrow that it may.
+  local project
+  for project in pyproject.toml clients/python/pyproject.toml; do
+    install_into lowest --upgrade-package pyarrow "$(grep -o -m1 'pyarrow>=[^"]*' "$project")"
+    python -c 'import numpy, pyarrow; pyarrow.array(numpy.arange(3))'
+  done
 }
