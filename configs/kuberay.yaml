@@ -9,6 +9,7 @@
 # 3. The cluster starts by itself. Commands run in the head:
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
+# Before you apply this to Pods without the label `timetier`, label them as docs/guide/upgrades.md shows.
 # A changed image or template applies to new Pods only. A new release of TimeTier rolls Pod by Pod: see
 # docs/guide/upgrades.md. For another Ray or Python run `timetier down` in the head, then delete its Pod and those of
 # all zones, since all need the same versions. Volumes stay.
@@ -64,15 +65,22 @@ spec:
             name: shm           # Ray's object store, and version_cache_mb of each storage node; counts as memory
             emptyDir: {medium: Memory, sizeLimit: 1Gi}
   # One group per zone, each with one Pod, since its data are on volumes of that zone. For several Pods in a zone, add
-  # groups with volumes of their own and the labels {zone: a, host: a2}, and set zones.host_label. Kubernetes will not
-  # evict those by itself: see the second disruption budget.
+  # groups with volumes of their own, the same labels and one like `host: a2`, and set zones.host_label. Kubernetes will
+  # not evict those by itself: see the second disruption budget.
+  #
+  # KubeRay gives `labels` to both the Ray node and the Pod. `zone` is one of zones.names, `timetier` is for the Service
+  # and the disruption budgets below, and `timetier-disk` says that the volumes outlive the Pod. For your own tasks and
+  # for Ray datasets, add groups that have none of these labels.
   workerGroupSpecs:
     - groupName: zone-a
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {zone: a}         # label of the Ray node, as in zones.names
+      labels: {zone: a, timetier: node, timetier-disk: lasting}
       rayStartParams: &start
+        # Keeps your tasks out of these Pods, whose memory they could fill. With `cache.nodes: {min, max}`, allow one
+        # for each cache node that may be added here, and keep tasks out by label_selector={"timetier": "!node"}.
+        num-cpus: "0"
         object-store-memory: "268435456"
       template:
         spec:
@@ -117,7 +125,7 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {zone: b}
+      labels: {zone: b, timetier: node, timetier-disk: lasting}
       rayStartParams: *start
       template:
         spec:
@@ -134,7 +142,7 @@ spec:
       replicas: 1
       minReplicas: 1
       maxReplicas: 1
-      labels: {zone: c}
+      labels: {zone: c, timetier: node, timetier-disk: lasting}
       rayStartParams: *start
       template:
         spec:
@@ -194,7 +202,7 @@ metadata:
 spec:
   maxUnavailable: 0
   selector:
-    matchLabels: {ray.io/cluster: timetier, ray.io/node-type: worker}
+    matchLabels: {ray.io/cluster: timetier, timetier: node}
     matchExpressions: [{key: ray.io/group, operator: NotIn, values: [zone-a, zone-b, zone-c]}]
 ---
 # The dashboard, for browsers within the Kubernetes cluster, or with `kubectl port-forward svc/timetier-dashboard 8270`.
@@ -215,7 +223,7 @@ kind: Service
 metadata:
   name: timetier-gateway
 spec:
-  selector: {ray.io/cluster: timetier, ray.io/node-type: worker}
+  selector: {ray.io/cluster: timetier, timetier: node}
   ports:
     - {name: http, port: 8271}
 ---

@@ -193,7 +193,7 @@ def test_the_operator_accepts_the_cluster(manifest: Manifest) -> None:
         ("minReplicas: 1", "minReplicas: 2", "replicas"),
         ("maxReplicas: 1", "", "replicas"),
         ('num-cpus: "0"', "labels: zone=a", "labels as an option"),
-        ("labels: {zone: a}", "labels: {zone: a b}", "labels"),
+        ("labels: {zone: a,", "labels: {zone: a b,", "labels"),
         ("name: RAY_gcs_storage,", "name: RAY_REDIS_ADDRESS,", "Redis without its options"),
         ("RAY_gcs_storage, value: rocksdb", 'RAY_enable_autoscaler_v2, value: "1"', "autoscaler"),
     ],
@@ -267,14 +267,28 @@ def test_all_that_must_survive_is_on_volumes_and_no_two_pods_share_one(manifest:
     assert sorted(used) == sorted(claim["metadata"]["name"] for claim in manifest.of_kind("PersistentVolumeClaim"))
 
 
+def pod_labels(manifest: Manifest, group: str, labels: dict[str, str]) -> dict[str, str]:
+    return {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker", "ray.io/group": group, **labels}
+
+
+def matches(selector: dict[str, Any], labels: dict[str, str]) -> bool:
+    return selector.get("matchLabels", selector).items() <= labels.items() and all(
+        (labels.get(rule["key"]) in rule["values"]) == {"In": True, "NotIn": False}[rule["operator"]]
+        for rule in selector.get("matchExpressions", [])
+    )
+
+
+def test_the_users_own_groups_and_tasks_stay_apart(manifest: Manifest) -> None:
+    for one in manifest.of_kind("Service") + manifest.of_kind("PodDisruptionBudget"):
+        assert not matches(one["spec"]["selector"], pod_labels(manifest, "training", {}))
+    assert {group["rayStartParams"].get("num-cpus") for group in (manifest.head, *manifest.zones)} == {"0"}
+
+
 def may_evict(manifest: Manifest, pod: str, ready: set[str]) -> bool:
     """Return whether Kubernetes evicts a running Pod. Each Pod is named like its group."""
 
     def selects(budget: dict[str, Any], group: str) -> bool:
-        assert budget["selector"]["matchLabels"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
-        rules = budget["selector"].get("matchExpressions", [])
-        assert all(rule["key"] == "ray.io/group" for rule in rules)
-        return all((group in rule["values"]) == {"In": True, "NotIn": False}[rule["operator"]] for rule in rules)
+        return matches(budget["selector"], pod_labels(manifest, group, manifest.zones[0]["labels"]))
 
     (budget,) = [one["spec"] for one in manifest.of_kind("PodDisruptionBudget") if selects(one["spec"], pod)]
     if "maxUnavailable" in budget:  # it needs the subresource `scale`, which a RayCluster lacks
@@ -336,8 +350,8 @@ def test_the_gateways_of_the_zones_get_requests_while_they_are_ready(manifest: M
     gateway = manifest.config.gateway
     assert (gateway.count, gateway.host) == (1, "0.0.0.0")
     assert [port["port"] for port in service["spec"]["ports"]] == [gateway.port]
-    assert service["spec"]["selector"] == {"ray.io/cluster": manifest.name, "ray.io/node-type": "worker"}
     for group in manifest.zones:
+        assert matches(service["spec"]["selector"], pod_labels(manifest, group["groupName"], group["labels"]))
         probe = group["template"]["spec"]["containers"][0]["readinessProbe"]
         assert probe["httpGet"] == {"path": "/readyz/zone", "port": gateway.port}
 
