@@ -119,6 +119,7 @@ network:                      # addresses and certificates of the nodes
   tls_ca: null
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
   compress: null              # compress large messages between machines; null = only without TLS
+  max_connections: 10000      # of clients, to each node; each Ray worker that uses a table is a client
 
 dashboard:                    # web pages for operators: `timetier dashboard`
   host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all; it always needs its token

@@ -45,6 +45,7 @@ network:
   tls_ca: null
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
   compress: null              # compress large messages between machines; null = only without TLS
+  max_connections: 10000      # clients of each node, such as Ray workers
 
 dashboard:
   host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; `timetier dashboard` prints its token

@@ -19,6 +19,7 @@ from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder
+from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.settings import SinkSettings
@@ -122,4 +123,5 @@ def main(namespace: str, run: str) -> None:
 
 if __name__ == "__main__":
     os.nice(_NICENESS)
+    use_reserved_places()
     main()

@@ -11,6 +11,7 @@ from types import FrameType
 import click
 
 from .. import __version__
+from ..cluster.carriers.reserved_places import use_reserved_places
 from .commands.adopt import adopt
 from .commands.backup import backup, restore
 from .commands.bench import bench
@@ -81,6 +82,7 @@ def main(arguments: list[str] | None = None) -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, _end)  # the default action would leave running what a command has started
+    use_reserved_places()
     status = run_command(commands, arguments)
     gc.freeze()  # else Python's exit scans all objects of Ray and Arrow: an eighth of a short command's CPU time
     sys.exit(status)

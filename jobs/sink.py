@@ -17,6 +17,7 @@ import click
 from ..actors.client.connection import ClusterStore, connect_async
 from ..actors.client.sink_run import sink_once
 from ..actors.runtime.ray_internals import own_submission_id
+from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.sink.script import SinkReport
@@ -117,4 +118,5 @@ def main(
 
 if __name__ == "__main__":
     os.nice(_NICENESS)
+    use_reserved_places()
     main()

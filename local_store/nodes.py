@@ -45,7 +45,7 @@ class Nodes:
         state.nodes.register_all(addresses)
         topology = state.topology()
         secret = bytes.fromhex(topology.secret)
-        carrier = DirectCarrier(secret, host_id=host_id())
+        carrier = DirectCarrier(secret, host_id=host_id(), is_reserved=True)
         stack.push_async_callback(carrier.close)
         carrier.update(addresses)
         identity, cold_identity = (self._open_folder(name, topology, stack) for name in (STORAGE, COLD))
@@ -70,7 +70,7 @@ class Nodes:
         for name, service in self._services.items():
             await service.start()
             stack.push_async_callback(service.stop)
-            await _listen(name, service, addresses[name], secret, stack)
+            await _listen(name, service, addresses[name], secret, config.network.max_connections, stack)
         for one in (identity, cold_identity):
             state.nodes.formatted(one.node)
             one.mark_formatted()
@@ -94,13 +94,17 @@ class Nodes:
         return identity
 
 
-async def _listen(name: str, service: Service, address: Address, secret: bytes, stack: AsyncExitStack) -> None:
+async def _listen(
+    name: str, service: Service, address: Address, secret: bytes, clients: int, stack: AsyncExitStack
+) -> None:
     async def handle(message: Message) -> Message | None:
         if not isinstance(message, StatusRequest):
             return await service.handle(message)
         own = {"node": name, "tier": tier_of(name), "pid": os.getpid(), "figures": service.counters.read()}
         return Status(json.dumps({"state": SERVING, "reason": "", **service.status(), **own}).encode())
 
-    server = DirectServer(handle, secret, begin=service.begin, name=name, unix_path=address.unix_path)
+    server = DirectServer(
+        handle, secret, begin=service.begin, name=name, unix_path=address.unix_path, max_connections=clients
+    )
     await server.start()
     stack.push_async_callback(server.stop)

@@ -13,6 +13,7 @@ from typing import Any
 
 import ray
 
+from ...cluster.config.connections import MOST_CONNECTIONS
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
@@ -146,7 +147,7 @@ def create_router(namespace: str, folder: Path, config: Config | None, python: s
     wanted = None if config is None else config.to_json(as_given=True)
     machines = alive_machines(None if config is None else config.zones)
     # On the head: its own file is there, and Ray does not work without the head anyway.
-    options = {"max_concurrency": CONCURRENT_CALLS, "resources": ON_THE_HEAD}
+    options = {"max_concurrency": CONCURRENT_CALLS + MOST_CONNECTIONS, "resources": ON_THE_HEAD}
     arguments = namespace, str(folder), wanted, machines, StorageAccess, Copies
     return start_actor(Router, ROUTER, namespace, *arguments, **options, **pin_options(python))
 

@@ -32,6 +32,7 @@ import msgspec
 
 from ...cluster.carriers.base import Reply, answer_frame
 from ...cluster.carriers.direct import DirectCarrier, DirectServer, host_id
+from ...cluster.carriers.reserved_places import OTHER_FILES
 from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
@@ -66,6 +67,7 @@ from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
+from ...cluster.support.open_files import allowed_connections
 from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.support.task_runner import TaskRunner
@@ -450,6 +452,7 @@ class NodeActor:
                 unix_path=str(socket_path(bytes.fromhex(self.topology.secret), self.spec.name)),
                 tcp_host=own_host(self.config.network),
                 tcp_port=port,
+                max_connections=allowed_connections(self.config.network.max_connections, OTHER_FILES),
                 max_reply_bytes=queued_mb(self.tier, self.config) << 20,
                 tls=certificates.server,
                 latencies=self._latencies,

@@ -8,12 +8,12 @@ import random
 
 import msgspec
 
+from ...cluster.carriers.reserved_places import RESERVED_PLACES
 from ...cluster.logs.topology_changes import topology_changes
 from ...cluster.support.admission import overloaded
 from .state.router_state import RouterState
 
 MAX_POLL_S = 60.0
-MAX_POLLS = 5_000  # concurrent long polls: half of the calls that the actor accepts
 SPREAD_S = 0.4  # notifications of moved buckets that are not urgent are spread over this time
 
 logger = logging.getLogger(__name__)
@@ -29,12 +29,13 @@ class LongPolls:
         self._changed = asyncio.Condition()
         self._last_move_epoch = 0
         self._logged = state.topology()
+        self._encoded = -1, b""  # an epoch and its topology, for the thousands of polls that it ends
 
     async def poll(self, known_epoch: int, timeout_s: float, can_wait: bool) -> bytes | None:
         """See `Router.topology`."""
         state = self._state
         if known_epoch >= state.epoch:
-            if self.waiting >= MAX_POLLS:
+            if self.waiting >= state.config.network.max_connections + RESERVED_PLACES:
                 raise overloaded(f"the Router already has {self.waiting} long polls")
             wait_s = min(timeout_s, MAX_POLL_S) * random.uniform(0.75, 1.0)
             self.waiting += 1
@@ -47,6 +48,9 @@ class LongPolls:
                 return None
             finally:
                 self.waiting -= 1
+            if self._encoded[0] != state.epoch:
+                self._encoded = state.epoch, msgspec.msgpack.encode(state.topology())
+            return self._encoded[1]
         return msgspec.msgpack.encode(state.topology())
 
     def note_move(self) -> None:
@@ -56,6 +60,7 @@ class LongPolls:
     async def notify(self) -> None:
         """Log what has changed in the topology, and wake up the long polls."""
         self.notified_epoch = self._state.epoch
+        self._encoded = -1, b""
         before, self._logged = self._logged, self._state.topology()
         for change in topology_changes(before, self._logged):
             logger.info("%s", change)

@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from ...cluster.carriers.reserved_places import OTHER_FILES
 from ...cluster.errors import InvalidRequest
 from ...cluster.placement.address import Address
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.status.router import RouterStatus
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.counters import Counters
+from ...cluster.support.open_files import allowed_connections
 from ...cluster.support.task_runner import TaskRunner
 from ..runtime.environments import Environment, EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
@@ -55,6 +57,7 @@ class RouterService:
         tasks: TaskRunner,
     ) -> None:
         self.state = state
+        allowed_connections(state.config.network.max_connections, OTHER_FILES)  # Ray connects each client
         self.polls = LongPolls(state)
         self.is_working = False  # the state is confirmed, and the background work has started
         self._copies = copies

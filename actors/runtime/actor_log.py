@@ -10,14 +10,19 @@ from pathlib import Path
 
 import ray
 
+from ...cluster.carriers.reserved_places import use_reserved_places
 from ...cluster.logs.lines import FOLDER, files_of
 from ...cluster.logs.writer import hide, start_log
 from ...cluster.version import __version__
 
 
 def start_actor_log(data_dir: Path | str, name: str, *, makes_folder: bool = True) -> None:
-    """Start the log of this actor; see `start_log`. An object that is no actor leaves its program's logging alone."""
+    """Start the log of this actor; see `start_log`. An object that is no actor leaves its program's logging alone.
+
+    Every actor of the cluster begins with this, so it also declares the process one of the cluster's own.
+    """
     if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
+        use_reserved_places()
         hide(os.environ.get("RAY_AUTH_TOKEN", ""))
         start_log(Path(data_dir), name, makes_folder=makes_folder)
         _point_to_log(Path(data_dir), name)

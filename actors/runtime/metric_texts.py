@@ -47,6 +47,7 @@ _CONNECTIONS = {
     "connections": "direct connections made",
     "open_connections": "direct connections that are open",
     "failed_connections": "attempts to connect that failed",
+    "refused_clients": "connections refused because the node has too many clients",
     "refused_handshakes": "connections without a valid handshake",
     "silent_peers": "connections ended because the other machine was silent",
     "malformed_frames": "connections ended because of malformed data",

@@ -141,6 +141,8 @@ class DecompressingParser(FrameParser):
         self._at += size
         self.held_bytes -= size
         self._wanted = 0
+        if not self.held_bytes:
+            self._buffer, self._at = b"", 0
 
 
 def _padding(size: int, length: int) -> int:

@@ -26,6 +26,7 @@ from .base import CallError, Then, begin_task, decode_answer, resolve
 from .connection import BoundedLog, FrameConnection
 from .framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
 from .handshake import ClientHandshake, check_secret, new_nonce
+from .reserved_places import uses_reserved_places
 
 CONNECT_TIMEOUT_S = 2.0
 MAX_QUEUE_BYTES = 64 << 20
@@ -58,7 +59,7 @@ class DirectCarrier:
     `secret`: the cluster's. `host_id`: identity of this machine (see `host_id()`); a node's Unix socket is tried if
     its address has the same one, then TCP. `max_queue_bytes`: limit of the send queue for one node, plus one frame.
     `tls`: for TCP, which is not encrypted without it. `compress`: offer nodes on other machines to compress large
-    frames.
+    frames. `is_reserved`: take reserved places, whichever process this is.
 
     Counters: connections, failed_connections, silent_peers, malformed_frames, oversized_frames, dropped_frames, calls,
     timeouts, late_replies, uncompressed_bytes, compressed_bytes.
@@ -74,6 +75,7 @@ class DirectCarrier:
         max_frame_bytes: int = MAX_FRAME_BYTES,
         tls: NodeTls | None = None,
         compress: bool = False,
+        is_reserved: bool = False,
     ) -> None:
         self.secret = check_secret(secret)
         self.host_id = host_id
@@ -82,6 +84,7 @@ class DirectCarrier:
         self.max_frame_bytes = max_frame_bytes
         self.tls = tls
         self.compress = compress
+        self.is_reserved = is_reserved or uses_reserved_places()
         self.counters = Counters()
         self.log = BoundedLog(logger)
         self._peers: dict[str, Peer] = {}
@@ -325,7 +328,8 @@ class ClientConnection(FrameConnection):
     """An open connection to one node, with the calls in flight on it."""
 
     def __init__(self, peer: Peer, name: str, carrier: DirectCarrier) -> None:
-        nonce = new_nonce(offers_compression=carrier.compress and peer.address.host != carrier.host_id)
+        compresses = carrier.compress and peer.address.host != carrier.host_id
+        nonce = new_nonce(offers_compression=compresses, is_reserved=carrier.is_reserved)
         handshake = ClientHandshake(carrier.secret, name, nonce)
         super().__init__(handshake, carrier.counters, carrier.log, carrier.max_frame_bytes)
         self.ready: asyncio.Future[None] = self.loop.create_future()

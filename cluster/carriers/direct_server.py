@@ -10,6 +10,7 @@ import socket
 import ssl
 from pathlib import Path
 from time import perf_counter
+from typing import Any
 
 import msgspec
 
@@ -23,17 +24,22 @@ from ..support.latencies import Latencies
 from .base import Begin, Handler, encode_reply, no_fast_path
 from .connection import WRITE_BYTES, BoundedLog, FrameConnection, host_id
 from .framing import ONE_WAY, REPLY, REQUEST, FrameError
-from .handshake import ServerHandshake, check_secret, new_nonce
+from .handshake import FULL, ServerHandshake, check_secret, new_nonce
+from .reserved_places import RESERVED_PLACES
 
 HANDSHAKE_TIMEOUT_S = 5.0
-MAX_STRANGERS = 128  # connections before the end of the handshake; the oldest is dropped for a new one
+# Connections before the end of the handshake may take the free places of clients, who all return at once after a
+# restart, and this many more. Beyond that the oldest is dropped for a new one.
+MAX_STRANGERS = 512
 MAX_REPLY_BYTES = 256 << 20  # total size of replies that peers have not read
 SMALL_REPLY_BYTES = 4 << 10  # replies up to this size are queued even for a peer that does not read
 UNREAD_TIMEOUT_S = 10.0  # a peer that leaves more than PAUSE_REPLY_BYTES unread for this long is disconnected
-MAX_HANDLERS = 16_384  # concurrent requests of all connections
+MAX_HANDLERS = 40_000  # concurrent requests of all connections; half of them may wait, for watches and consumers
 PAUSE_REPLY_BYTES = WRITE_BYTES  # unread replies above which no more requests of that peer are read
 MAX_UNIX_PATH_BYTES = 107  # limit of the operating system
-BACKLOG = 1024
+BACKLOG = 16_384  # the system may allow fewer
+_ACCEPT_BATCH = 128  # connections accepted in one turn of the loop
+_TLS_BUFFER_BYTES = 256 << 10
 _BIND_ATTEMPTS = 10
 _FAILED = (Exception, Failure)
 
@@ -50,7 +56,8 @@ class DirectServer:
     `handler`: the node's request handler; `begin`: its fast path. `secret`: shared by all members, at least 16 bytes.
     `name`: the node's name; a peer that looks for another node is rejected ("" accepts any). `unix_path`: an existing
     socket there is replaced.
-    `max_connections`: limit of authenticated connections. `max_in_flight`: concurrent requests of one connection;
+    `max_connections`: of authenticated clients; the cluster's own processes have `RESERVED_PLACES` more.
+    `max_in_flight`: concurrent requests of one connection;
     further ones stay unread. `max_handlers`: concurrent requests of all connections together; further ones are
     rejected with `Unavailable`. `max_reply_bytes`: total size of unread replies; above it a peer with more than
     1 MiB of them gets an error instead of a large reply, and is disconnected after 10 s. `tls`: for TCP only.
@@ -58,7 +65,7 @@ class DirectServer:
     `compress`: agree to compress large frames, which only peers on other machines offer.
 
     Counters: connections, refused_handshakes, silent_peers, malformed_frames, oversized_frames, dropped_frames, calls,
-    one_way_frames, overload_refusals, uncompressed_bytes, compressed_bytes; gauge open_connections.
+    one_way_frames, refused_clients, overload_refusals, uncompressed_bytes, compressed_bytes; gauge open_connections.
     """
 
     def __init__(
@@ -71,7 +78,7 @@ class DirectServer:
         unix_path: str | None = None,
         tcp_host: str | None = None,
         tcp_port: int = 0,
-        max_connections: int = 1024,
+        max_connections: int = 10_000,
         max_in_flight: int = 1024,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         max_reply_bytes: int = MAX_REPLY_BYTES,
@@ -103,6 +110,9 @@ class DirectServer:
         self.log = BoundedLog(logger)
         self.strangers: dict[ServerConnection, None] = {}  # oldest first
         self.members: set[ServerConnection] = set()
+        self.clients: set[ServerConnection] = set()  # the members without a reserved place
+        self.sending: set[ServerConnection] = set()  # members that may have more unread than a few small replies
+        self.tls_buffer = None if tls is None else memoryview(bytearray(_TLS_BUFFER_BYTES))
         self.tasks: set[asyncio.Task[None]] = set()
         self.at_work = 0  # requests in progress
         self.stopping = False
@@ -126,19 +136,25 @@ class DirectServer:
         loop = asyncio.get_running_loop()
         try:
             if self.unix_path:
-                listener = await loop.create_unix_server(self._connection, sock=self._bind_unix(), backlog=BACKLOG)
+                listener = await loop.create_unix_server(
+                    self._connection, sock=self._bind_unix(), backlog=_ACCEPT_BATCH
+                )
                 self._listeners.append(listener)
             if self.tcp_host:
                 listener = await loop.create_server(
                     self._connection,
                     self.tcp_host,
                     self.tcp_port,
-                    backlog=BACKLOG,
+                    backlog=_ACCEPT_BATCH,
                     ssl=self._tls,
                     ssl_handshake_timeout=self.handshake_timeout_s if self._tls else None,
                 )
                 self._listeners.append(listener)
                 self.tcp_port = listener.sockets[0].getsockname()[1]
+            for listener in self._listeners:  # asyncio has one number for the batch and for the kernel's queue
+                for listening in listener.sockets:
+                    with listening.dup() as sock:
+                        sock.listen(BACKLOG)
         except BaseException:
             await self.stop()
             raise
@@ -174,7 +190,8 @@ class DirectServer:
 
     def reply_bytes(self) -> int:
         """Return the size of the replies that peers have not read."""
-        return sum(connection.queued_bytes() for connection in self.members)
+        self.sending = {connection for connection in self.sending if connection.queued_bytes()}
+        return sum(connection.queued_bytes() for connection in self.sending)
 
     def _connection(self) -> ServerConnection:
         return ServerConnection(self)
@@ -251,11 +268,15 @@ class ServerConnection(FrameConnection):
             self._server.handshake_timeout_s, self._handshake_timed_out
         )
         self.counters.add("connections")
+        # asyncio gives each TLS connection 256 KiB to read into, and empties them at once. So one buffer serves all.
+        tls: Any = getattr(transport, "_ssl_protocol", None)
+        if hasattr(tls, "_ssl_buffer_view"):
+            tls._ssl_buffer = tls._ssl_buffer_view = self._server.tls_buffer
         if self._server.stopping:  # accepted at the last moment
             self.close("the server stops")
             return
         strangers = self._server.strangers
-        if len(strangers) >= MAX_STRANGERS:
+        if len(strangers) + len(self._server.clients) >= self._server.max_connections + MAX_STRANGERS:
             next(iter(strangers)).drop("refused_handshakes", "too many connections without a handshake")
         strangers[self] = None
         self._count_open()
@@ -273,13 +294,17 @@ class ServerConnection(FrameConnection):
         server = self._server
         if not self.is_accepted():
             raise FrameError("refused_handshakes", "its secret was replaced during the handshake")
-        if len(server.members) >= server.max_connections:
-            raise FrameError("refused_handshakes", f"the limit of {server.max_connections} connections is reached")
+        is_client, limit = not self._challenge.is_reserved, server.max_connections
+        if (is_client and len(server.clients) >= limit) or len(server.members) >= limit + RESERVED_PLACES:
+            self.transport.write(FULL)
+            raise FrameError("refused_clients", f"the limit of {limit} clients is reached (network.max_connections)")
         if server.at_work >= server.max_handlers:
             raise FrameError("refused_handshakes", "too many handlers of closed connections are still running")
         self._deadline.cancel()
         server.strangers.pop(self, None)
         server.members.add(self)
+        if is_client:
+            server.clients.add(self)
 
     def drop(self, counter: str, reason: str) -> None:
         super().drop(counter, reason)
@@ -290,6 +315,8 @@ class ServerConnection(FrameConnection):
         self._unread.cancel()
         self._server.strangers.pop(self, None)
         self._server.members.discard(self)
+        self._server.clients.discard(self)
+        self._server.sending.discard(self)
         self._count_open()
 
     def take_frames(self) -> None:
@@ -345,6 +372,7 @@ class ServerConnection(FrameConnection):
 
     def pause_writing(self) -> None:
         self._peer_reads = False
+        self._server.sending.add(self)
         self._unread = self.loop.call_later(
             UNREAD_TIMEOUT_S, self.drop, "dropped_frames", f"the peer read nothing for {seconds(UNREAD_TIMEOUT_S)}"
         )
@@ -402,6 +430,8 @@ class ServerConnection(FrameConnection):
             if unread > PAUSE_REPLY_BYTES and self._server.reply_bytes() > self._server.max_reply_bytes:
                 self.counters.add("overload_refusals")
                 reply = encode(failure(overloaded(f"{unread} bytes of replies are unread by this peer")))
+            if len(reply) > SMALL_REPLY_BYTES:
+                self._server.sending.add(self)
             if self._in_flight or self.parser.held_bytes:  # more replies may follow in this turn
                 self.write_frame(call_id, REPLY, reply)
             else:

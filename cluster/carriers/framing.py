@@ -87,4 +87,6 @@ class FrameParser:
         self._at = start + length
         self.held_bytes -= HEADER_BYTES + length
         payload = memoryview(self._buffer)[start : self._at]
+        if not self.held_bytes:  # else each idle connection would keep its last frame
+            self._buffer, self._at = b"", 0
         return call_id, kind, payload if length >= _VIEW_BYTES else bytes(payload)

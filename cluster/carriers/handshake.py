@@ -10,7 +10,8 @@ role, so a reflected proof is invalid; the server sends its proof only to a clie
 handshake authenticates peers; protection against an attacker who modifies traffic requires TLS.
 
 A side offers compression by ending its nonce with `COMPRESSION_OFFER`, and it is used if both do. So the proofs cover
-the offers, and a peer that knows no compression sees nothing new.
+the offers, and a peer that knows no compression sees nothing new. Likewise a client asks for a reserved place by
+beginning its nonce with `RESERVED`. A server that has no place sends `FULL` instead of its proof.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ import hmac
 import os
 import threading
 from collections.abc import Sequence
+from typing import Annotated
 
 from ..errors import InvalidRequest
+from ..gates import Gate
 from .framing import FrameError
 
 MAGIC = b"TTdc"
@@ -29,6 +32,10 @@ VERSION = 1
 NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
 COMPRESSION_OFFER = b"TT/lz4/1"
+# These need not wait for their gate: to an earlier release one is part of a nonce, and the other a refusal as well.
+PLACES = Gate(4)
+RESERVED: Annotated[bytes, PLACES] = b"TT/own/1"
+FULL: Annotated[bytes, PLACES] = b"TT/full/1".ljust(32, b"\0")
 
 _PREFIX = MAGIC + bytes([VERSION])
 _PROOF_BYTES = 32
@@ -43,10 +50,11 @@ def check_secret(secret: bytes) -> bytes:
     return secret
 
 
-def new_nonce(*, offers_compression: bool) -> bytes:
+def new_nonce(*, offers_compression: bool, is_reserved: bool = False) -> bytes:
     """Return a nonce for one connection."""
     offer = COMPRESSION_OFFER if offers_compression else b""
-    return os.urandom(NONCE_BYTES - len(offer)) + offer
+    mark = RESERVED if is_reserved else b""
+    return mark + os.urandom(NONCE_BYTES - len(mark) - len(offer)) + offer
 
 
 class ServerHandshake:
@@ -59,6 +67,7 @@ class ServerHandshake:
     def __init__(self, secret: bytes, name: str, nonce: bytes, others: Sequence[bytes] = ()) -> None:
         self.done = False
         self.compresses = False
+        self.is_reserved = False
         self.greeting = _PREFIX + nonce
         self.secret = secret
         self._accepted = (secret, *others)
@@ -85,6 +94,7 @@ class ServerHandshake:
             raise _refusal("the peer expects another node, its address list is stale")
         self.done = True
         self.compresses = _both_offer(self._nonce, client_nonce)
+        self.is_reserved = client_nonce.startswith(RESERVED)
         return _proof(self.secret, b"server", target, self._nonce, client_nonce)
 
 
@@ -106,6 +116,8 @@ class ClientHandshake:
             self._received = _collect(self._received, data, _PROOF_BYTES)
             if len(self._received) < _PROOF_BYTES:
                 return b""
+            if self._received == FULL:
+                raise _refusal("the node has too many clients: raise network.max_connections")
             if not hmac.compare_digest(self._expected_proof, self._received):
                 raise _refusal("the server does not know the secret")
             self.done = True

@@ -1,7 +1,8 @@
 """Memory budgets: the maximum that a node may take according to its configuration.
 
 The budget is the sum of all limits; usually a node takes far less, because they are not all reached at once. All nodes
-need 192 MiB for the process itself (interpreter, libraries, buffers of the allocator), and in addition:
+need 192 MiB for the process itself (interpreter, libraries, buffers of the allocator), memory for each of
+`network.max_connections`, and in addition:
 
 - a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `link_cache_mb`;
   `timelines_in_memory` with eight request ids each; the records of each table in each bucket; the send queue of each
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from .model import Config
 
 PROCESS_MB = 192
+CONNECTION_KB, TLS_CONNECTION_KB = 12, 64  # see benchmarks/connections.py
 TIMELINE_BYTES = 800
 ID_BYTES = 200
 IDS_PER_TIMELINE = 8  # average number of request ids in memory, per timeline in memory
@@ -50,7 +52,8 @@ def sends_mb(tier: str, config: Config) -> int:
 
 def budget_mb(tier: str, config: Config) -> int:
     """Return the maximum memory, in MiB, of a node of `tier` (storage, cache or cold)."""
-    queued = queued_mb(tier, config)
+    queued, network = queued_mb(tier, config), config.network
+    base = PROCESS_MB + (network.max_connections * (TLS_CONNECTION_KB if network.tls_cert else CONNECTION_KB) >> 10)
     if tier == "storage":
         storage = config.storage
         timeline_bytes = TIMELINE_BYTES + IDS_PER_TIMELINE * ID_BYTES
@@ -59,13 +62,13 @@ def budget_mb(tier: str, config: Config) -> int:
         kept += storage.timelines_in_memory * timeline_bytes >> 20
         kept += config.buckets // storage.groups * max(1, len(config.tables)) * PLACE_BYTES >> 20
         peers = storage.replicas - 1
-        return PROCESS_MB + kept + 6 * queued + peers * sends_mb(tier, config)
+        return base + kept + 6 * queued + peers * sends_mb(tier, config)
     if tier == "cache":
         cache = config.cache
         kept = cache.budget_mb + cache.block_cache_mb
         reads = cache.max_queued_requests * READ_BYTES >> 20
-        return PROCESS_MB + kept + reads + 2 * queued + cache.max_fetched_mb + sends_mb(tier, config)
+        return base + kept + reads + 2 * queued + cache.max_fetched_mb + sends_mb(tier, config)
     kept = config.cold.block_cache_mb
     reads = config.cold.disks * config.cold.read_threads * COLD_READ_MB
     writes = max(COLD_WRITES_MB, config.cold.disks * COLD_PIECE_MB)
-    return PROCESS_MB + kept + reads + writes + queued + COLD_UPKEEP_MB + sends_mb(tier, config)
+    return base + kept + reads + writes + queued + COLD_UPKEEP_MB + sends_mb(tier, config)

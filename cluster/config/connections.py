@@ -6,9 +6,11 @@ from typing import Annotated
 
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
+from ..gates import Gate
 from . import defaults
-from .fields import FullPath, Seconds, Section
+from .fields import FullPath, Seconds, Section, gated_key
 
+MOST_CONNECTIONS = 50_000
 _LABEL_KEY = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
 _LABEL_VALUE = r"^[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
 
@@ -101,6 +103,13 @@ class NetworkConfig(Section):
         description="true = large messages between machines are compressed; null = only without TLS, since the length "
         "of a compressed message tells something about its contents",
     )
+    max_connections: StrictInt = gated_key(
+        Gate(4),
+        default=defaults.NETWORK_MAX_CONNECTIONS,
+        ge=16,
+        le=MOST_CONNECTIONS,
+        description="connections of clients to each node; a client is any process that uses a table, such as a worker",
+    )
 
     @property
     def compresses(self) -> bool:
@@ -141,8 +150,8 @@ class ZonesConfig(Section):
     label: str = Field(
         default="zone",
         pattern=_LABEL_KEY,
-        description="label of the Ray nodes with their zone, as in `ray start --labels zone=a`; Ray on "
-        "Kubernetes sets ray.io/availability-zone automatically",
+        description="label of the Ray nodes with their zone, as in `ray start --labels zone=a`; with KubeRay, set it "
+        "in the `labels` of each worker group",
     )
     names: list[Annotated[str, Field(pattern=_LABEL_VALUE)]] = Field(
         min_length=1,

@@ -10,7 +10,6 @@ import asyncio
 import asyncio.sslproto
 import contextlib
 import logging
-import resource
 import socket
 import sys
 from collections import OrderedDict
@@ -39,26 +38,10 @@ _BUFFER_ALLOWANCE_BYTES = SLICE_BYTES + (8 << 10)  # each connection may buffer 
 _SMALL_READ_BYTES = 1 << 10
 _HEAD_COPIES = 5  # a URL or a header is kept as bytes, as text, and in parts
 _HEADER_BYTES = 300  # memory of a header, apart from its text
-_RESERVED_FILES = 512  # file descriptors for Ray, the store's client, and connections that are closing
 _ACCEPT_BATCH = 32  # connections accepted per iteration of the event loop
 _TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25  # conda's Python lacks the constant
 
 _log = logging.getLogger(__name__)
-
-
-def allowed_connections(wanted: int) -> int:
-    """Raise the process's limit on open files if necessary. Return how many of the `wanted` connections it allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = wanted + _RESERVED_FILES
-    if soft == resource.RLIM_INFINITY or soft >= needed:
-        return wanted
-    with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = min(wanted, max(soft - _RESERVED_FILES, soft // 2))
-    if allowed < wanted:
-        _log.warning("takes %d connections, not %d: raise the limit of open files to %d", allowed, wanted, needed)
-    return allowed
 
 
 def _head_too_large() -> TooLarge:

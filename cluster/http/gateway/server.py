@@ -15,10 +15,11 @@ from aiohttp import web
 from ...errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable
 from ...status.gateways import GatewayFigures
 from ...support.backoff import Backoff
+from ...support.open_files import allowed_connections
 from ...support.task_runner import TaskRunner
 from . import aiohttp_internals, connections
 from .api import Api
-from .connections import Listener, allowed_connections
+from .connections import Listener
 from .limits import Call, Limits
 from .responses import StreamedResponse, error_response, yield_cooperatively
 from .routes import ROUTES

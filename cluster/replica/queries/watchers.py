@@ -39,10 +39,11 @@ from ..state.timeline import Timeline
 
 WATCHER_ID_BYTES = 16
 TIMELINES_PER_REQUEST = 1_000
-MAX_WATCHERS = 2_000
+MAX_WATCHERS = 10_000
 MAX_WATCHED = 100_000  # timelines of all watchers, about 400 bytes each
 MAX_WAIT_S = 60.0
 KEPT_S = 30.0  # how long a watcher without a waiting request is remembered
+_PASS_PAUSE_S = 0.02  # between two passes over the watchers, for each thousand of them
 ENTRIES_PER_STEP = 250  # entries sent in one step of the replica, which other requests wait for
 BYTES_PER_STEP = 1 << 20
 ENTRY_BYTES = 100  # size of an entry and of an item in an answer, apart from keys and values
@@ -255,6 +256,8 @@ class Watchers:
             elif not watcher.reply_id and watcher.due <= now:
                 self._forget(watcher)
         self.due = min([watcher.due for watcher in self._watchers.values()], default=math.inf)
+        if thousands := len(self._watchers) // 1_000:  # then one is due all the time, and a pass takes milliseconds
+            self.due = max(self.due, now + thousands * _PASS_PAUSE_S)
 
 
 class LogStep:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import io
 import json
@@ -19,17 +20,21 @@ import pytest
 import yaml
 from on_ray.gateway_calls import ITEMS, assert_serves, new_token
 from support.statuses import actor_status, assert_has_type, said
-from support.waiting import until
+from support.waiting import TIMEOUT_S, until
 from timetier.actors.control.gateways import start_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.node_lifecycle import remove_surplus
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.monitoring.status import assess, cluster_status
 from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.router.stub import RouterStub
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
+from timetier.cluster.carriers.base import CallError
+from timetier.cluster.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.config.model import Config, GatewayConfig
 from timetier.cluster.dashboard import pages
+from timetier.cluster.messages import Ping
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.gateways import GatewayStatus
 from timetier.jobs.command_line import commands
@@ -73,6 +78,30 @@ def gateways() -> list[GatewayStatus]:
     return cluster_status(NAMESPACE)["gateways"]
 
 
+@contextlib.contextmanager
+def nodes_full_of_clients() -> Iterator[None]:
+    async def fill() -> None:
+        topology = await RouterStub(NAMESPACE).topology()
+        for node in topology.addresses:
+            with pytest.raises(CallError, match="max_connections"):
+                for _ in range(17):
+                    client = DirectCarrier(
+                        bytes.fromhex(topology.secret), host_id=host_id(), connect_timeout_s=TIMEOUT_S
+                    )
+                    stack.push_async_callback(client.close)
+                    client.is_reserved = False
+                    client.update(topology.addresses)
+                    await client.call(node, Ping(), TIMEOUT_S)
+
+    stack = contextlib.AsyncExitStack()
+    with asyncio.Runner() as runner:
+        try:
+            runner.run(fill())
+            yield
+        finally:
+            runner.run(stack.aclose())
+
+
 def is_free(port: int) -> bool:
     with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
         return True
@@ -86,6 +115,7 @@ def cluster(ray_session: None, local_ray: LocalRay, tmp_path_factory: pytest.Tem
     port = next(at for at in range(30_000 + os.getpid() % 1_000 * 2, 32_700, 2) if is_free(at) and is_free(at + 1))
     small = {"buckets": 64, "storage": {"replicas": 1}, "cold": {"replicas": 1}, "default_table": {}}
     values = {"namespace": NAMESPACE, "data_dir": folder / "data", "gateway": {"port": port}}
+    values["network"] = {"max_connections": 16}
     try:
         assert start_cluster(Config.model_validate(small | values))["gateways"] == []
         yield Cluster(folder, port, new_token(NAMESPACE), local_ray.address)
@@ -108,9 +138,10 @@ def test_a_taken_port_is_one_alarm_and_is_not_shared(cluster: Cluster) -> None:
 
 def test_ray_restarts_it_on_its_port_and_it_follows_a_new_secret(cluster: Cluster) -> None:
     (before,) = start_gateways(NAMESPACE)
-    os.kill(before["pid"], signal.SIGKILL)
-    until(lambda: (now := gateways()[0])["state"] == "serving" and now["pid"] != before["pid"], "it is back")
-    assert_serves(before["url"], cluster.token)
+    with nodes_full_of_clients():
+        os.kill(before["pid"], signal.SIGKILL)
+        until(lambda: (now := gateways()[0])["state"] == "serving" and now["pid"] != before["pid"], "it is back")
+        assert_serves(before["url"], cluster.token)
     assert "gateway-0 was restarted once" in cluster.run("status")
     assert_has_type(json.loads(cluster.run("status", "--json")), ClusterStatus)
     cluster.run("config", "rotate-secret")
@@ -197,7 +228,7 @@ def test_status_metrics_and_pages_show_each_and_only_one_in_trouble_is_an_alarm(
     nodes = [actor_status("storage-0-0", "voting")]
     found = assess(actor_status("router"), nodes, None, None, listed)
     assert (found["state"], said(found["alarms"])) == ("serving", [("gateway-b-0", "away: no machine")])
-    assert "Start a machine of this zone" in status_text(found)
+    assert "the node follows by itself" in status_text(found)
     assert "https://a:1" in pages.nodes(found, {}, {}, {})["nodes"][2]["doing"]
     metrics = ClusterMetrics()
     metrics.set_status(found, {"state": "none"}, {"state": "none"})

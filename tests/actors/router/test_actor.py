@@ -356,15 +356,15 @@ def test_moved_buckets_are_told_first_to_those_who_can_not_wait(
     asyncio.run(body())
 
 
+@pytest.mark.medium
 def test_a_router_with_too_many_long_polls_answers_everything_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body() -> None:
-        monkeypatch.setattr(long_polls, "MAX_POLLS", 3)
         monkeypatch.setattr(startup, "ray_session", lambda: "session")  # no Ray is needed
         router = Router("ns", str(tmp_path), None)
         epoch = msgspec.msgpack.decode(await router.topology(-1, 1.0), type=Topology).epoch  # type: ignore[arg-type]
-        polls = [asyncio.create_task(router.topology(epoch, 30.0)) for _ in range(3)]
+        polls = [asyncio.create_task(router.topology(epoch, 60.0)) for _ in range(10_000 + 1_024)]
         await asyncio.sleep(0)
         with pytest.raises(Unavailable) as refused:
             await router.topology(epoch, 30.0)

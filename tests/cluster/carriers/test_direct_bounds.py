@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 import struct
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -140,15 +141,25 @@ def test_beyond_the_handlers_of_a_server_requests_are_refused_with_a_hint(listen
     run(body())
 
 
-def test_connections_beyond_the_limit_are_refused(listen: dict[str, Any]) -> None:
+def test_clients_beyond_the_limit_are_told_so_and_peers_still_get_in(
+    listen: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("timetier.cluster.carriers.reserved_places._are_used", False)
+    monkeypatch.setattr(server_module, "RESERVED_PLACES", 1)
+
     async def body() -> None:
-        async with serve(Node(), listen, max_connections=1) as server, connect(server.address) as first:
-            assert await first.call(NODE, Ping(), 5) == Pong()
-            async with connect(server.address) as second:
-                with pytest.raises(CallError) as refused:
-                    await second.call(NODE, Ping(), 5)
-                assert not refused.value.sent
-            assert await first.call(NODE, Ping(), 5) == Pong()
+        async with serve(Node(), listen, max_connections=1) as server, AsyncExitStack() as stack:
+            for is_reserved in (False, True):
+                first = await stack.enter_async_context(connect(server.address, is_reserved=is_reserved))
+                assert await first.call(NODE, Ping(), 5) == Pong()
+                async with connect(server.address, is_reserved=is_reserved) as second:
+                    with pytest.raises(CallError, match="max_connections") as refused:
+                        await second.call(NODE, Ping(), 5)
+                    assert not refused.value.sent
+                assert await first.call(NODE, Ping(), 5) == Pong()
+            assert figure(server, "refused_clients") == 2
+            await stack.aclose()
+            await wait_for(lambda: not server.clients)
 
     run(body())
 
@@ -230,10 +241,10 @@ def test_a_node_that_took_over_an_address_refuses_calls_for_another(listen: dict
 def test_strangers_who_say_nothing_are_sent_away_and_do_not_pile_up(
     listen: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("timetier.cluster.carriers.direct_server.MAX_STRANGERS", 3)
+    monkeypatch.setattr("timetier.cluster.carriers.direct_server.MAX_STRANGERS", 2)
 
     async def body() -> None:
-        async with serve(Node(), listen, handshake_timeout_s=0.2) as server:
+        async with serve(Node(), listen, handshake_timeout_s=0.2, max_connections=1) as server:
             silent = [await raw(server.address) for _ in range(5)]
             await wait_for(lambda: figure(server, "connections") == 5)
             assert len(server.strangers) == 3

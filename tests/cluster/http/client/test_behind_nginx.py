@@ -19,7 +19,7 @@ from servers.nginx import default_nginx, nginx
 from support.waiting import TIMEOUT_S, until
 from timetier import Batch, Forbidden, OutcomeUnknown, Table, TooLarge, Unavailable, WriteManyError
 from timetier.cluster.http.client import gateway as remote_gateway
-from timetier.cluster.http.gateway.connections import allowed_connections
+from timetier.cluster.support.open_files import allowed_connections
 
 pytestmark = pytest.mark.long
 

@@ -18,9 +18,9 @@ from programs import lone_gateway
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store, with_one_replica
 from timetier.cluster.config.model import ClientConfig, Config, GatewayConfig, TableConfig
-from timetier.cluster.http.gateway.connections import allowed_connections
 from timetier.cluster.http.gateway.limits import MEMORY_FACTOR
 from timetier.cluster.http.gateway.routes import ROUTES
+from timetier.cluster.support.open_files import allowed_connections
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 

@@ -25,8 +25,9 @@ from support.waiting import TIMEOUT_S, until
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.http.gateway import connections, limits
-from timetier.cluster.http.gateway.connections import MIN_BYTES_PER_TICK, READ_TIMEOUT_TICKS, allowed_connections
+from timetier.cluster.http.gateway.connections import MIN_BYTES_PER_TICK, READ_TIMEOUT_TICKS
 from timetier.cluster.http.gateway.tls import server_context
+from timetier.cluster.support.open_files import allowed_connections
 
 pytestmark = pytest.mark.long
 

@@ -69,7 +69,7 @@ def test_the_tokens_of_a_subject_share_its_requests(gateway: ServedGateway) -> N
     assert [reply.status for reply in replies] == [200, 429, 200] and int(replies[1].headers["Retry-After"]) > 1
 
 
-def link(gateway: ServedGateway, size: int = 1, **fields: Any) -> str:
+def link(gateway: ServedGateway, size: int = 1, /, **fields: Any) -> str:
     gateway.tiers.table().put("linked", size, bytes(size))
     item = {"table": "t", "owner": "linked", "timestamp": str(size)}
     return str(gateway.request("POST", "/v1/links", item | fields).json["path"])
