@@ -1,6 +1,6 @@
 """Mends a data folder in which a running store of release 0.5 or earlier has overwritten small files with its own.
 
-That store never changed whom a database or a cold disk names, so these say whose folder it is. Every file that names
+The databases and cold disks say whose folder it is; unless they all agree, nothing is replaced. Every file that names
 another cluster is written anew, or taken away if a start can do without it. Each stays as `NAME.foreign`, and a run
 that was interrupted can be repeated.
 """
@@ -35,7 +35,6 @@ from ..cluster.support.durable_file import rename_durably, write_durably
 from ..cluster.support.own_folder import OwnFolder
 from ..local_store.config import local_config
 from ..local_store.nodes import COLD, STORAGE
-from ..local_store.server import lock_store
 
 KEPT_SUFFIX = ".foreign"
 
@@ -51,8 +50,6 @@ def mend_folder(folder: Path, *, was_voting: bool = False, config_file: Path | N
     if find_local_ray(folder) is not None:
         raise Unavailable(f"the cluster of {folder} is running: run `timetier down` first")
     with ExitStack() as stack:
-        if local_stores.is_local_folder(folder):
-            stack.callback(lock_store(stack.enter_context(closing(OwnFolder(folder).open()))).release)
         nodes = [path for path in _node_folders(folder) if has_identity(path)]
         for node in nodes:
             stack.callback(lock_folder(stack.enter_context(closing(OwnFolder(node).open()))).release)
@@ -97,7 +94,10 @@ def _identities(owners: dict[Path, list[_Owner]], cluster_id: str, was_voting: b
         if read_cluster_id(node) == cluster_id:
             continue
         if not named:
-            raise Refused(f"{node} names another cluster, and has no data: move it away, and treat it as lost")
+            raise Refused(
+                f"{node} names another cluster, and has no data: move it away, and treat it as lost. If this store has "
+                "never served, begin again with an empty folder"
+            )
         incarnation = max(named)[2]
         if incarnation > 1 and not was_voting:
             raise Refused(

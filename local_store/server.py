@@ -140,7 +140,7 @@ class LocalServer:
         if not is_new and not local_stores.is_local_folder(folder):
             raise ConfigError(f"{folder} has a cluster's data: start it with `timetier up`, or use another folder")
         config = None if given is None and not is_new else local_config({} if given is None else given, folder)
-        self._stack.callback(lock_store(self._own.open(create=True)).release)
+        self._stack.callback(_lock(self._own.open(create=True)).release)
         # A new session brings a new secret: the folder may be a copy.
         state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
         self._stack.callback(state.store.folder.close)
@@ -189,7 +189,7 @@ def _outlast_thread_pools(loop: asyncio.AbstractEventLoop) -> None:
     loop.run_in_executor = run_in_executor  # type: ignore[assignment, method-assign]
 
 
-def lock_store(folder: OwnFolder) -> FolderLock:
+def _lock(folder: OwnFolder) -> FolderLock:
     """Keep other local stores out of a folder. Raises Unavailable if one is there, OSError."""
     try:
         with folder.entered() as anchor:

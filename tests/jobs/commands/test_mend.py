@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 import timetier
 from clusters.storage_cluster import StorageCluster, topology
+from timetier.actors.router.copy_files import CopyFiles
+from timetier.actors.router.register import Promise
 from timetier.actors.router.state.router_state import RouterState
+from timetier.actors.runtime.local_stores import is_local_folder, new_session
 from timetier.cluster.identity.folder_identity import Refused, open_identity
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK
@@ -48,7 +51,7 @@ def test_a_local_store_opens_again(tmp_path: Path, capfd: pytest.CaptureFixture[
         store.table("t").append("a", b"new")
         store.sink()
         assert [item.value for item in store.table("t").iterate("a")] == [b"new", b"hot", b"cold"]
-        with pytest.raises(timetier.Unavailable, match="open already"):
+        with pytest.raises(Refused, match="stop that one first"):
             mend_folder(data)
 
 
@@ -73,13 +76,15 @@ def test_replicas_vote_again_with_their_own_data(tmp_path: Path, spoiled: int) -
             assert {node.status()["incarnation"] for node in cluster.services.values()} == {1}
 
     asyncio.run(write(1))
-    RouterState.open(tmp_path / "other", "timetier", None)
+    RouterState.open(tmp_path / "other", "timetier", None, ray_session=new_session() if spoiled == 1 else "a Ray's")
+    CopyFiles(str(data), False).ask("storage-0-0", topology().cluster_id, Promise((1, 1)))
     shutil.move(tmp_path / "other" / "router", data)
     for name in (f"storage-0-{number}" for number in range(spoiled)):
         open_identity(tmp_path / name, "another", name, may_format=True).close()
         shutil.copy(tmp_path / name / "IDENTITY", data / name)
     assert len(mend_folder(data)) == spoiled + 1
     assert not (data / STATE).exists(), "the Router recovers it from its copies"
+    assert not is_local_folder(data)
     asyncio.run(write(2))
 
 
