@@ -322,6 +322,7 @@ def test_a_file_too_large_for_memory_needs_its_folder(tmp_path: Path, monkeypatc
     async def check() -> None:
         store = MemoryObjects()
         async with started(store, tmp_path / "node") as node:
+            (tmp_path / "node").rmdir()
             with pytest.raises(Unavailable, match="can't be collected in"):
                 await node.send(pieces())
             (tmp_path / "node").mkdir()
