@@ -226,6 +226,7 @@ def test_revocations_of_subjects_are_trusted_no_longer_than_tokens(
 
     log = SimpleNamespace(catch_up=catch_up, has_revoked=lambda subject, _: subject in copy, is_down=False)
     monkeypatch.setattr(token_cache, "Revocations", lambda *_: log)
+    monkeypatch.setattr(token_cache, "SubjectRates", lambda *_: None)
 
     async def steps(world: World) -> None:
         world.create(1)
