@@ -79,6 +79,7 @@ def load_token(path: Path) -> str:
     except OSError as error:
         logger.warning("can't read the dashboard's token: %s", error)
     try:
+        make_folder_durably(path.parent)
         return replace_token(path)
     except OSError as error:  # the dashboard is needed most when a disk is full
         logger.warning("can't save the dashboard's token, so it lasts only as long as this process: %s", error)
@@ -88,6 +89,5 @@ def load_token(path: Path) -> str:
 def replace_token(path: Path) -> str:
     """Save a new token, and return it. Raises OSError; then the file is as before."""
     token = secrets.token_hex(16)
-    make_folder_durably(path.parent)
     write_durably(path, f"{token}\n".encode())
     return token

@@ -5,7 +5,7 @@ A check before each write would leave a gap, and RocksDB's threads make none. So
 that names the open folder itself: `/proc/self/fd/N` on Linux, `/.vol/DEVICE/INODE` on macOS. Where neither works, as
 on a network volume of macOS, the anchor is the plain path, and only the check is left.
 
-Anchors are for system calls. Messages, and other processes, get the real path.
+Anchors are for system calls within the folder: they have no parent. Messages, and other processes, get the real path.
 """
 
 from __future__ import annotations

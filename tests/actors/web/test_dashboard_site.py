@@ -142,7 +142,7 @@ def test_the_token_is_kept_for_its_owner_and_never_empty(tmp_path: Path) -> None
     assert len({first, second, "", load_token(path)}) == 4
     nowhere = path / "token"  # below a file
     assert len(load_token(nowhere)) == 32
-    with pytest.raises(FileExistsError):
+    with pytest.raises(NotADirectoryError):
         replace_token(nowhere)
 
 
