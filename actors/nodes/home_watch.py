@@ -58,8 +58,8 @@ class HomeWatch:
     def why_away(self, home: Home) -> str:
         """Return the reason for the node's status."""
         return (
-            f"{home.why}; if the data are lost for good, create the empty folder {self._folder} on the machine that is to "
-            "take over"
+            f"{home.why}; if the data are lost for good, create the empty folder {self._folder} on the machine "
+            "that is to take over"
         )
 
     def settle(self) -> None:

@@ -164,7 +164,8 @@ class FolderSearch:
         self.look({machine for labels in nodes.values() for machine in self.allowed(labels)})
         marks: dict[str, dict[str, tuple[str | None, str]]] = {}
         for node, labels in nodes.items():
-            rivals = [name for name in self.allowed(labels) if name in self.disks]
+            # A home that has stopped answering may be lost, and its replacement must get no mark.
+            rivals = [name for name in self.allowed(labels) if name in self.disks and name not in self._tasks]
             if not labels:  # other machines are never taken, and get no files
                 rivals = [name for name in rivals if self.machines[name].is_head or node in self.disks[name]]
             for machine, text in Folders(node, cluster_id, self.disks).missing_marks(rivals).items():
