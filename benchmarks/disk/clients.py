@@ -20,6 +20,11 @@ POOLS = (8, 24, 64)
 """Numbers of connections to PostgreSQL. Few cost less processor time, many keep more reads in flight."""
 
 
+class TimeTierTimelines(TimeTierSubject):
+    async def older_page(self, owner: str, limit: int, before: int) -> Any:
+        return await self._table.timeline(owner, limit=limit, before=before)
+
+
 @dataclass
 class DiskClient:
     """A `Client` whose APIs have only the single calls of a `Subject`. The first of them does not block."""
@@ -40,10 +45,10 @@ class DiskClient:
 async def open_client(system: str, where: dict[str, Any], seed: int) -> DiskClient:
     """Connect to a system. `where` may have `one_caller`. The packages of the others may be missing."""
     one_caller = where.pop("one_caller", False)
-    if system == "timetier":
+    if system in ("timetier", "earlier"):
         store = open_store(Path(where["folder"]), Config.from_json(where["config"]))
         await until_it_answers(store, TABLE)
-        return DiskClient({"asyncio": TimeTierSubject(store.table(TABLE))}, store.close, store)
+        return DiskClient({"asyncio": TimeTierTimelines(store.table(TABLE))}, store.close, store)
     if system == "redis":
         from ..systems.redis_client import RedisClient, RedisTimelines
 

@@ -18,9 +18,10 @@ from .template import copy_cluster
 class PreparedCluster:
     """Three storage nodes, a cache node and three cold nodes, all on one slow disk."""
 
-    name, title = "timetier", "TimeTier"
-
-    def __init__(self, kept: Path, config: Config, disk: SlowDisk) -> None:
+    def __init__(self, kept: Path, config: Config, disk: SlowDisk, earlier: Path | None = None) -> None:
+        """`earlier`: a built checkout of the release to run instead of this one."""
+        self.name, self.title = ("timetier", "TimeTier") if earlier is None else ("earlier", "earlier TimeTier")
+        self._earlier = earlier
         self.client: dict[str, Any] = {}
         self._kept, self._config, self._disk = kept, config, disk
         self._pids: dict[str, int] = {}
@@ -31,11 +32,16 @@ class PreparedCluster:
 
     def start(self, folder: Path) -> None:
         copy_cluster(self._kept, folder)
+        of_nodes, of_clients = list(self._disk.prefix), []
+        if self._earlier is not None:
+            (folder / "timetier").symlink_to(self._earlier)
+            of_clients = ["env", f"PYTHONPATH={folder}"]
+            of_nodes += [*of_clients, "env", f"--chdir={self._earlier}"]
         try:
-            self._pids = self._started.enter_context(NodeProcesses(folder, self._config, prefix=self._disk.prefix)).pids
+            self._pids = self._started.enter_context(NodeProcesses(folder, self._config, prefix=of_nodes)).pids
         except RuntimeError as error:
             raise StartError(f"a node does not start on a copy of {self._kept}: {_last_lines(folder)}") from error
-        self.client = {"folder": str(folder), "config": self._config.to_json()}
+        self.client = {"folder": str(folder), "config": self._config.to_json(), "prefix": of_clients}
 
     def parts(self, info: Mapping[str, Any]) -> dict[str, list[int]]:
         tiers = ("storage", "cache", "cold")

@@ -7,6 +7,7 @@ A slice has `workload`, `system`, `disk`, `repeat`, `api`, a `timing`, the `coun
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -16,10 +17,11 @@ from timetier.jobs.commands.common import table_of
 
 from ..compare.rounds import with_range
 from ..harness.command import Report
-from ..systems.servers import TITLES
+from ..systems import servers
 from .shape import DISKS, WORKLOADS
 
-SYSTEMS = ("timetier", "postgres", "redis")
+SYSTEMS = ("timetier", "earlier", "postgres", "redis")
+TITLES = {**servers.TITLES, "earlier": "earlier TimeTier"}
 
 Slice = Mapping[str, Any]
 
@@ -53,6 +55,7 @@ def _figures(slices: Sequence[Slice]) -> dict[str, Any]:
     counts = {name: sum(one["counts"][name] for one in slices) for name in slices[0]["counts"]}
     return {
         **figures([Timing(**one["timing"]) for one in slices]),
+        "p99_ms": float(np.median([one["timing"]["latency_us"]["p99"] for one in slices])) / 1e3,
         "blocks_a_call": counts["reads"] / calls,
         "kb_a_call": counts["read_bytes"] / 1e3 / calls,
         "flushes_a_call": counts["flushes"] / calls,
@@ -79,10 +82,10 @@ def _cached(slices: Sequence[Slice], plain: Sequence[Slice]) -> dict[str, Any]:
 
 def text(report: Report) -> str:
     """Format the report."""
-    parts = [_about(report)]
+    parts = [_about(report), f"from a cold start, on the plain disk; and MiB at the end\n{_starts(report)}"]
     for name, workload in WORKLOADS.items():
         if rows := [row for row in report["figures"] if row["workload"] == name]:
-            parts.append(f"{workload.title}: median (min - max); ratios within a round\n{_rates(rows)}")
+            parts.append(f"{workload.title}, warm: median (min - max); ratios within a round\n{_rates(rows)}")
             parts.append(f"for each of its calls; and cached pages beside it, in ms\n{_costs(rows)}")
     return "\n\n".join(parts + [f"{TITLES[name]} is left out: {why}" for name, why in report["missing"].items()])
 
@@ -93,12 +96,31 @@ def _about(report: Report) -> str:
         f"{report['plan']['owners']:,} owners, {report['items']:,} items, {report['data_mb']:,} MiB; "
         f"caches of {caches:,} MiB, {caches / max(1, report['data_mb']):.0%} of that, but Redis holds everything",
         f"the cloud disk adds {cloud['read_us'] / 1e3:g} ms to a read, and {cloud['flush_us'] / 1e3:g} ms to a flush",
-        "MiB of memory of all servers: " + ", ".join(f"{TITLES[n]} {mb:,}" for n, mb in report["memory_mb"].items()),
     ]
     if "files_by_level" in report:
         levels = ", ".join(f"{files} in level {level}" for level, files in report["files_by_level"].items())
         lines.append(f"files of a storage node: {levels}")
     return "\n".join(lines)
+
+
+def seconds_until_warm(steps_s: Sequence[float]) -> float:
+    """Return when the first of equal steps began that had nine tenths of the rate of the last third."""
+    warm_s = float(np.median(steps_s[2 * len(steps_s) // 3 :]))
+    return sum(takewhile(lambda seconds: 0.9 * seconds > warm_s, steps_s))
+
+
+def _starts(report: Report) -> str:
+    cells = [
+        [
+            TITLES[name],
+            *(f"{report['plan']['owners'] / seconds:,.0f}" for seconds in (steps_s[0], steps_s[-1])),
+            f"{seconds_until_warm(steps_s):,.0f}",
+            *(f"{report[size][name]:,}" for size in ("memory_mb", "files_mb", "disk_cache_mb")),
+        ]
+        for name, steps_s in report["warming_s"].items()
+    ]
+    rates = ["first calls a second", "last", "seconds to 90 %"]
+    return table_of(["system", *rates, "memory of all servers", "files", "disk cache"], cells)
 
 
 def _rates(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -118,6 +140,7 @@ def _rates(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def _costs(rows: Sequence[Mapping[str, Any]]) -> str:
     columns = {
+        "p99": ("p99_ms", ".1f"),
         "blocks read": ("blocks_a_call", ".2f"),
         "kB read": ("kb_a_call", ".1f"),
         "hit rate": ("hit_rate", ".2f"),

@@ -2,9 +2,10 @@
 
     python -m benchmarks.disk --template FOLDER [--owners N] [--json] [--quick]
 
-TimeTier, PostgreSQL and Redis start on copies of prepared files, each on a disk whose speed can be set. For each mix,
-their caches are warmed, and the fastest way of calling each system on each disk is chosen. In each round, every system
-then runs a slice on every disk, in random order, while a second client reads cached pages. README.md has the details.
+TimeTier, PostgreSQL and Redis start on copies of prepared files, each on a disk whose speed can be set. Each is timed
+from its cold start until it is warm. For each mix, the fastest way of calling each system on each disk is chosen. In
+each round, every system then runs a slice on every disk, in random order, while a second client reads cached pages.
+README.md has the details.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from timetier.cluster.support.folder_size import folder_size
 
 from ..harness.command import Output, Report, chosen_options, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine
@@ -33,8 +35,9 @@ from .report import SYSTEMS, latencies_within, summary, text
 from .shape import DISKS, PROBED, WORKLOADS, Caches, History, config_for
 
 _WORKER = "benchmarks.disk.worker"
-_DEFAULTS = {"owners": 20_000, "seconds": 2.0, "repeats": 7}
-_QUICK = {"owners": 200, "seconds": 0.2, "repeats": 1}
+_OURS = ("timetier", "earlier")
+_DEFAULTS = {"owners": 20_000, "seconds": 2.0, "repeats": 7, "warm": 30}
+_QUICK = {"owners": 200, "seconds": 0.2, "repeats": 1, "warm": 2}
 _SETTLE_SHARE, _TRIAL_SHARE = 0.6, 0.4  # of a slice: unmeasured before it, since nodes adapt to a disk; to try an API
 _CALL_S = 3_600.0  # includes the warm-up on a slow machine
 _REDIS_BYTES_A_BYTE = 1.2  # of its memory, for the keys and values of the items
@@ -57,6 +60,8 @@ class Plan:
     seconds: float
     repeats: int
     seed: int
+    warm: int
+    earlier: str | None = None
 
 
 @dataclass(frozen=True)
@@ -121,13 +126,23 @@ class DiskRun:
         for system, disk in self._systems:
             self._start(system, disk)
         os.sync()  # else the disk would write the copies during the slices
+        warming = {name: self._warm(name) for name in self._contenders}
         slices = [found for workload in self._plan.workloads for found in self._rounds(workload)]
         memory = {name: contender.memory_mb() for name, contender in self._contenders.items()}
-        return {**self._report, "memory_mb": memory, "slices": slices, **summary(slices)}
+        files = {name: folder_size(self._folder / name, ()).nbytes >> 20 for name in self._contenders}
+        caches = {name: contender.call("disk_cache_bytes") >> 20 for name, contender in self._contenders.items()}
+        sizes = {"memory_mb": memory, "files_mb": files, "disk_cache_mb": caches}
+        return {**self._report, **sizes, "warming_s": warming, "slices": slices, **summary(slices)}
+
+    def _warm(self, name: str) -> list[float]:
+        """Run the first mix on the plain disk, in steps of one call an owner. Return the seconds of each."""
+        progress(f"warming {name}")
+        plan, call = self._plan, self._contenders[name].call
+        return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(plan.warm)]
 
     def _why_missing(self, name: str) -> str | None:
-        if name == "timetier":
-            return None
+        if name in _OURS:
+            return None if name == "timetier" or self._plan.earlier else "pass --earlier"
         if name == "postgres":
             return Postgres().why_missing()
         needed = self._data.size_bytes * _REDIS_BYTES_A_BYTE
@@ -137,10 +152,11 @@ class DiskRun:
 
     def _prepared(self, name: str, disk: SlowDisk) -> System:
         data = self._data
-        if name == "timetier":
+        if name in _OURS:
             kept = template.cluster(self._kept, data)
             self._report["files_by_level"] = template.files_by_level(kept)
-            return PreparedCluster(kept, config_for(data), disk)
+            earlier = Path(self._plan.earlier) if name == "earlier" and self._plan.earlier else None
+            return PreparedCluster(kept, config_for(data), disk, earlier)
         if name == "redis":
             return Redis(unix=True, dump=template.redis_dump(self._kept, data), disk=disk)
         settings = {**_POSTGRES, "shared_buffers": f"{self._caches.total_mb}MB"}
@@ -227,6 +243,12 @@ class DiskRun:
 @click.option("--workload", "workloads", type=click.Choice(list(WORKLOADS)), multiple=True, help="Only this mix.")
 @click.option("--seconds", type=click.FloatRange(0.1, 5), help=f"Of a slice [default: {_DEFAULTS['seconds']:g}].")
 @click.option("--repeats", type=click.IntRange(1), help=f"Rounds [default: {_DEFAULTS['repeats']}].")
+@click.option("--warm", type=click.IntRange(1), help=f"Calls an owner, first [default: {_DEFAULTS['warm']}].")
+@click.option(
+    "--earlier",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True),
+    help="A checkout of an earlier release with its C modules built, to run beside this one.",
+)
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Of the calls, and their order.")
 @output_options()
 def main(output: Output, quick: bool, kept: Path | None, folder: Path | None, **given: Any) -> None:

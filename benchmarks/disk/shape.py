@@ -21,7 +21,11 @@ PROBED = 20
 DISKS = {"plain": Delays(), "cloud": Delays(read_us=500, flush_us=2_000)}
 WORKLOADS = {
     workload.name: workload
-    for workload in (Workload("items", "mix of items", "mix", 1, 64), Workload("pages", "mix of pages", "mix", 1, 64))
+    for workload in (
+        Workload("items", "mix of items", "mix", 1, 64),
+        Workload("pages", "mix of pages", "mix", 1, 64),
+        Workload("older", "mix of pages, a tenth of them older ones", "mix", 1, 64),
+    )
 }
 
 _DAY_US = 86_400 * 1_000_000
@@ -103,7 +107,7 @@ def config_for(data: History, *, log_keep_s: float | None = None) -> Config:
     storage: dict[str, float] = {
         "engine_cache_mb": caches.engine_mb,
         "timelines_in_memory": cached_owners + Config().buckets,  # each bucket has a system timeline
-        "version_cache_mb": max(1, cached_owners * _VERSION_BYTES >> 20),
+        "version_cache_mb": max(1, 2 * data.owners * _VERSION_BYTES >> 20),
     }
     if log_keep_s is not None:
         storage["log_keep_for"] = log_keep_s

@@ -28,6 +28,7 @@ _FEED = """
 _COVERING_INDEX = "CREATE UNIQUE INDEX newest_first ON items (owner, timestamp DESC) INCLUDE (value)"
 _GET = "SELECT value FROM items WHERE owner = $1 AND timestamp = $2"
 _PAGE = "SELECT value, timestamp FROM items WHERE owner = $1 ORDER BY timestamp DESC LIMIT $2"
+_OLDER = "SELECT value, timestamp FROM items WHERE owner = $1 AND timestamp < $3 ORDER BY timestamp DESC LIMIT $2"
 _PUT = "INSERT INTO items VALUES ($1, $2, $3) ON CONFLICT (owner, timestamp) DO UPDATE SET value = excluded.value"
 
 
@@ -120,6 +121,9 @@ class PostgresTimelines:
 
     def page(self, owner: str, limit: int) -> Any:
         return self._fetch(_PAGE, owner, limit)
+
+    def older_page(self, owner: str, limit: int, before: int) -> Any:
+        return self._fetch(_OLDER, owner, limit, before)
 
     def values(self, answer: Any) -> list[bytes | None]:
         return [row[0] for row in answer] or [None]

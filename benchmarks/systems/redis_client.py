@@ -160,6 +160,9 @@ class RedisTimelines:
     def get(self, key: Key) -> Any:
         return self._redis.zrangebyscore(key[0], key[1], key[1])
 
+    def older_page(self, owner: str, limit: int, before: int) -> Any:
+        return self._redis.zrevrangebyscore(owner, before - 1, "-inf", 0, limit)
+
     def values(self, answer: Any) -> list[bytes | None]:
         return answer or [None]
 

@@ -34,12 +34,13 @@ class WorkerProcess:
     ) -> None:
         """Start the worker.
 
-        `client`: where the system is; `data`: arguments of data sets by name; `module`: its program.
+        `client`: where the system is, and maybe a `prefix` of the command; `data`: arguments of data sets by name;
+        `module`: its program.
         """
         spec = {"system": system, "client": client, "data": data, "seed": seed}
         self._system = system
         self._log = folder / f"worker-{system}.log"
-        self._process = start_module(module, [json.dumps(spec)], self._log)
+        self._process = start_module(module, [json.dumps(spec)], self._log, client.get("prefix", ()))
         self._unread = b""
         self._stale = 0  # late responses, which don't belong to the next commands
         assert self._process.stdout is not None, "a pipe was asked for"
