@@ -41,8 +41,11 @@ cache:                        # the memory tier: pages of hot timelines, proven 
   nodes: 1                    # number of cache nodes per storage group; {min: 1, max: 4} = changed by load
   budget_mb: 256              # pages that a cache node keeps in memory
   block_cache_mb: 64          # decoded cold blocks per cache node, in addition to budget_mb; 0 = no such cache
+  disk_mb: 4096               # disk per cache node for the pages that don't fit budget_mb; 0 = no disk cache
+  disk_dir: null              # existing folder of the disk cache, best on a local SSD; null = data_dir
   # advanced
-  page_items: 128             # newest items that a miss fetches; a full cache first fetches only those asked for
+  disk_mb_per_s: 32           # maximum rate at which a disk cache writes
+  page_items: 128             # newest items that a miss fetches; once memory is full, at most 32
   max_queued_requests: 100000 # requests that may be queued in a node; it rejects further ones with Unavailable
   max_queued_mb: 256          # unsent responses in a node; it rejects further requests with Unavailable
   batch_reads: 4096           # maximum number of reads from pages in memory per version check

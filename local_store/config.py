@@ -35,6 +35,7 @@ _FIXED: dict[str, object] = {
     "storage.groups": 1,
     "storage.replicas": 1,
     "cache.nodes": 1,
+    "cache.disk_dir": None,
     "cold.groups": 1,
     "cold.replicas": 1,
     "cold.url": None,

@@ -141,7 +141,10 @@ async def run_sink(
     purge: bool = False,
 ) -> SinkReport:
     """Run the sink with a connected store, and report its progress to the Router if that responds."""
-    settings = replace(settings_of(store.config.sink), keys_for_s=store.config.storage.keys_for)
+    config = store.config
+    settings = replace(
+        settings_of(config.sink), keys_for_s=config.storage.keys_for, has_disk_caches=bool(config.cache.disk_mb)
+    )
     last: list[SinkProgress] = []
     script = sink(
         store.view,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
+from ...cluster.status.nodes import NodeStatus
 from ..runtime.names import AWAY, SERVING_STATES
 from ..runtime.ray_internals import autoscaled_addresses, has_monitor_turned_off, named_actors, uses_client
 from ..runtime.ray_nodes import Machine, live_machines
@@ -33,7 +34,15 @@ def machine_notes(namespace: str, found: ClusterStatus) -> list[Note]:
             "Start Ray there with RAY_memory_monitor_refresh_ms=0"
         )
         notes.append({"kind": "memory monitor", "text": text})
-    return notes
+    return [*notes, *notes_on_disk_caches(found["nodes"])]
+
+
+def notes_on_disk_caches(nodes: Iterable[NodeStatus]) -> Iterator[Note]:
+    """Yield a note for each disk cache that has caused misses lately."""
+    for node in nodes:
+        if (disk := node.get("disk_cache")) and disk["problem"]:
+            text = f"the disk cache of {node['node']} in {disk['folder']}: {disk['problem']}"
+            yield {"kind": "disk cache", "text": f"{text}. More reads go to the storage tier"}
 
 
 def passing_machines(machines: Mapping[str, Machine]) -> dict[str, str]:

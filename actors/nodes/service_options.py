@@ -9,12 +9,18 @@ from typing import Any
 from ...cluster.config.model import Config
 from ...cluster.identity.folder_identity import Identity
 
+_FREE_RESERVES = 8  # that a disk cache leaves free: twice as many as a storage node warns at
+
 
 def cache_options(config: Config) -> dict[str, Any]:
     """Return the named arguments of a `CacheService`."""
-    from ...cluster.cache.read_lanes import limits_of  # each node imports only its own tier
+    from ...cluster.cache.disk.disk_cache import DiskSettings  # each node imports only its own tier
+    from ...cluster.cache.disk.segment_files import SegmentFiles
+    from ...cluster.cache.read_lanes import limits_of
 
     cache = config.cache
+    files = SegmentFiles(Path(cache.disk_dir or config.data_dir), _FREE_RESERVES * config.storage.disk_reserve_mb << 20)
+    disk = DiskSettings(files, cache.disk_mb << 20, cache.disk_mb_per_s << 20, config.erase_within / 2)
     return {
         "budget_bytes": cache.budget_mb << 20,
         "page_items": cache.page_items,
@@ -22,6 +28,7 @@ def cache_options(config: Config) -> dict[str, Any]:
         "max_queued_requests": cache.max_queued_requests,
         "max_queued_bytes": cache.max_queued_mb << 20,
         "limits": limits_of(cache),
+        "disk": disk if cache.disk_mb else None,
         "seed": secrets.randbits(63),
     }
 

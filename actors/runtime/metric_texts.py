@@ -64,7 +64,11 @@ _CONNECTIONS = {
 _CACHE = {
     "requests": "messages with reads",
     "items": "reads of items and pages",
-    "hits": "reads answered from a page in memory",
+    "hits": "reads answered from a cached page, in memory or on disk",
+    "disk_hits": "those of the hits whose page came from the disk cache",
+    "disk_cache_bytes": "bytes of the disk cache",
+    "disk_cache_written_bytes": "bytes written to the disk cache",
+    "disk_cache_faults": "accesses to the disk cache that were late, failed or found damage, and shortages of room",
     "misses": "reads that needed the storage or cold tier",
     "deltas": "pages in memory that were brought up to date by a few rows",
     "version_checks": "pages and timelines whose version storage nodes were asked for",

@@ -24,11 +24,13 @@ class ClientRead(ABC):
     """A kind is created as `Kind(message, cache, now, deadline)`, which raises InvalidRequest or TooLarge.
 
     `lookup`: the cached pages that answer it, once they are proven. `outcomes`: by timeline, OK until it fails.
+    `loaded`: the timelines whose pages have just come from the disk.
     """
 
     timelines: list[bytes]
     lookup: Lookup
     outcomes: bytearray
+    loaded: Collection[bytes] = ()
 
     @abstractmethod
     def reads_of(self, indices: list[int]) -> Collection[Read]:

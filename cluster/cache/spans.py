@@ -10,12 +10,24 @@ from ..messages import OK, ReadSpan, SpanPart
 from ..timelines.packed_items import array_head
 from .client_reads import ClientRead
 from .lookups import NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
+from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .read_stats import ReadStats
 from .reader.requests import PartAnswer, Read
 
 MAX_SPAN_BYTES = 4 << 20  # items of one response: a slow node has to send it before its caller times out
 SEARCH_SHARE = 0.5  # of a request's time, to look for a first item; then the caller is told how far there is none
+
+
+class _SpanLookup(FeedLookup):
+    def __init__(self, cache: PageCache, read: Read) -> None:
+        super().__init__(cache, [read.timeline])
+        self._read = read
+        if not self.rest and not read.is_covered_by(self.pages[0]):
+            self.drop(list(self.pages))
+
+    def replace(self, index: int, page: CachedPage) -> bool:
+        return self._read.is_covered_by(page) and super().replace(index, page)
 
 
 class SpanRead(ClientRead):
@@ -34,9 +46,7 @@ class SpanRead(ClientRead):
         )
         self._read.searches_until = now + SEARCH_SHARE * (deadline - now)
         self.timelines, self.outcomes = [message.timeline], bytearray(1)
-        self.lookup = lookup = FeedLookup(cache, self.timelines)
-        if not lookup.rest and not self._read.is_covered_by(lookup.pages[0]):
-            lookup.drop(list(lookup.pages))
+        self.lookup = _SpanLookup(cache, self._read)
         self._message = message
         self._count, self._found = 0, array_head(0)  # the items of the response
 

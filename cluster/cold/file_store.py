@@ -26,8 +26,8 @@ import google_crc32c
 from ..blocks.block import FileIndex, checksum
 from ..errors import Corrupt, InvalidRequest, TooLarge, Unavailable
 from ..messages.cold import DISK_FAILED, DISK_REPLACING, DISK_SERVES
+from ..support.cached_reads import CachedReads
 from ..support.durable_file import rename_durably
-from .cached_reads import CachedReads
 from .copies import DiskCopies
 from .disk import RETRY_AFTER_S, Disk, PartialFile, StoredFile
 from .disk_lanes import report_progress

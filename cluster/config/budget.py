@@ -10,7 +10,7 @@ need 192 MiB for the process itself (interpreter, libraries, buffers of the allo
   that it reads while no cache node serves, for responses that callers don't read, for what it has fetched from its
   peers, and for their early messages;
 - a cache node: `budget_mb`; `block_cache_mb`; its queue of reads; `max_fetched_mb`; twice `max_queued_mb`,
-  for responses in progress and for those that callers don't read;
+  for responses in progress and for those that callers don't read; the index and the buffers of its disk cache;
 - a cold node: `block_cache_mb`; for each of its disks 64 MiB for each of its `read_threads`, for a block and its
   decoded rows; 128 MiB of file parts to write, or one of 32 MiB for each disk; 256 MiB of responses that callers don't
   read; 160 MiB for a block being repaired (as sent, as read, as written) and one being scrubbed.
@@ -35,6 +35,8 @@ COLD_PIECE_MB = 32
 COLD_READ_MB = 64
 COLD_UPKEEP_MB = 160
 READ_BYTES = 400
+DISK_BYTES_PER_ENTRY, DISK_ENTRY_BYTES = 4_096, 14  # of the index of a disk cache
+DISK_BUFFERS_MB = 80  # its pages that wait to be written, and those being read, as records and as pages
 PLACE_BYTES = 640  # for each table in each bucket: whether it is quiet, its horizon and its oldest window
 
 
@@ -66,6 +68,7 @@ def budget_mb(tier: str, config: Config) -> int:
     if tier == "cache":
         cache = config.cache
         kept = cache.budget_mb + cache.block_cache_mb
+        kept += cache.disk_mb and cache.disk_mb * DISK_ENTRY_BYTES // DISK_BYTES_PER_ENTRY + DISK_BUFFERS_MB
         reads = cache.max_queued_requests * READ_BYTES >> 20
         return base + kept + reads + 2 * queued + cache.max_fetched_mb + sends_mb(tier, config)
     kept = config.cold.block_cache_mb

@@ -7,11 +7,13 @@ from typing import Annotated
 
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
+from ..gates import Gate
 from ..timelines.shares import CONSUMERS
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .yaml_file import TAG
 
+_DISK_KEYS = Gate(4)
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
 
 
@@ -190,11 +192,24 @@ class CacheConfig(Section):
         "follows the load",
     )
     budget_mb: StrictInt = Field(default=256, ge=1, le=1_048_576, description="MiB of pages per cache node")
+    disk_mb: StrictInt = gated_key(
+        _DISK_KEYS,
+        default=4_096,
+        ge=0,
+        le=16_777_216,
+        description="MiB of disk per cache node for the pages that don't fit budget_mb; 0 = no disk cache",
+    )
+    disk_dir: FullPath | None = gated_key(
+        _DISK_KEYS, default=None, description="existing folder of the disk cache, best on a local SSD; null = data_dir"
+    )
+    disk_mb_per_s: StrictInt = gated_key(
+        _DISK_KEYS, default=32, ge=1, le=65_536, description="maximum MiB per second that a disk cache writes"
+    )
     page_items: StrictInt = Field(
         default=defaults.CACHE_PAGE_ITEMS,
         ge=1,
         le=10_000,
-        description="newest items of a timeline that a miss fetches; a full cache first fetches only those asked for",
+        description="newest items of a timeline that a miss fetches; once memory is full, at most 32",
     )
     block_cache_mb: StrictInt = Field(
         default=defaults.CACHE_BLOCK_CACHE_MB,

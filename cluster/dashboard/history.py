@@ -23,6 +23,7 @@ _FIGURES = {
     "cache": {
         "items": "items_read",
         "hits": "hits",
+        "disk_hits": "disk_hits",
         "misses": "misses",
         "carrier_calls": "messages",
         "cold_reads": "blocks_read",
@@ -62,7 +63,9 @@ class Point:
     read_p99_s: float | None
     write_p50_s: float | None
     write_p99_s: float | None
-    hit_share: float | None
+    hit_share: float | None  # of the reads, by where they were answered from: memory, disk cache, storage tier
+    disk_share: float | None
+    miss_share: float | None
     messages_per_s: float
     reads_per_message: float | None
     blocks_read_per_s: float
@@ -164,7 +167,9 @@ def _point(before: Totals, after: Totals) -> Point:
         read_p99_s=quantile_s(reads, 0.99),
         write_p50_s=quantile_s(writes, 0.5),
         write_p99_s=quantile_s(writes, 0.99),
-        hit_share=increase("hits") / looked_up if looked_up else None,
+        hit_share=(increase("hits") - increase("disk_hits")) / looked_up if looked_up else None,
+        disk_share=increase("disk_hits") / looked_up if looked_up else None,
+        miss_share=increase("misses") / looked_up if looked_up else None,
         messages_per_s=messages / seconds,
         reads_per_message=increase("items_read") / messages if messages else None,
         blocks_read_per_s=increase("blocks_read") / seconds,

@@ -133,7 +133,7 @@ def memory(found: ClusterStatus, history: History, span: str, now_s: float) -> d
         "caches": rows,
         "scaler": scaler if scaler and scaler.get("cache_nodes") is not None else None,
         "charts": [
-            draw("Reads answered from memory", percent, share="hit_share"),
+            draw("Reads answered from", percent, memory="hit_share", disk="disk_share", storage="miss_share"),
             draw("Reads for each message to the storage tier", rate, reads="reads_per_message"),
             draw("Load of both tiers, a second", rate, reads="items_read_per_s", messages_to_storage="messages_per_s"),
             draw("Cache nodes", rate, nodes="cache_nodes"),

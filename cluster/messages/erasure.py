@@ -1,4 +1,4 @@
-"""Messages that make storage nodes erase deleted values from their files."""
+"""Messages that make nodes erase deleted values from their files."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from ..gates import Gate
 from .base import Message
 
 SPACE_LACKED = Gate(3)
+DISK_CACHES = Gate(4)  # cache nodes have files, and answer `Purge`
 
 
 class Purge(Message):
-    """Request to erase from all files of a storage node what was deleted, replaced or has expired. Response: `Purged`.
+    """Request to erase from all files of a node what was deleted, replaced or has expired. Response: `Purged`.
 
     The node responds at once and works in the background: repeat the request with the same random `ticket`, of 1 to 64
     bytes, until it is done. A node that has restarted, or has forgotten the ticket, begins anew.

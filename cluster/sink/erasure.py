@@ -24,7 +24,7 @@ With a long retention, each round would rewrite the oldest window of every bucke
 table's `rewrite_step` is longer than the time between two rounds, expired rows alone get a window rewritten only once
 the oldest of them is that far below the horizon. A purge spares none.
 
-A *purge* (`purge_all`) does a whole round at once, and has the storage nodes erase their files too.
+A *purge* (`purge_all`) does a whole round at once, and has the storage and cache nodes erase their files too.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ from ..blocks.link import Link
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import is_parts_table
-from ..messages import DELETE, Purge, Purged
+from ..messages import DELETE, DISK_CACHES, Purge, Purged
+from ..node_names import in_tiers
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..timelines.heads import MANIFEST_TIMESTAMP
@@ -360,10 +361,11 @@ def _parts(buckets: Sequence[int]) -> Iterator[Sequence[int]]:
 
 
 def purge_all(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -> Script[None]:
-    """Purge cold files and storage nodes. What is left goes to the report's errors. Raises Fenced."""
+    """Purge the files of all tiers. What is left goes to the report's errors. Raises Fenced."""
     left = yield from _purge_cold(run, garbage, erasure)
     # Twice, since a node that is done may catch up from one that is not.
     left += (yield from _purge_storage(run)) or (yield from _purge_storage(run))
+    left += yield from _purge_caches(run)
     for reason in left:
         run.report.add_error(f"not erased: {reason}")
     run.report.purged = not run.report.errors
@@ -382,6 +384,29 @@ def _purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -
     else:
         yield from erasure.continue_round(hurry=True)
     return [f"cold files: {reason}" for reason in run.report.erasure_waits_for]
+
+
+def _purge_caches(run: SinkRun) -> Script[list[str]]:
+    """Have all cache nodes drop their disk caches. Return what is left: a silent node may be alive, with its files."""
+    view, settings = run.view, run.settings
+    if not (settings.has_disk_caches and DISK_CACHES.is_open(view.routing.topology.cluster_version)):
+        return []
+    message, done = Purge(view.random.randbytes(16)), set[str]()
+    deadline = view.now() + settings.attempts * settings.call_timeout_s  # which outlasts the restart of one
+    while True:
+        nodes = [node for node in in_tiers(view.routing.topology.node_names(), "cache") if node not in done]
+        answers = yield [Call(node, message, settings.call_timeout_s) for node in nodes]
+        left = []
+        for node, answer in zip(nodes, answers, strict=True):
+            if not isinstance(answer, Purged):
+                left.append(f"{node} does not purge: {reason_of(answer)}")
+            elif answer.done:
+                done.add(node)
+            else:
+                left.append(f"{node} waits for {answer.waits_for}")
+        if not left or view.now() >= deadline:
+            return left
+        yield Sleep(settings.back_off_s)
 
 
 def _purge_storage(run: SinkRun) -> Script[list[str]]:

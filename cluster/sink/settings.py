@@ -32,6 +32,7 @@ class SinkSettings:
     `merge_files`: number of files of one table and group, similar in size and below `file_bytes` / 4, that are merged
     into one. `used_buckets`: the only buckets that will ever have items, if that is known, as in a simulation.
     `keys_for_s`: the setting `storage.keys_for`, for the parts of large values that were popped.
+    `has_disk_caches`: a purge needs the cache nodes too.
     """
 
     block_rows: int = defaults.SINK_BLOCK_ROWS
@@ -52,6 +53,7 @@ class SinkSettings:
     merge_files: int = defaults.SINK_MERGE_FILES
     used_buckets: frozenset[int] | None = None
     keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
+    has_disk_caches: bool = False
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:

@@ -32,12 +32,22 @@ class ServiceStatus(TypedDict, total=False):
     counters: dict[str, float]  # an actor reports these in `figures` instead
 
 
+class DiskCacheStatus(TypedDict):
+    """The disk cache of a cache node."""
+
+    folder: str
+    bytes: int
+    oldest_s: float  # its files have no value that was deleted longer ago
+    problem: str  # why it has caused misses lately, or ""
+
+
 class CacheStatus(ServiceStatus, total=False):
     """The service of a cache node."""
 
     group: int  # the storage group that it serves
     epoch: int  # of its topology
     suspected: list[str]  # nodes that don't respond to its reads
+    disk_cache: DiskCacheStatus | None
 
 
 class StorageStatus(ServiceStatus, total=False):

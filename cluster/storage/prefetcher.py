@@ -32,13 +32,13 @@ from ..replica.state.engine import EngineFailed
 from ..replica.state.needs import Need
 from ..replica.state.replica_state import value_bytes
 from ..support.admission import ITEM_BYTES
+from ..support.read_threads import ReadThreads
 from ..support.wait_times import WaitTimes
 from .context import NodeContext
 from .life_cycle import LifeCycle
 from .message_needs import NEEDS
 from .needed_rows import Blocks, first_read, load
 from .pending_requests import weight
-from .read_threads import ReadThreads
 from .slow_reads import SlowReads
 
 logger = logging.getLogger(__name__)

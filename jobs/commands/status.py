@@ -257,10 +257,15 @@ def _sink_lines(router: RouterStatus) -> list[str]:
 
 
 def _erasure_lines(found: ClusterStatus) -> list[str]:
-    """Say up to when all files are erased, if every storage node and a recent run of the sink tell it."""
+    """Say up to when all files are erased, if every node and a recent run of the sink tell it."""
     storage = [node for node in found["nodes"] if tier_of(node["node"]) == "storage"]
     until_s = [node.get("space", {}).get("erased_until_us", 0) / 1e6 for node in storage]
     until_s.append(max((run.get("erased_before", 0.0) for run in found["router"].get("runs", [])), default=0.0))
+    for node in found["nodes"]:
+        if disk := node.get("disk_cache"):
+            until_s.append(time.time() - disk["oldest_s"])
+        elif tier_of(node["node"]) == "cache" and "counters" not in node:
+            until_s.append(0.0)
     if not storage or not min(until_s):
         return []
     return ["", f"no file of the cluster has a value that was deleted or replaced before {_time(min(until_s))}"]

@@ -11,7 +11,7 @@ from typing import ClassVar
 import pytest
 from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.storage import prefetcher, slow_reads
-from timetier.cluster.storage.read_threads import Done, Job
+from timetier.cluster.support.read_threads import Done, Job
 
 from .environment.disk import SimEngine
 from .plan import make_plan

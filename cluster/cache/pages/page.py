@@ -95,6 +95,7 @@ class CachedPage:
         keys: list[bytes],
         packed: bytes,
         starts: array[int],
+        nbytes: int = 0,
     ) -> None:
         self.version = version
         self.low = low
@@ -105,7 +106,7 @@ class CachedPage:
         self.starts = starts
         self.label = b""
         self.used = False
-        self._nbytes = 0
+        self._nbytes = nbytes
 
     @classmethod
     def of(cls, rows: TimelineRows, *, version: int, low: bytes, high: bytes, horizon: int) -> CachedPage:

@@ -21,7 +21,6 @@ from timetier.cluster.cache.service import CacheService
 from timetier.cluster.cache.shared_block_reads import SharedBlockReads
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
-from timetier.cluster.cold.cached_reads import CachedReads
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
@@ -36,6 +35,7 @@ from timetier.cluster.messages import (
     pack_u32,
 )
 from timetier.cluster.replica.queries.reads import MAX_HIDDEN_ROWS
+from timetier.cluster.support.cached_reads import CachedReads
 from timetier.cluster.support.counters import Counters
 
 STEP = POLICY.window // 4

@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 import pytest
-from timetier.cluster.cold import cached_reads
-from timetier.cluster.cold.cached_reads import CachedReads
+from timetier.cluster.support import cached_reads
+from timetier.cluster.support.cached_reads import CachedReads
 
 read_cached = CachedReads(16_384).read
 

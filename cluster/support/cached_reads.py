@@ -44,14 +44,14 @@ class CachedReads:
             return None
         data = self._buffer[:length]
         try:
-            return bytes(data) if _read_at_once(descriptor, data, offset) == length else None
+            return bytes(data) if read_at_once(descriptor, data, offset) == length else None
         except OSError:
             return None
         finally:
             os.close(descriptor)
 
 
-def _read_at_once(descriptor: int, buffer: memoryview, offset: int) -> int:
+def read_at_once(descriptor: int, buffer: memoryview, offset: int) -> int:
     """Read without waiting for the disk, and return the number of bytes. A failure returns -1, or raises OSError."""
     if hasattr(os, "RWF_NOWAIT"):
         return os.preadv(descriptor, [buffer], offset, _RWF_NOWAIT)

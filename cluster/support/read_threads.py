@@ -1,4 +1,4 @@
-"""The threads of a prefetcher.
+"""Threads for short accesses to a disk.
 
 A job reads only a block or two, so passing it to a thread and back is most of its cost. Unlike an executor, these
 threads need no future for a job, and wake the event loop once for all jobs of a message.
