@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
@@ -17,8 +17,10 @@ import msgspec
 
 from .pages.page import CachedPage
 
-OnProofDone = Callable[[Collection[CachedPage]], None]
-"""Called once with those of the pages that could not be proven current."""
+Unproven = Mapping[CachedPage, CachedPage | None]
+"""The pages that could not be proven current, each with a later one that is proven in its place, if any."""
+
+OnProofDone = Callable[[Unproven], None]
 
 
 class Cancellable(Protocol):
@@ -73,7 +75,7 @@ class ProofLane:
         it gets all of them. It may be called before this returns.
         """
         if self._stopped:
-            on_done(pages)
+            on_done(dict.fromkeys(pages))
         elif not self._queue and self._may_start():
             self._start(pages, on_done)
         else:
@@ -92,7 +94,7 @@ class ProofLane:
             if proof.running is not None:
                 proof.running.cancel()
         for pages, on_done in [*((proof.pages, proof.on_done) for proof in proofs), *self._queue]:
-            on_done(pages)
+            on_done(dict.fromkeys(pages))
         self._queue.clear()
 
     def _may_start(self) -> bool:
@@ -106,7 +108,7 @@ class ProofLane:
         if proof in self._running:
             proof.running = running
 
-    def _on_proof_done(self, proof: _Proof, unproven: Collection[CachedPage]) -> None:
+    def _on_proof_done(self, proof: _Proof, unproven: Unproven) -> None:
         self._remove(proof)
         proof.running = None  # breaks a reference cycle, which would cost too much for each read
         if self._queue:
@@ -147,6 +149,6 @@ class ProofLane:
                 self._start(pages, partial(_call_all, [on_done for _, on_done in batch]))
 
 
-def _call_all(callbacks: list[OnProofDone], unproven: Collection[CachedPage]) -> None:
+def _call_all(callbacks: list[OnProofDone], unproven: Unproven) -> None:
     for on_done in callbacks:
         on_done(unproven)

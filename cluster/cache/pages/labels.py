@@ -23,7 +23,7 @@ _LABELS = np.dtype(
 _LABEL = struct.Struct(f"<16sq{MAX_REPLICAS}qq")
 _DIGEST, _VERSION, _ORDER_AT = slice(16), slice(16, 24), 24 + 8 * MAX_REPLICAS
 _HORIZON_HASHES = [slice(24 + 8 * replica, 32 + 8 * replica) for replica in range(MAX_REPLICAS)]
-ALL_HORIZON_HASHES = slice(24, _ORDER_AT)
+QUESTION, ALL_HORIZON_HASHES = slice(24), slice(24, _ORDER_AT)  # the former is digest and version
 _MASK = (1 << 64) - 1
 
 pack_label = _LABEL.pack

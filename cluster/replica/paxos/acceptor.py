@@ -48,6 +48,7 @@ from ..state.core import Core
 from ..state.loops import Applied, heads_of
 from ..state.native import loops
 from ..state.receipts import popped_key
+from ..state.recent_entries import MOST_AT_ONCE, RecentEntry
 from ..state.replica_state import value_bytes
 from ..state.rows import (
     OFFERED,
@@ -106,6 +107,9 @@ def accept_all(
             columns = timelines[part], request_ids[part], kinds[part], items[part], contents[part]
             core.engine.put_all(*loops.accept_all(*columns, time, batch, heads_of(ballot, time, is_offer)))
     core.versions.changed += timelines
+    for at, timeline in enumerate(timelines if len(timelines) <= MOST_AT_ONCE else ()):
+        entry = RecentEntry(timeline.key, written[at], kinds[at : at + 1], [items[at]], [contents[at]])
+        core.versions.recent.note(timeline.digest, timeline.chosen + 1, entry)
     _note_own_time(core, timelines, min(written))
     names = list(map(_key_of, timelines))  # not the message's keys: a set finds identical objects faster
     core.journal.note_all(names)
@@ -233,6 +237,7 @@ class Acceptor:
         for item in keys_with_rows(record.kinds, record.keys) if record is not None else ():
             self.core.engine.delete(row_key(timeline.key, item, entry))
         self.core.engine.delete(log_key(timeline.key, entry))
+        self.core.versions.recent.clear()
         self.cancel_task(timeline)
         timeline.record, timeline.accepted, timeline.learned = None, NO_BALLOT, False
         self.core.touch(timeline)
@@ -285,6 +290,8 @@ class Acceptor:
         if value.popped:
             self.core.receipts.keep_popped(popped_key(key, value.request_ids[0], entry), value.written, value.popped)
         timeline.record, timeline.open_bytes = facts, open_bytes
+        recent = RecentEntry(key, value.written, value.kinds, value.keys, value.values)
+        self.core.versions.recent.note(timeline.digest, entry, recent)
         if items:
             _note_own_time(self.core, [timeline], value.written)
         if entry == 1:
