@@ -65,6 +65,7 @@ _CACHE = {
     "requests": "messages with reads",
     "items": "reads of items and pages",
     "hits": "reads answered from a cached page, in memory or on disk",
+    "deferred_reads": "reads that were sent back, to come again apart from those that a cached page answers",
     "disk_hits": "those of the hits whose page came from the disk cache",
     "disk_cache_bytes": "bytes of the disk cache",
     "disk_cache_written_bytes": "bytes written to the disk cache",

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
+from itertools import compress
 
 from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
-from ..messages import INVALID, FoundItems, Message, Pages, ReadItems, ReadPages, unpack_u32
+from ..messages import DEFERRED, INVALID, FoundItems, Message, Pages, ReadItems, ReadPages, unpack_u32
 from .lookups import MAX_ANSWER_BYTES, MAX_KEY_BYTES, ItemLookup, Lookup, PageLookup, is_page_read
 from .pages.page_cache import PageCache
 from .read_stats import ReadStats
@@ -24,13 +25,14 @@ class ClientRead(ABC):
     """A kind is created as `Kind(message, cache, now, deadline)`, which raises InvalidRequest or TooLarge.
 
     `lookup`: the cached pages that answer it, once they are proven. `outcomes`: by timeline, OK until it fails.
-    `loaded`: the timelines whose pages have just come from the disk.
+    `loaded`: the timelines whose pages have just come from the disk. `may_defer`: see `ReadPages`.
     """
 
     timelines: list[bytes]
     lookup: Lookup
     outcomes: bytearray
     loaded: Collection[bytes] = ()
+    may_defer = False
 
     @abstractmethod
     def reads_of(self, indices: list[int]) -> Collection[Read]:
@@ -56,7 +58,7 @@ class ItemsRead(ClientRead):
         self.timelines = message.timelines
         self.outcomes = bytearray(checked_count(message.timelines, message.keys))
         self.lookup = ItemLookup(cache, message.timelines, message.keys)
-        self._message, self._deadline = message, deadline
+        self._message, self._deadline, self.may_defer = message, deadline, message.may_defer
         self._reads: dict[int, Read] = {}
 
     def reads_of(self, indices: list[int]) -> Collection[Read]:
@@ -73,8 +75,12 @@ class ItemsRead(ClientRead):
         return self.lookup.answer(self.outcomes, self._reads)
 
     def count(self, stats: ReadStats) -> None:
+        timelines, keys = self.timelines, self._message.keys
+        if DEFERRED in self.outcomes:  # those count when they come again
+            answered = list(map(DEFERRED.__ne__, self.outcomes))
+            timelines, keys = list(compress(timelines, answered)), list(compress(keys, answered))
         if not self._message.own:
-            stats.count_items(self.timelines, self._message.keys)
+            stats.count_items(timelines, keys)
 
 
 class PagesRead(ClientRead):
@@ -86,7 +92,7 @@ class PagesRead(ClientRead):
         self.outcomes = bytearray(count)
         self.lookup = PageLookup(cache, message.timelines, message.before, self._limits)
         self._max_bytes = min(max(_MIN_PAGE_BYTES, MAX_ANSWER_BYTES // 2 // max(count, 1)), _MAX_PAGE_BYTES)
-        self._message, self._deadline = message, deadline
+        self._message, self._deadline, self.may_defer = message, deadline, message.may_defer
         self._reads: dict[int, Read] = {}
 
     def reads_of(self, indices: list[int]) -> Collection[Read]:

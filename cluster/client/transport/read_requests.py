@@ -13,10 +13,13 @@ from typing import Generic, NamedTuple, TypeVar, overload
 import msgspec
 
 from ...errors import TimeTierError
-from ...messages import FoundItems, Pages, unpack_i64
+from ...messages import DEFERRED, FoundItems, Pages, unpack_i64
 from ...timelines.packed_items import Item
 
 T = TypeVar("T")
+
+SEND_AGAIN = TimeTierError("the cache node has deferred this read")
+"""Stands among the errors of a batch with `may_defer`. Users never get it."""
 
 
 class ReadQuery(NamedTuple):
@@ -28,11 +31,14 @@ class ReadQuery(NamedTuple):
 
 
 class ReadQueries(Sequence[ReadQuery]):
-    """The columns of many `ReadQuery`. Reads of single items need no `limits`."""
+    """The columns of many `ReadQuery`. Reads of single items need no `limits`. `may_defer`: see `ReadPages`."""
 
-    __slots__ = ("keys", "limits", "timelines")
+    __slots__ = ("keys", "limits", "may_defer", "timelines")
 
-    def __init__(self, timelines: list[bytes], keys: list[bytes], limits: Sequence[int] = ()) -> None:
+    def __init__(
+        self, timelines: list[bytes], keys: list[bytes], limits: Sequence[int] = (), may_defer: bool = False
+    ) -> None:
+        self.may_defer = may_defer
         self.timelines = timelines
         self.keys = keys
         self.limits = limits
@@ -95,6 +101,13 @@ def page_results(answer: Pages) -> PageResults:
     return ReadResults(unpack_i64(answer.timeline_versions), answer.items, answer.more)
 
 
+def with_deferred(results: ReadResults[T], outcomes: bytes) -> ReadResults[T]:
+    """Return results in which the deferred reads have the error `SEND_AGAIN`."""
+    if DEFERRED in outcomes:
+        results.errors = {index: SEND_AGAIN for index, outcome in enumerate(outcomes) if outcome == DEFERRED}
+    return results
+
+
 class ReadShape(Generic[T]):
     """Merges and splits calls that read (see `lanes.BatchShape`). `empty`: stands in `items` for a read that failed."""
 
@@ -110,7 +123,7 @@ class ReadShape(Generic[T]):
             timelines += call.timelines
             keys += call.keys
             limits += call.limits
-        return ReadQueries(timelines, keys, limits)
+        return ReadQueries(timelines, keys, limits, all(call.may_defer for call in calls))
 
     def taken(self, requests: ReadQueries, indices: Sequence[int]) -> ReadQueries:
         timelines, keys, limits = requests.timelines, requests.keys, requests.limits

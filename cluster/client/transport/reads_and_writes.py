@@ -20,6 +20,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
 | UNCHANGED | | done; sent again, so that its id enters the log, if the outcome of an earlier attempt is unknown |
+| DEFERRED | ends with `SEND_AGAIN`, so that the rest of the batch need not wait | |
 | COUNTING | | the same node again, with a new time-out |
 | CORRUPT | Corrupt: every copy is damaged | Corrupt if items to keep can't be counted; else like UNKNOWN |
 
@@ -33,6 +34,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
+from typing import Annotated
 
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...keys import bucket_of, split_timeline
@@ -40,6 +42,8 @@ from ...messages import (
     CONFLICT,
     CORRUPT,
     COUNTING,
+    DEFERRED,
+    DEFERRED_READS,
     ERASE,
     FENCED,
     FULL,
@@ -87,12 +91,14 @@ from .batch import (
 from .read_requests import (
     ITEM_SHAPE,
     PAGE_SHAPE,
+    SEND_AGAIN,
     ItemResults,
     PageResults,
     ReadQueries,
     ReadQuery,
     item_results,
     page_results,
+    with_deferred,
 )
 from .write_requests import (
     OutdatedGuard,
@@ -112,6 +118,7 @@ from .write_requests import (
 
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
+_FINAL: Annotated[bytes, DEFERRED_READS] = bytes((OK, DEFERRED))  # outcomes of reads
 SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
 SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests
@@ -150,22 +157,19 @@ def read_pages(
     Without `values`, these are dropped from each response as it comes: all together could take gigabytes.
     """
     node, began = view.sole_cache, view.now()
-    first = None
+    first, may_defer = None, requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
     if values and node is not None and view.is_well(node) and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
-        message = _pages_message(view, requests, node_ms, own)
+        message = _pages_message(view, requests, node_ms, own, may_defer)
         (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
-        if (
-            _has_all_pages(answer, len(requests))
-            and answer.outcomes.count(OK) == len(requests)
-            and _can_continue(answer)
-        ):
+        if _has_all_pages(answer, len(requests)) and not answer.outcomes.strip(_FINAL) and _can_continue(answer):
             results = page_results(answer)
             view.remember_all(requests.timelines, results.versions)
-            return results
+            return with_deferred(results, answer.outcomes)
         first = (node, answer)
     left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
     batch = _PageBatch(view, requests, left_s, own, values)
+    batch.may_defer = may_defer
     yield from batch.run(first)
     return batch.columns()
 
@@ -173,17 +177,18 @@ def read_pages(
 def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[ItemResults]:
     """Read single items: from the cache nodes, or from the storage nodes if no cache node responds."""
     node, began = view.sole_cache, view.now()
-    first = None
+    first, may_defer = None, requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
     if node is not None and view.is_well(node) and len(requests) <= MAX_MESSAGE_ITEMS:
         attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
         epoch = view.routing.topology.epoch
-        message = ReadItems(epoch, requests.timelines, requests.keys, node_ms, own or view.reads_are_own)
+        message = ReadItems(epoch, requests.timelines, requests.keys, node_ms, own or view.reads_are_own, may_defer)
         (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
-        if _has_all_items(answer, len(requests)) and answer.outcomes.count(OK) == len(requests):
-            return item_results(answer)
+        if _has_all_items(answer, len(requests)) and not answer.outcomes.strip(_FINAL):
+            return with_deferred(item_results(answer), answer.outcomes)
         first = (node, answer)
     left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
     batch = _ItemBatch(view, requests, left_s, own)
+    batch.may_defer = may_defer
     yield from batch.run(first)
     return batch.columns()
 
@@ -237,9 +242,9 @@ def _can_continue(answer: Pages) -> bool:
     return all(answer.items) or all(items for more, items in zip(answer.more, answer.items, strict=True) if more)
 
 
-def _pages_message(view: View, queries: ReadQueries, timeout_ms: int, own: bool) -> ReadPages:
+def _pages_message(view: View, queries: ReadQueries, timeout_ms: int, own: bool, may_defer: bool) -> ReadPages:
     epoch, own = view.routing.topology.epoch, own or view.reads_are_own
-    return ReadPages(epoch, queries.timelines, queries.keys, pack_u32(queries.limits), timeout_ms, own)
+    return ReadPages(epoch, queries.timelines, queries.keys, pack_u32(queries.limits), timeout_ms, own, may_defer)
 
 
 def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Message | CallFailed]]:
@@ -490,6 +495,7 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
 class ReadBatch(RequestBatch[ReadQuery, bool]):
     """A batch of reads. Subclasses keep the results; `results` only marks the requests that have one, or an error."""
 
+    may_defer = False
     slack_s = _READ_SLACK_S
     unavailable = "it is overloaded, or the nodes that it asked did not respond in time"
 
@@ -525,7 +531,9 @@ class ReadBatch(RequestBatch[ReadQuery, bool]):
 
     def _not_ok(self, node: str, index: int, outcome: int, damage: Damage | None) -> None:
         what = describe_timeline(self.requests[index].timeline)
-        if outcome == INVALID:
+        if outcome == DEFERRED and self.may_defer:
+            self.results[index] = SEND_AGAIN
+        elif outcome == INVALID:
             self.results[index] = InvalidRequest(f"{node} rejected the read of {what} as invalid")
         elif outcome == CORRUPT:
             self.results[index] = _corrupt(what, damage)
@@ -556,7 +564,7 @@ class _PageBatch(ReadBatch):
 
     def message(self, indices: list[int], timeout_ms: int) -> ReadPages:
         queries = ReadQueries.of(self.requests[index]._replace(limit=self.limits[index]) for index in indices)
-        return _pages_message(self.view, queries, timeout_ms, self._own)
+        return _pages_message(self.view, queries, timeout_ms, self._own, self.may_defer)
 
     def shrink(self, indices: list[int], error: TimeTierError) -> None:
         if len(indices) == 1 and self.limits[indices[0]] > 1:
@@ -615,7 +623,7 @@ class _ItemBatch(ReadBatch):
         timelines, keys = self._queries.timelines, self._queries.keys
         if len(indices) < len(keys):
             timelines, keys = [timelines[index] for index in indices], [keys[index] for index in indices]
-        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self._own)
+        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self._own, self.may_defer)
 
     def take_response(self, node: str, indices: list[int], answer: Message) -> bool:
         requests = len(indices)
