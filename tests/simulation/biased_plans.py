@@ -643,6 +643,16 @@ def slow_disks(seed: int) -> Plan:
     return Plan(seed, replace(shape, owners=owners), operations, faults)
 
 
+def disk_caches(seed: int) -> Plan:
+    """Other plans in turn, with cache nodes that have hardly any memory, and a disk cache that lies."""
+    planners = make_plan, retention, moves, feeds, drops, duels, erasures, backups, horizon_resets, returns, losses
+    plan = planners[seed % len(planners)](seed)
+    memory = stream(seed, "disk caches").choice([1, 1, 3_000])
+    return replace(
+        plan, shape=replace(plan.shape, has_disk_caches=True, caches=plan.shape.caches or 1, cache_bytes=memory)
+    )
+
+
 def losses(seed: int) -> Plan:
     """Replicas that lose their data, or restart with an old folder, during duels."""
     random = stream(seed, "losses")
@@ -1073,6 +1083,7 @@ PLANS: dict[str, Planner] = {
     "datasets": datasets,
     "losses": losses,
     "slowness": slowness,
+    "disk caches": disk_caches,
     "slow disks": slow_disks,
     "one bad node": one_bad_node,
     "power cuts": power_cuts,

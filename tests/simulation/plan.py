@@ -62,6 +62,7 @@ class Shape:
     has_keys: bool = False  # writes have idempotency keys, and are retried through another store
     has_large_values: bool = False  # see `workloads/large_values.py`
     large_values_meet: str = ""  # "backups"; or "resets" of a horizon, and then they are in `RESET_TABLE`
+    has_disk_caches: bool = False  # and each single read has others beside it, through the same store
     has_indexer: bool = False  # a client follows the changes of the table
     has_consumers: bool = False  # see `workloads/consumers.py`
     count_items: int = 10_000  # of one read for `keep_last`

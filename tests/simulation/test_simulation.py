@@ -95,6 +95,12 @@ def test_seeds_that_have_found_a_fault_violate_nothing(plans: str, seed: int) ->
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
+def test_a_disk_cache_that_lies_violates_nothing(seed: int) -> None:
+    assert run_plan(PLANS["disk caches"](seed)).violations == []
+
+
+@pytest.mark.long
 def test_seeds_differ() -> None:
     assert run_plan(make_plan(1, 30)).digest != run_plan(make_plan(2, 30)).digest
 

@@ -178,4 +178,47 @@ BUGS = [
         [Edit("visible_rows", "if block.horizon > block.oldest:", "if False:")],
         plans="datasets",
     ),
+    # ---- the disk cache, changes in proofs, and deferred reads
+    Bug(
+        "page from the disk not proven",
+        "a record may be stale",
+        [Edit("CacheService._prove", "== len(lookup.rest)", "== len(lookup.rest) or request.loaded")],
+        plans="disk caches",
+    ),
+    Bug(
+        "torn record taken",
+        "a record has a checksum",
+        [
+            Edit(
+                "decode_page",
+                "xxh3_64_digest(body, seed) != record[:_CHECKSUM_BYTES]",
+                'xxh3_64_digest(body, seed) != record[:_CHECKSUM_BYTES] and b"torn" not in bytes(body)',
+            )
+        ],
+        plans="disk caches",
+    ),
+    Bug(
+        "record of another timeline taken",
+        "a record has its key",
+        [Edit("DiskCache._take", "found[0] == timeline", "True")],
+        plans="disk caches",
+    ),
+    Bug(
+        "hashes of a horizon without its cut",
+        "a page gets later hashes only with their horizon",
+        [Edit("KnownHorizons.applied", "page.expire(known[0])", "page")],
+        plans="disk caches",
+    ),
+    Bug(
+        "proof ignores an open entry",
+        "a replica confirms a version only if it has accepted nothing after it",
+        [Edit("Reads._confirms_recent", "timeline.chosen + (ballot is not None)", "timeline.chosen")],
+        plans="duels",
+    ),
+    Bug(
+        "deferred read taken for empty",
+        "a deferred read is sent again",
+        [Edit("with_deferred", "if DEFERRED in outcomes", "if False")],
+        plans="disk caches",
+    ),
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from timetier.cluster.carriers.base import CallError, Carrier
@@ -111,8 +112,20 @@ class Workload:
         while client.left:
             planned = client.left.pop(0)
             await asyncio.sleep(max(0.0, planned.at_s - self._world.loop.now))
-            await session.do(planned)
+            if self._world.plan.shape.has_disk_caches and planned.kind in ("get", "page"):
+                await self._read_together(client, store, planned, random)
+            else:
+                await session.do(planned)
         client.done = True
+
+    async def _read_together(self, client: Client, store: Any, planned: PlannedOperation, random: Any) -> None:
+        """Several callers read at once, so that their reads share a message, and some are sent again."""
+        reads = []
+        for number, owner in enumerate(random.choices(self._world.plan.shape.owners, k=4)):
+            session = Session(self._world, self.history, f"{client.name}.{client.lives}.{number}")
+            session.open(store)
+            reads.append(session.do(replace(planned, owners=(owner,))))
+        await asyncio.gather(*reads)
 
     def audit(self, owners: Sequence[str]) -> asyncio.Task[bool]:
         """Write to every timeline and read all of it. Return whether every operation succeeded."""
