@@ -96,6 +96,7 @@ nav:
           - Inspection: reference/inspection.md
       - Storage:
           - Storage replicas: reference/replicas.md
+          - The disk cache: reference/disk-cache.md
           - Disks of cold nodes: reference/disks.md
           - Adding and removing nodes: reference/scaling.md
           - Object stores: reference/object-store.md
