@@ -63,7 +63,8 @@ class Nodes:
             wall_us=clock.wall_us,
             uptime_s=clock.uptime_s,
         )
-        options = cache_options(config) | {"disk": None}  # RocksDB is in this very process, on the same disk
+        options = cache_options(config)
+        options["disk"] = None  # RocksDB is in this very process, on the same disk
         cache = CacheService(CACHE, 0, topology, carrier, wall_us=clock.wall_us, **options)
         cold_extras = {"counters": Counters(), "wall_s": clock.wall_s, **cold_options(config, cold_identity)}
         cold = ColdService(COLD, 0, 0, cold_identity.folder, topology, carrier, **cold_extras)

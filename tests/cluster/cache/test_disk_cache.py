@@ -41,7 +41,7 @@ def value(owner: str, number: int) -> bytes:
 
 
 class World:
-    def __init__(self, tiers: ThreeTiers, files: SegmentFiles, owners: list[str]) -> None:
+    def __init__(self, tiers: Any, files: Any, owners: list[str]) -> None:
         self.tiers, self.table, self.files, self.owners = tiers, tiers.table, files, owners
         self.disk: Any = tiers.cache._disk
         self.totals = tiers.cache.counters.totals

@@ -281,10 +281,10 @@ def test_pages_that_come_while_a_proof_is_under_way_share_the_next_and_none_that
         for name in "abcde":
             proofs.prove(name, [good, bad])
         assert [pages for pages, _ in proofs.asked] == [[good]]
-        proofs.asked[0][1]([])
+        proofs.asked[0][1]({})
         assert proofs.told == {"first": []}
         assert [pages for pages, _ in proofs.asked] == [[good], [good, bad]]
-        proofs.asked[1][1]([bad])
+        proofs.asked[1][1]({bad: None})
         assert proofs.told == {"first": [], **{name: [bad] for name in "abcde"}}
         proofs.lane.stop()
         proofs.prove("late", [good])
@@ -303,7 +303,7 @@ def test_a_proof_that_takes_long_holds_up_the_next_one_only_for_a_while() -> Non
         assert len(proofs.asked) == 1
         async with asyncio.timeout(300):
             await proofs.began.wait()
-        proofs.asked[1][1]([])
+        proofs.asked[1][1]({})
         assert proofs.told == {"fast": []}
         proofs.prove("queued", [fast])
         proofs.lane.stop()
