@@ -174,6 +174,7 @@ class _Run:
         self._pace = Pace()
         self._is_loaded_on_purpose = False
         self._evictions: Counter[str] = Counter()  # the greatest count that each cache node has shown
+        self._disk_hits: Counter[str] = Counter()
 
     def carry_out(self, faults: list[Fault]) -> Observed:
         options, system = self._options, self._system
@@ -230,6 +231,7 @@ class _Run:
             "jobs": self._jobs.outcomes,
             "moves": self._moves,
             "evicted_pages": self._evictions.total(),
+            "disk_hits": self._disk_hits.total(),
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
             "load_1min": [min(self._loads), max(self._loads)],
@@ -388,6 +390,7 @@ class _Run:
                 for name, its in nodes.items():
                     if isinstance(its, dict):
                         self._evictions[name] = max(self._evictions[name], its.get("evictions", 0))
+                        self._disk_hits[name] = max(self._disk_hits[name], its.get("disk_hits", 0))
                 file.write(json.dumps({"at": time.monotonic(), "nodes": nodes}) + "\n")
 
     # ------------------------------------------------------------ afterwards

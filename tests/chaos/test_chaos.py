@@ -71,6 +71,7 @@ def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_bucke
         assert way["writes"] > 50
         assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
     assert report["evicted_pages"] > 0, "the caches were never full"
+    assert report["disk_hits"] > 0, "no page came from a disk cache"
     requests = report["over_http"]["requests"]
     assert {"lost", "broken", "silent", "retried_elsewhere"} <= set(requests), requests
     assert {"repeated", "repeated_late", "held_back"} <= set(requests), requests
