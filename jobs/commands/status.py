@@ -264,7 +264,7 @@ def _erasure_lines(found: ClusterStatus) -> list[str]:
     for node in found["nodes"]:
         if disk := node.get("disk_cache"):
             until_s.append(time.time() - disk["oldest_s"])
-        elif tier_of(node["node"]) == "cache" and "counters" not in node:
+        elif tier_of(node["node"]) == "cache" and node["state"] != "serving":
             until_s.append(0.0)
     if not storage or not min(until_s):
         return []

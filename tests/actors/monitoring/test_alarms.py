@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 import sys
 from pathlib import Path
 from typing import Any
@@ -218,6 +219,11 @@ def test_status_says_up_to_when_all_files_are_erased() -> None:
     for node in found["nodes"]:
         node["space"] = {"erased_until_us": 10**15 if node["node"] == "storage-0-1" else 3 * 10**15}  # type: ignore[typeddict-item]
     assert "deleted or replaced before 2001-09-0" in status_text(found)
+    cache = next(node for node in found["nodes"] if node["node"].startswith("cache"))
+    cache["disk_cache"] = {"folder": "/data", "bytes": 1, "oldest_s": time.time() - 9e8, "problem": ""}
+    assert "deleted or replaced before 1998-07-" in status_text(found)
+    cache["disk_cache"], cache["state"] = None, "unreachable"
+    assert "no file of the cluster" not in status_text(found)
 
 
 def test_cold_items_can_be_read_while_each_disk_serves_on_some_node() -> None:
@@ -317,7 +323,7 @@ def test_alarms_come_with_advice() -> None:
 
 def test_the_manual_and_the_alerts_name_the_kinds_that_there_are() -> None:
     root, kinds = Path(__file__).parents[3], {rule.kind for rule in RULES}
-    table = (root / "docs/reference/alarms.md").read_text().partition("## Alarms")[2]
+    table = (root / "docs/reference/alarms.md").read_text().partition("## Alarms")[2].partition("## Notes")[0]
     listed = re.findall(r"^\| (?:`([a-z ]*[a-z])|a (\w+)'s name)", table, re.MULTILINE)
     assert {by_text or by_name for by_text, by_name in listed} == kinds
     alerted = re.findall(r'timetier_alarms[^}]*kind="([^"]+)"', (root / "configs/alerts.yaml").read_text())

@@ -44,7 +44,7 @@ class World:
     def __init__(self, tiers: Any, files: Any, owners: list[str]) -> None:
         self.tiers, self.table, self.files, self.owners = tiers, tiers.table, files, owners
         self.disk: Any = tiers.cache._disk
-        self.totals = tiers.cache.counters.totals
+        self.totals: dict[str, float] = tiers.cache.counters.totals
 
     async def read_all(self) -> float:
         """Check the page of each owner; return how many have needed the storage tier."""
@@ -74,7 +74,7 @@ class World:
         return False
 
     def note(self) -> str:
-        return "".join(note["text"] for note in notes_on_disk_caches([{"node": "it", **self.tiers.cache.status()}]))
+        return "".join(note["text"] for note in notes_on_disk_caches([self.tiers.cache.status() | {"node": "it"}]))
 
     async def purge(self, call_timeout_s: float = 60.0) -> Any:
         settings = replace(SINK, has_disk_caches=True, call_timeout_s=call_timeout_s)

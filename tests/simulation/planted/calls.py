@@ -83,8 +83,8 @@ BUGS = [
         [
             Edit(
                 "CacheService._read",
-                "self._prove(lookup,",
-                "proven() if type(request) is FeedRead else self._prove(lookup,",
+                "self._prove(request,",
+                "proven() if type(request) is FeedRead else self._prove(request,",
             )
         ],
         plans="feeds",

@@ -143,7 +143,7 @@ BUGS = [
         "a page has a token as long as there are older items",
         [
             Edit("CachedPage.newest", "cut > 0 or bool(self.low)", "cut > 0"),
-            Edit("PageLookup.answer", "if not self.rest and not any(self._before):", "if False:"),
+            Edit("PageLookup.answer", "and not any(self._before):", "and False:"),
         ],
         plans="sinks",
     ),
