@@ -48,6 +48,7 @@ logger = logging.getLogger(__name__)
 class ReconnectingStub(RouterStub):
     """A `RouterStub` that looks up the Router again after each failure: it may run in a new Ray by then."""
 
+    topology_timeout_s = _FIRST_CALL_S
     _is_closed = False
 
     def close(self) -> None:
@@ -58,21 +59,26 @@ class ReconnectingStub(RouterStub):
     async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
         """See `RouterStub.call`. While an upgrade replaces the Router, a call that may be repeated waits for it."""
         now = asyncio.get_running_loop().time
-        deadline = now() + timeout_s
+        deadline, was_being_changed = now() + timeout_s, False
         while not self._is_closed:
             try:
                 return await super().call(method, *arguments, timeout_s=timeout_s)
             except Unavailable:
                 self._handle = None
-                if method not in _REPEATABLE or not await self._is_being_changed(deadline - now() - _PAUSE_S):
+                left_s = deadline - now() - _PAUSE_S
+                if method not in _REPEATABLE or left_s <= 0:
                     raise
+                is_being_changed = await self._is_being_changed(left_s)
+                if not (is_being_changed or was_being_changed):  # a change may have ended just after this failure
+                    raise
+                was_being_changed = is_being_changed
             await asyncio.sleep(_PAUSE_S)
             if method == "topology":  # a long poll has waited already
                 arguments = arguments[0], 0.0
         raise Unavailable("the store is closed: connect again")
 
     async def _is_being_changed(self, timeout_s: float) -> bool:
-        if self._is_closed or timeout_s <= 0:
+        if self._is_closed:
             return False
         try:
             async with asyncio.timeout(timeout_s):

@@ -91,6 +91,8 @@ class RouterCalls(Protocol):
 class RouterStub:
     """Calls the Router of one namespace and follows its topology. All methods run on one event loop."""
 
+    topology_timeout_s = 10.0
+
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
         self._handle: Any = None
@@ -123,7 +125,7 @@ class RouterStub:
 
     async def topology(self) -> Topology:
         """Return the current topology. Raises the errors of `call`."""
-        return decode_topology(await self.call("topology", -1, 1.0))
+        return decode_topology(await self.call("topology", -1, 1.0, timeout_s=self.topology_timeout_s))
 
     def follow(
         self,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
