@@ -68,7 +68,10 @@ def test_erasure_that_waits_beyond_its_deadline_is_an_alarm_until_it_has_caught_
                 await asyncio.sleep(45)
                 found = alarms(cluster)
                 assert found.keys() == {f"erasure {node}" for node in cluster.storage}
-                assert all(alarm.endswith("it waits for free space on its disk") for alarm in found.values())
+                async with asyncio.timeout(600):
+                    for name in found:  # during a new attempt, the alarm names the step that it has reached
+                        while not alarms(cluster)[name].endswith("it waits for free space on its disk"):  # noqa: ASYNC110
+                            await asyncio.sleep(0.1)
                 assert all(node.counters.gauges["erasure_overdue_s"] > 0 for node in cluster.storage.values())
             await until_well(cluster)
 
