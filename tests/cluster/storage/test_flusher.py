@@ -12,7 +12,7 @@ from fakes.client_model import make_topology
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.storage import context
-from timetier.cluster.storage.flusher import FLUSHES_BY_THREAD, QUICK_IN_A_ROW, Flusher
+from timetier.cluster.storage.flusher import FLUSHES_BY_THREAD, QUICK_IN_A_ROW, READERS_S, Flusher
 from timetier.cluster.support.counters import Counters
 
 LIMIT_S = 0.001
@@ -186,5 +186,19 @@ def test_what_comes_after_a_flush_waits_for_it_and_nothing_is_flushed_in_place_m
         await asyncio.gather(working, flushing)
         assert order == ["work", "flush"]
         assert threading.get_ident() not in disk.threads
+
+    run(body)
+
+
+@pytest.mark.parametrize(("takes_s", "in_place"), [(LIMIT_S / 2, [True, False, True]), (LIMIT_S / 20, [True] * 3)])
+def test_flushes_make_way_for_readers_unless_the_thread_would_cost_more(takes_s: float, in_place: list[bool]) -> None:
+    async def body(flusher: Flusher, disk: Disk) -> None:
+        disk.takes_s = takes_s
+        await flush(flusher, disk.sync)
+        flusher.make_way()
+        await flush(flusher, disk.sync)
+        disk.now += READERS_S
+        await flush(flusher, disk.sync)
+        assert [thread == threading.get_ident() for thread in disk.threads] == in_place
 
     run(body)
