@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import timetier
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
 from msgspec import structs
 from support.waiting import wait_for
@@ -20,6 +21,10 @@ from timetier.cluster.cache.disk import disk_cache, segment_files
 from timetier.cluster.cache.disk.disk_cache import DiskSettings
 from timetier.cluster.cache.disk.segment_files import SegmentFiles
 from timetier.cluster.client.transport.write_requests import WriteRequest
+from timetier.cluster.config.model import GatewayConfig
+from timetier.cluster.http.gateway.rights import Rights
+from timetier.cluster.http.gateway.server import Gateway
+from timetier.cluster.http.gateway.tokens import create_token
 from timetier.cluster.keys import bucket_of, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, Check, Purge, pack_i64
 from timetier.cluster.scripting.drive import drive
@@ -118,6 +123,22 @@ def test_all_kinds_of_reads_do_without_the_storage_tier_and_see_each_write(
         await table.put(OWNERS[20], NOW_US + 3, b"new")
         await table.delete_timeline(OWNERS[21])
         assert [len(page.items) for page in await table.timelines(OWNERS[20:23])] == [4, 0, 3]
+
+    play(tmp_path, steps)
+
+
+def test_a_gateway_reads_from_it_too(tmp_path: Path) -> None:
+    async def steps(world: World) -> None:
+        token = await create_token(world.tiers.store, Rights(name="reader", tables=("t",), verbs=("read",)))
+        gateway = Gateway(world.tiers.store, GatewayConfig(port=0))
+        await gateway.start()
+        await world.warm()
+        before = world.totals["disk_hits"]
+        async with await timetier.connect_async(gateway.url, token=token) as store:
+            for owner in OWNERS:
+                assert (await store.table("t").timeline(owner)).items[0].value == value(owner, 2)
+        await gateway.drain()
+        assert world.totals["disk_hits"] - before > len(OWNERS) / 2
 
     play(tmp_path, steps)
 

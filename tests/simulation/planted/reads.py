@@ -207,6 +207,7 @@ BUGS = [
         "hashes of a horizon without its cut",
         "a page gets later hashes only with their horizon",
         [Edit("KnownHorizons.applied", "page.expire(known[0])", "page")],
+        schedule="test_a_page_gets_the_hashes_of_a_horizon_only_with_its_cut",
         plans="disk caches",
     ),
     Bug(
