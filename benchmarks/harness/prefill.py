@@ -8,32 +8,38 @@ starts on it finds the same state as after writing, marking and comparing everyt
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import shutil
+import tempfile
 from collections.abc import Iterator
+from functools import cache, partial
 from pathlib import Path
 
+from rocksdict import IngestExternalFileOptions, SstFileWriter
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import item_key, priority, timeline_key
-from timetier.cluster.messages import PUT, Value
+from timetier.cluster.messages import PUT, Ballot
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.state.rows import (
+    Record,
     TimelineMeta,
     encode_record,
     encode_row,
     log_key,
     meta_key,
-    record_of,
     row_key,
 )
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
 from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.storage.rocksdb.options import block_cache, database_options
+from timetier.cluster.storage.rocksdb.tree_shape import TreeShape
 from timetier.jobs.bench.data import Dataset
 
-_ROWS_A_BATCH = 20_000
+_ITEMS_A_PROCESS = 1_000_000
 _BOOT = 1
 
 
@@ -53,7 +59,7 @@ def fill(folder: Path, topology: Topology, config: Config, table: str, data: Dat
         first, *others = [folder / name / ENGINE_FOLDER for name in names]
         _fill_engine(first, config, data, own)
         for other in others:
-            shutil.copytree(first, other)
+            link_engine(first, other)
 
 
 def fill_engine(folder: Path, config: Config, table: str, data: Dataset) -> None:
@@ -74,40 +80,71 @@ def link_engine(engine: Path, target: Path) -> None:
 
 
 def _fill_engine(folder: Path, config: Config, data: Dataset, own: list[tuple[bytes, int]]) -> None:
+    """Write sorted files of the usual size, on all cores, and make them the last level of a new engine."""
     folder.mkdir(parents=True)
     storage = config.storage
-    engine = RocksEngine(
-        folder, create=True, cache_mb=storage.engine_cache_mb, write_buffer_mb=storage.engine_write_buffer_mb
-    )
+    parts = min(os.cpu_count() or 1, 1 + len(data) // _ITEMS_A_PROCESS)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
+        write = partial(_write_files, Path(scratch), config, data)
+        if parts == 1:
+            write(own)
+        else:
+            with multiprocessing.get_context("spawn").Pool(parts) as pool:
+                size = len(own) // parts + 1
+                pool.map(write, [own[first : first + size] for first in range(0, len(own), size)])
+        engine = RocksEngine(
+            folder, create=True, cache_mb=storage.engine_cache_mb, write_buffer_mb=storage.engine_write_buffer_mb
+        )
+        moving = IngestExternalFileOptions()
+        moving.set_move_files(True)
+        if files := [str(path) for path in Path(scratch).iterdir()]:
+            engine._db.ingest_external_file(files, moving)
     engine.put(SWEPT_KEY, b"")  # else the node would look at all timelines while it is measured
-    pending = 0
-    for key, number in own:
-        for name, row in _rows_of(key, number, data, storage.log_keep_entries):
-            engine.put(name, row)
-            pending += 1
-        if pending >= _ROWS_A_BATCH:
-            engine.commit()
-            pending = 0
-    engine.commit()
-    engine._db.compact_range(None, None)  # a running node compacts gradually, not right after a start
     engine.close()
 
 
-def _rows_of(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[tuple[bytes, bytes]]:
-    owner, items = data.names[number], data.items_of(number)
-    life = (priority(key, 3)[0], 1, _BOOT)
-    ballot = (0, life)
+def _write_files(folder: Path, config: Config, data: Dataset, own: list[tuple[bytes, int]]) -> None:
+    shape = TreeShape.usual(config.storage.engine_write_buffer_mb << 20, 0)
+    options = database_options(shape, block_cache(8))
+    for rows_of in (_log_rows, _meta_rows, _item_rows):
+        writer = None
+        for key, number in own:
+            if writer is None:
+                writer = SstFileWriter(options)
+                writer.open(str(folder / f"{rows_of.__name__}-{number}.sst"))
+            for name, row in rows_of(key, number, data, config.storage.log_keep_entries):
+                writer[name] = row
+            if writer.file_size() >= shape.file_bytes or key == own[-1][0]:
+                writer.finish()
+                writer = None
+
+
+@cache
+def _items(base: int, step: int, count: int) -> list[tuple[int, int, bytes]]:
+    """Return entry, timestamp and key of each item of a timeline. The timestamp is also the time of its write."""
+    return [(at + 1, base + at * step, item_key(base + at * step)) for at in range(count)]
+
+
+def _ballot(key: bytes) -> Ballot:
+    return 0, (priority(key, 3)[0], 1, _BOOT)
+
+
+def _item_rows(key: bytes, number: int, data: Dataset, _: int) -> Iterator[tuple[bytes, bytes]]:
+    owner = data.names[number]
+    for entry, timestamp, item in _items(data.base, data.step, data.items_of(number)):
+        yield row_key(key, item, entry), encode_row(timestamp, PUT, data.value(owner, timestamp))
+
+
+def _log_rows(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[tuple[bytes, bytes]]:
+    ballot, kinds = _ballot(key), bytes((PUT,))
+    for entry, timestamp, item in _items(data.base, data.step, data.items_of(number))[-log_keep:]:
+        request_id = (number << 64 | entry).to_bytes(16, "big")
+        yield log_key(key, entry), encode_record(Record(ballot, ballot[1], timestamp, [request_id], kinds, [item]))
+
+
+def _meta_rows(key: bytes, number: int, data: Dataset, log_keep: int) -> Iterator[tuple[bytes, bytes]]:
+    items, ballot = data.items_of(number), _ballot(key)
     log_low = max(1, items - log_keep + 1)
-    for entry in range(1, items + 1):
-        timestamp = data.base + (entry - 1) * data.step
-        content = data.value(owner, timestamp)
-        item = item_key(timestamp)
-        written = timestamp
-        yield row_key(key, item, entry), encode_row(written, PUT, content)
-        if entry >= log_low:
-            request_id = number.to_bytes(8, "big") + entry.to_bytes(8, "big")
-            value = Value(life, written, [request_id], bytes((PUT,)), [item], [content])
-            yield log_key(key, entry), encode_record(record_of(ballot, value))
     meta = TimelineMeta(chosen=items, floor=log_low - 1, log_low=log_low, log_split=items + 1)
-    meta.checked, meta.ballot, meta.origin, meta.stamp = meta.chosen, ballot, life, 0  # the ids have no stamps
+    meta.checked, meta.ballot, meta.origin, meta.stamp = meta.chosen, ballot, ballot[1], 0  # the ids have no stamps
     yield meta_key(key), meta.encode()

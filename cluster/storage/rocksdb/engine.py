@@ -21,11 +21,6 @@ from typing import Any, Protocol, cast
 
 from rocksdict import (
     AccessType,
-    BlockBasedIndexType,
-    BlockBasedOptions,
-    Cache,
-    DBCompressionType,
-    DBRecoveryMode,
     Options,
     Rdict,
     ReadOptions,
@@ -44,6 +39,7 @@ from .block_loader import BlockLoader
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
+from .options import block_cache, database_options, secondary_options
 from .tree_shape import MEMTABLES, TreeShape
 from .wal_recovery import cut_log, require_flushed
 
@@ -59,10 +55,8 @@ _SYSTEM_ERROR = re.compile(r"IO error|os error|Too many open files|No space left
 _MAX_SKIPPED = 64  # deleted rows in sequence, after which a reverse scan gives up
 _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
 _SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its background work was cancelled
-_SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cache has enough slots for these
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
-_RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
 
 
 class EngineDamaged(EngineFailed):
@@ -123,46 +117,9 @@ class RocksEngine:
     def _open(self, folder: Path, create: bool, cache_mb: int, write_buffer_mb: int, replica: int) -> None:
         with _as_transient(f"can't open the database in {folder}"):
             flushed = _prepare(folder, create=create)
-        options = Options(raw_mode=True)
+        shape, cache = TreeShape.usual(write_buffer_mb << 20, replica), block_cache(cache_mb)
+        options = database_options(shape, cache)
         options.create_if_missing(create)
-        options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
-        options.set_paranoid_checks(True)
-        shape = TreeShape.usual(write_buffer_mb << 20, replica)
-        options.set_write_buffer_size(shape.buffer_bytes // MEMTABLES)
-        options.set_min_write_buffer_number_to_merge(MEMTABLES)
-        options.set_max_write_buffer_number(3 * MEMTABLES)
-        options.set_max_total_wal_size(4 * (write_buffer_mb << 20))
-        # A lookup searches all memtables. Most requested rows are in none of them, which a filter detects at a
-        # twentieth of the cost: these searches were half the cost of a timeline's first entry.
-        options.set_memtable_whole_key_filtering(True)
-        options.set_memtable_prefix_bloom_ratio(0.1)
-        options.set_compression_type(DBCompressionType.lz4())
-        options.set_max_background_jobs(2)
-        options.set_level_zero_file_num_compaction_trigger(shape.files_to_merge)
-        options.set_max_bytes_for_level_base(shape.top_bytes)
-        options.set_level_zero_slowdown_writes_trigger(shape.files_that_slow)
-        options.set_level_zero_stop_writes_trigger(shape.files_that_stop)
-        options.set_keep_log_file_num(2)
-        options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
-        options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
-        options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
-        options.set_max_open_files(512)
-        # Sinks, rejoins and backups pass through the files in order, but with a scan for each timeline, so RocksDB does
-        # not read ahead for them. The kernel does, unless it is told that all reads are random.
-        options.set_advise_random_on_open(False)
-        # Else a new file goes to the disk all at once, and flushes of the log wait behind it for a tenth of a second.
-        options.set_bytes_per_sync(1 << 20)
-        # RocksDB's own compaction of files with many deletions stays off. It ignores the cost: a small file that also
-        # has writes to scattered timelines takes the whole last level with it. `garbage.py` weighs cost and gain.
-        # The usual cache has up to 64 shards, and keeps no block that is larger than one. A seek reads the block of the
-        # next row, so each scan near a large value would read that value anew.
-        cache = Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES)
-        table = _table_options(cache)
-        table.set_bloom_filter(10, False)
-        # In pieces: the whole filter of a large file does not fit into a shard of the cache, and would be read anew for
-        # each key, which takes a hundred times as long.
-        table.set_partition_filters(True)
-        options.set_block_based_table_factory(table)
         try:
             self._db = _open_database(folder, options)
         except Exception as error:  # rocksdict raises plain Exception
@@ -181,7 +138,7 @@ class RocksEngine:
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
         self.space = EngineSpace(folder, self._db, self._refusal, shape)
-        self.loader = BlockLoader(folder, self._db, partial(_secondary_options, cache))
+        self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
 
@@ -470,31 +427,6 @@ def _as_transient(what: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise EngineFailed(f"{what}: {error}") from None
-
-
-def _table_options(cache: Cache) -> BlockBasedOptions:
-    """Return the options of table files, without Bloom filters."""
-    table = BlockBasedOptions()
-    table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
-    table.set_block_cache(cache)
-    table.set_block_size(8 << 10)
-    table.set_cache_index_and_filter_blocks(True)
-    table.set_index_type(BlockBasedIndexType.two_level_index_search())
-    table.set_pin_top_level_index_and_filter(True)
-    return table
-
-
-def _secondary_options(cache: Cache) -> Options:
-    """Return the options of the secondary instance of `block_loader.py`."""
-    options = Options(raw_mode=True)
-    options.set_max_open_files(256)
-    options.set_advise_random_on_open(False)
-    options.set_skip_stats_update_on_db_open(True)
-    options.set_stats_dump_period_sec(0)
-    options.set_keep_log_file_num(1)
-    options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
-    options.set_block_based_table_factory(_table_options(cache))
-    return options
 
 
 def _open_database(folder: Path, options: Options) -> Rdict:
