@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from timetier.actors.client.connection import connect_async
+from timetier.actors.runtime.ray_session import connect_ray
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 from timetier.jobs.bench.data import Dataset
@@ -14,6 +16,7 @@ from timetier.jobs.bench.run import TimeTierSubject
 
 from ..harness.nodes import open_store
 from ..harness.sink_runs import until_it_answers
+from ..systems.worker import PREFILLED_NAMESPACE, TimeTierClient
 from .shape import TABLE
 
 POOLS = (8, 24, 64)
@@ -45,6 +48,8 @@ class DiskClient:
 async def open_client(system: str, where: dict[str, Any], seed: int) -> DiskClient:
     """Connect to a system. `where` may have `one_caller`. The packages of the others may be missing."""
     one_caller = where.pop("one_caller", False)
+    if "engine" in where:
+        return await _open_on_ray(where, seed, is_running=one_caller)
     if system in ("timetier", "earlier"):
         store = open_store(Path(where["folder"]), Config.from_json(where["config"]))
         await until_it_answers(store, TABLE)
@@ -57,6 +62,18 @@ async def open_client(system: str, where: dict[str, Any], seed: int) -> DiskClie
             redis.load_dump()
         return DiskClient({name: RedisTimelines(redis.apis[name]) for name in ("asyncio", "threads")}, redis.close)
     return await _open_postgres(where, (1,) if one_caller else POOLS)
+
+
+async def _open_on_ray(where: dict[str, Any], seed: int, *, is_running: bool) -> DiskClient:
+    folder, info = Path(where["folder"]), {}
+    if is_running:
+        connect_ray(data_dir=folder)
+    else:
+        starter = await TimeTierClient.open(folder, seed, where["engine"], where["cache_mb"])
+        info = starter.info
+        await starter.close()
+    store = await connect_async(namespace=PREFILLED_NAMESPACE)
+    return DiskClient({"asyncio": TimeTierTimelines(store.table(TABLE))}, store.close, store, info=info)
 
 
 async def _open_postgres(where: dict[str, Any], pools: tuple[int, ...]) -> DiskClient:

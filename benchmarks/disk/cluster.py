@@ -1,17 +1,21 @@
-"""TimeTier as a `System`: its nodes without Ray, on a copy of prepared folders."""
+"""TimeTier as a `System`: its nodes on a copy of prepared folders, without Ray or with it."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-from timetier.cluster.config.model import Config
+from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 
 from ..harness.nodes import NodeProcesses
 from ..harness.processes import StartError
 from ..harness.slow_disk import SlowDisk
+from ..systems.servers import TimeTier
 from .template import copy_cluster
 
 
@@ -24,7 +28,6 @@ class PreparedCluster:
         self._earlier = earlier
         self.client: dict[str, Any] = {}
         self._kept, self._config, self._disk = kept, config, disk
-        self._pids: dict[str, int] = {}
         self._started = contextlib.ExitStack()
 
     def why_missing(self) -> str | None:
@@ -38,20 +41,32 @@ class PreparedCluster:
             of_clients = ["env", f"PYTHONPATH={folder}"]
             of_nodes += [*of_clients, "env", f"--chdir={self._earlier}"]
         try:
-            self._pids = self._started.enter_context(NodeProcesses(folder, self._config, prefix=of_nodes)).pids
+            self.nodes = self._started.enter_context(NodeProcesses(folder, self._config, prefix=of_nodes))
         except RuntimeError as error:
             raise StartError(f"a node does not start on a copy of {self._kept}: {_last_lines(folder)}") from error
         self.client = {"folder": str(folder), "config": self._config.to_json(), "prefix": of_clients}
 
     def parts(self, info: Mapping[str, Any]) -> dict[str, list[int]]:
         tiers = ("storage", "cache", "cold")
-        return {tier: [pid for name, pid in self._pids.items() if name.startswith(tier)] for tier in tiers}
+        return {tier: [pid for name, pid in self.nodes.pids.items() if name.startswith(tier)] for tier in tiers}
 
     def data_pids(self, info: Mapping[str, Any]) -> list[int]:
         return self.parts(info)["storage"]
 
     def stop(self) -> None:
         self._started.close()
+
+
+class ClusterOnRay(TimeTier):
+    """The default configuration, in a Ray of its own on one slow disk. `kept`: a `prefilled_cluster`."""
+
+    def __init__(self, kept: Path, disk: SlowDisk) -> None:
+        super().__init__(engine=kept / "storage-0-0" / ENGINE_FOLDER, cache_mb=load_config(None).cache.budget_mb)
+        self._disk = disk
+
+    def start(self, folder: Path) -> None:
+        with mock.patch.dict(os.environ, self._disk.environment):
+            super().start(folder)
 
 
 def _last_lines(folder: Path) -> str:

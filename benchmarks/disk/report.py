@@ -22,6 +22,7 @@ from .shape import DISKS, WORKLOADS
 
 SYSTEMS = ("timetier", "earlier", "postgres", "redis")
 TITLES = {**servers.TITLES, "earlier": "earlier TimeTier"}
+WARM_SHARE = 0.9  # of the warm rate
 
 Slice = Mapping[str, Any]
 
@@ -97,28 +98,39 @@ def _about(report: Report) -> str:
         f"caches of {caches:,} MiB, {caches / max(1, report['data_mb']):.0%} of that, but Redis holds everything",
         f"the cloud disk adds {cloud['read_us'] / 1e3:g} ms to a read, and {cloud['flush_us'] / 1e3:g} ms to a flush",
     ]
+    if report["plan"].get("on_ray"):
+        lines.append("TimeTier runs on Ray, and has its default caches instead")
     if "files_by_level" in report:
         levels = ", ".join(f"{files} in level {level}" for level, files in report["files_by_level"].items())
         lines.append(f"files of a storage node: {levels}")
     return "\n".join(lines)
 
 
-def seconds_until_warm(steps_s: Sequence[float]) -> float:
-    """Return when the first of equal steps began that had nine tenths of the rate of the last third."""
-    warm_s = float(np.median(steps_s[2 * len(steps_s) // 3 :]))
-    return sum(takewhile(lambda seconds: 0.9 * seconds > warm_s, steps_s))
+def warm_seconds(steps_s: Sequence[float]) -> float:
+    """Return how long one of equal steps took in their last third."""
+    return float(np.median(steps_s[2 * len(steps_s) // 3 :]))
+
+
+def _recovery(steps_s: Sequence[float], warm_s: float, calls: int) -> list[str]:
+    """Return the first and the last rate, and when the first step began that had nearly the warm rate."""
+    slow = list(takewhile(lambda seconds: WARM_SHARE * seconds > warm_s, steps_s))
+    rates = [f"{calls / seconds:,.0f}" for seconds in (steps_s[0], steps_s[-1])]
+    return [*rates, f"{'over ' * (len(slow) == len(steps_s))}{sum(slow):,.0f}"]
 
 
 def _starts(report: Report) -> str:
+    calls = report["plan"]["owners"]
     cells = [
         [
             TITLES[name],
-            *(f"{report['plan']['owners'] / seconds:,.0f}" for seconds in (steps_s[0], steps_s[-1])),
-            f"{seconds_until_warm(steps_s):,.0f}",
+            *_recovery(steps_s, warm_seconds(steps_s), calls),
             *(f"{report[size][name]:,}" for size in ("memory_mb", "files_mb", "disk_cache_mb")),
         ]
         for name, steps_s in report["warming_s"].items()
     ]
+    if restarted := report.get("after_restart_s"):
+        warm_s = warm_seconds(report["warming_s"]["timetier"])
+        cells.append(["TimeTier's cache node alone", *_recovery(restarted, warm_s, calls), "", "", ""])
     rates = ["first calls a second", "last", "seconds to 90 %"]
     return table_of(["system", *rates, "memory of all servers", "files", "disk cache"], cells)
 

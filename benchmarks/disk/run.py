@@ -5,7 +5,7 @@
 TimeTier, PostgreSQL and Redis start on copies of prepared files, each on a disk whose speed can be set. Each is timed
 from its cold start until it is warm. For each mix, the fastest way of calling each system on each disk is chosen. In
 each round, every system then runs a slice on every disk, in random order, while a second client reads cached pages.
-README.md has the details.
+Last, TimeTier's cache node is restarted. README.md has the details.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from ..harness.slow_disk import SlowDisk
 from ..systems.running import RunningSystem, WorkerProcess
 from ..systems.servers import Postgres, Redis, System, versions
 from . import template
-from .cluster import PreparedCluster
-from .report import SYSTEMS, latencies_within, summary, text
+from .cluster import ClusterOnRay, PreparedCluster
+from .report import SYSTEMS, WARM_SHARE, latencies_within, summary, text, warm_seconds
 from .shape import DISKS, PROBED, WORKLOADS, Caches, History, config_for
 
 _WORKER = "benchmarks.disk.worker"
@@ -39,6 +39,7 @@ _OURS = ("timetier", "earlier")
 _DEFAULTS = {"owners": 20_000, "seconds": 2.0, "repeats": 7, "warm": 30}
 _QUICK = {"owners": 200, "seconds": 0.2, "repeats": 1, "warm": 2}
 _SETTLE_SHARE, _TRIAL_SHARE = 0.6, 0.4  # of a slice: unmeasured before it, since nodes adapt to a disk; to try an API
+_PEER_CALLS, _PEER_STEPS = 600_000, 3  # are enough for the others: one call an owner fills PostgreSQL's buffers
 _CALL_S = 3_600.0  # includes the warm-up on a slow machine
 _REDIS_BYTES_A_BYTE = 1.2  # of its memory, for the keys and values of the items
 _POSTGRES = {
@@ -62,6 +63,8 @@ class Plan:
     seed: int
     warm: int
     earlier: str | None = None
+    prefilled: bool = False
+    on_ray: bool = False
 
 
 @dataclass(frozen=True)
@@ -132,13 +135,29 @@ class DiskRun:
         files = {name: folder_size(self._folder / name, ()).nbytes >> 20 for name in self._contenders}
         caches = {name: contender.call("disk_cache_bytes") >> 20 for name, contender in self._contenders.items()}
         sizes = {"memory_mb": memory, "files_mb": files, "disk_cache_mb": caches}
+        if "timetier" in warming:
+            self._report["after_restart_s"] = self._restart_cache(warm_seconds(warming["timetier"]))
         return {**self._report, **sizes, "warming_s": warming, "slices": slices, **summary(slices)}
 
     def _warm(self, name: str) -> list[float]:
         """Run the first mix on the plain disk, in steps of one call an owner. Return the seconds of each."""
         progress(f"warming {name}")
         plan, call = self._plan, self._contenders[name].call
-        return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(plan.warm)]
+        steps = plan.warm if name in _OURS else min(plan.warm, max(_PEER_STEPS, _PEER_CALLS // plan.owners))
+        return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(steps)]
+
+    def _restart_cache(self, warm_s: float) -> list[float]:
+        """The same after a restart of the cache node alone, until a step is nearly as quick as before."""
+        plan, contender = self._plan, self._contenders["timetier"]
+        if not isinstance(cluster := contender.running.system, PreparedCluster):
+            return []
+        progress("restarting the cache node")
+        contender.disk.delay(DISKS["plain"])
+        cluster.nodes.restart("cache-0-0")
+        steps_s: list[float] = []
+        while len(steps_s) < plan.warm and not (steps_s and WARM_SHARE * steps_s[-1] <= warm_s):
+            steps_s.append(contender.call("run_calls", workload=plan.workloads[0], calls=plan.owners))
+        return steps_s
 
     def _why_missing(self, name: str) -> str | None:
         if name in _OURS:
@@ -153,8 +172,10 @@ class DiskRun:
     def _prepared(self, name: str, disk: SlowDisk) -> System:
         data = self._data
         if name in _OURS:
-            kept = template.cluster(self._kept, data)
+            kept = (template.prefilled_cluster if self._plan.prefilled else template.cluster)(self._kept, data)
             self._report["files_by_level"] = template.files_by_level(kept)
+            if self._plan.on_ray and name == "timetier":
+                return ClusterOnRay(kept, disk)
             earlier = Path(self._plan.earlier) if name == "earlier" and self._plan.earlier else None
             return PreparedCluster(kept, config_for(data), disk, earlier)
         if name == "redis":
@@ -176,7 +197,7 @@ class DiskRun:
         contender = self._contenders[system.name] = _Contender(running, disk, prober)
         if wrong := contender.call("check"):
             raise StartError(f"{system.title} returned {wrong} items or pages that had not been written")
-        if system.name == "timetier" and not contender.call("cold_reads"):
+        if system.name == "timetier" and not self._plan.prefilled and not contender.call("cold_reads"):
             raise StartError("the oldest items have not sunk: remove the prepared data")
         if system.name != "redis" and not disk.counts().reads:
             raise StartError(f"the reads of {system.title} bypass the slow disk")
@@ -249,6 +270,8 @@ class DiskRun:
     type=click.Path(exists=True, file_okay=False, resolve_path=True),
     help="A checkout of an earlier release with its C modules built, to run beside this one.",
 )
+@click.option("--prefilled", is_flag=True, help="Write TimeTier's files directly, which is quick. Nothing sinks.")
+@click.option("--on-ray", is_flag=True, help="Run TimeTier on Ray with its default configuration. Implies --prefilled.")
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Of the calls, and their order.")
 @output_options()
 def main(output: Output, quick: bool, kept: Path | None, folder: Path | None, **given: Any) -> None:
@@ -256,7 +279,7 @@ def main(output: Output, quick: bool, kept: Path | None, folder: Path | None, **
     chosen = chosen_options({**(_QUICK if quick else _DEFAULTS), **everything}, given)
     for name, known in everything.items():
         chosen[name] = [one for one in known if one in chosen[name]]
-    plan = Plan(**chosen)
+    plan = Plan(**{**chosen, "prefilled": given["prefilled"] or given["on_ray"]})
 
     def measure() -> Report:
         spinners = Spinners()

@@ -23,7 +23,8 @@ from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.jobs.bench.run import TimeTierSubject
 
 from ..harness.command import progress, temporary_folder
-from ..harness.nodes import NodeProcesses, open_store
+from ..harness.nodes import NodeProcesses, open_store, topology_in
+from ..harness.prefill import fill
 from ..harness.processes import StartError
 from ..harness.retries import RetryingStore
 from ..harness.sink_runs import run_sink, until_evicted, until_it_answers
@@ -45,6 +46,11 @@ _POLL_S = 1.0
 def cluster(folder: Path, data: History) -> Path:
     """Return a folder with the folders of all nodes. Raises StartError, and the errors of the store."""
     return _kept(folder, "timetier", data, _write_cluster)
+
+
+def prefilled_cluster(folder: Path, data: History) -> Path:
+    """The same with rows that are written directly, in a fiftieth of the time: compacted, and none of them sunk."""
+    return _kept(folder, "prefilled", data, _prefill)
 
 
 def postgres(folder: Path, data: History, scratch: Path | None) -> Path:
@@ -116,6 +122,18 @@ def _write_cluster(folder: Path, data: History) -> None:
         deadline = time.monotonic() + _UPKEEP_S
         for engine in folder.glob(f"storage-*/{ENGINE_FOLDER}"):
             _until_visited(engine, deadline)
+    _note_levels(folder)
+
+
+def _prefill(folder: Path, data: History) -> None:
+    shutil.rmtree(folder)
+    folder.mkdir()
+    config = config_for(data)
+    fill(folder, topology_in(folder, config), config, TABLE, data, replicas=config.storage.replicas)
+    _note_levels(folder)
+
+
+def _note_levels(folder: Path) -> None:
     with _opened(folder / "storage-0-0" / ENGINE_FOLDER) as database:
         levels = collections.Counter(file["level"] for file in database.live_files())
     (folder / _TREE_FILE).write_text(json.dumps(dict(sorted(levels.items()))))

@@ -43,7 +43,8 @@ class SlowDisk:
     def __init__(self, folder: Path) -> None:
         """Open a disk that this or another process has created."""
         self.folder = folder
-        self.prefix = ["env", f"LD_PRELOAD={folder / _LIBRARY}", f"SLOW_DISK={folder / _SHARED}"]
+        self.environment = {"LD_PRELOAD": str(folder / _LIBRARY), "SLOW_DISK": str(folder / _SHARED)}
+        self.prefix = ["env", *map("=".join, self.environment.items())]
         with (folder / _SHARED).open("r+b") as file:
             self._shared = mmap.mmap(file.fileno(), 0)
 

@@ -119,7 +119,15 @@ def test_a_small_run_measures_each_system_that_is_installed_and_the_next_uses_it
     assert list(rows) == [(mix, disk, name) for mix in WORKLOADS for disk in DISKS for name in measured]
     assert all(row["per_s"]["median"] > 0 and row["cached_reads"] > 0 for row in rows.values())
     assert "blocks read" in text(report) and "writing" in report["stderr"]
+    assert report["after_restart_s"] and "cache node alone" in text(report)
 
     # This one checks its items too, so it would fail if the first run's writes had reached the kept files.
     again = quick_report("disk", "--template", str(tmp_path), "--system", "timetier", "--workload", "pages")
     assert "writing" not in again["stderr"] and len(again["figures"]) == len(DISKS)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_a_small_run_on_ray_reads_prefilled_files_through_the_slow_disk() -> None:
+    rows = quick_report("disk", "--on-ray", "--system", "timetier", "--workload", "items")["figures"]
+    assert [row["disk"] for row in rows if row["per_s"]["median"] and row["cached_reads"]] == list(DISKS)
