@@ -143,6 +143,22 @@ def test_a_gateway_reads_from_it_too(tmp_path: Path) -> None:
     play(tmp_path, steps)
 
 
+def test_a_hot_page_that_keeps_changing_does_not_push_the_others_from_the_disk(tmp_path: Path) -> None:
+    async def steps(world: World) -> None:
+        await world.warm()
+        for owner in OWNERS[20:50]:
+            await world.table.timeline(owner)
+            await world.table.timeline("hot")
+        stored = []
+        world.disk.put = lambda timeline, *_: stored.append(timeline)
+        for owner in ["hot"] * 5 + [OWNERS[15]]:
+            version = await world.table.put(owner, NOW_US + 3, b"new")
+            assert (await world.table.timeline(owner)).version == version
+        assert set(stored) == {timeline_key(b"t", OWNERS[15].encode(), world.tiers.store.buckets)}
+
+    play(tmp_path, steps, memory=20_000)
+
+
 def test_a_store_that_fits_memory_writes_no_file_and_a_proof_brings_new_items(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         await world.warm()
