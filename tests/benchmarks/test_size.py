@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.benchmark_run import quick_report
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.benchmarks.size import text
+from timetier.benchmarks.size.run import text
 
 pytestmark = pytest.mark.long
 
@@ -20,3 +20,5 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert all(figures["storage_memory_mb"] > 10 and figures["storage_disk_mb"] > 0 for figures in phases.values())
     assert phases["mix"]["calls_per_s"] > 0 and phases["sink"]["rows"] > 0
     assert text(report).count("2,000 items") == len(phases)
+    assert all(cost["now"] > 0 for cost in report["costs"].values()) and "rejoin_s_a_gb" in text(report)
+    assert report["large"][0]["rejoin_s"] > 0

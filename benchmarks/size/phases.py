@@ -1,7 +1,5 @@
 """Measures whether time, memory or disk grow faster than the data.
 
-    python -m benchmarks.size [--json] [--quick] [--items N]...
-
 For each number of items, a new cluster with the default configuration runs in a Ray of its own:
 
 1. *load*: each owner gets 100 items of 100 bytes of text, in four passes over all owners; a call has 2,000 items;
@@ -23,7 +21,6 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import click
 from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.client.store import AsyncStore
@@ -33,11 +30,11 @@ from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.run import TimeTierSubject
 from timetier.jobs.bench.workloads import WORKLOADS, Bench
 
-from .harness.command import Output, Report, output_options, progress
-from .harness.posts import disk_bytes, post
-from .harness.processes import peak_memory_bytes, reset_peak_memory
-from .harness.rejoins import WAIT_S, node_statuses, rejoin
-from .harness.sink_runs import run_sink, until_evicted
+from ..harness.command import Report, progress
+from ..harness.posts import disk_bytes, post
+from ..harness.processes import peak_memory_bytes, reset_peak_memory
+from ..harness.rejoins import WAIT_S, node_statuses, rejoin
+from ..harness.sink_runs import run_sink, until_evicted
 
 NAMESPACE = "timetier-size"
 TABLE = "posts"
@@ -169,39 +166,15 @@ def _line(phase: str, items: int, figures: dict[str, float]) -> str:
     return f"{phase:<8}{items:>12,} items {speed:>15}   MB of memory: {memory}; of disk: {disk}"
 
 
-def text(report: Report) -> str:
-    """Format the report."""
-    runs = report["runs"]
+def text(runs: list[Report]) -> str:
+    """Format the results of `measure`."""
     return "\n".join(_line(phase, run["items"], run["phases"][phase]) for phase in runs[0]["phases"] for run in runs)
 
 
-@click.command()
-@click.option("--quick", is_flag=True, help="A smoke test: few items and buckets, one cold node.")
-@click.option(
-    "--items",
-    "sizes",
-    type=click.IntRange(PER_OWNER),
-    multiple=True,
-    default=(5_000_000, 50_000_000),
-    show_default=True,
-    help="Items of a cluster; repeat it for several. A million need about 0.5 GB in the temporary folder.",
-)
-@output_options()
-def main(output: Output, quick: bool, sizes: tuple[int, ...]) -> None:
-    """Load, read, sink, rejoin and restart clusters of several sizes."""
+def measure(items: int, quick: bool) -> Report:
+    """Run all phases on a new cluster."""
     config = load_config(None)
     if quick:
         config = config.model_copy(update={"buckets": 64, "cold": config.cold.model_copy(update={"replicas": 1})})
-
-    def measure() -> Report:
-        runs = []
-        for items in (2_000,) if quick else sizes:
-            with running_cluster(config, namespace=NAMESPACE, num_cpus=2, timeout_s=WAIT_S) as folder:
-                runs.append(asyncio.run(_measure(config, folder, items, 0.3 if quick else 10.0)))
-        return {"runs": runs}
-
-    output.run("size", measure, text)
-
-
-if __name__ == "__main__":
-    main()
+    with running_cluster(config, namespace=NAMESPACE, num_cpus=2, timeout_s=WAIT_S) as folder:
+        return asyncio.run(_measure(config, folder, items, 0.3 if quick else 10.0))

@@ -1,0 +1,5 @@
+"""`python -m benchmarks.size`."""
+
+from .run import main
+
+main()

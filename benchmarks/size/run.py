@@ -1,0 +1,132 @@
+"""Measures what grows with the size of a storage group.
+
+    python -m benchmarks.size [--part NAME]... [--earlier CHECKOUT] [--json] [--quick]
+
+`phases` takes whole clusters on Ray through a load, the mix, a sink, a rejoin and a restart. `large` wipes a large
+replica while clients call. The other parts measure one cost each, and `--earlier` pairs them with another release.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+from timetier.jobs.commands.common import table_of
+
+from ..harness.command import Output, Report, output_options, progress, temporary_folder
+from ..harness.processes import ROOT, WorkerError
+from . import phases
+
+
+class _Part(NamedTuple):
+    """A function that takes a folder and a size, and returns figures."""
+
+    module: str
+    function: str
+    size: float
+    quick_size: float
+
+
+_COSTS = {
+    "rejoin": _Part("rejoin", "measure", 8_000, 100),
+    "sink": _Part("daily_sink", "measure", 2_000, 100),
+    "move": _Part("move", "measure", 4_000, 100),
+    "files": _Part("many_files", "bytes_for_a_get", 100, 1),
+    "backups": _Part("backups", "measure", 2_000, 200),
+}
+_PARTS = (*_COSTS, "large", "phases")
+
+
+def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
+    """Run a part. An earlier release gets this folder's modules, on top of its own harness. Raises WorkerError."""
+    with temporary_folder("size") as folder, temporary_folder("code") as code:
+        if earlier is not None:
+            (code / "timetier").symlink_to(earlier)
+            shutil.copytree(earlier / "benchmarks", code / "benchmarks")
+            shutil.copytree(Path(__file__).parent, code / "benchmarks" / "size", dirs_exist_ok=True)
+        size = json.dumps(part.quick_size if quick else part.size)
+        command = [sys.executable, "-m", "benchmarks.size.part", part.module, part.function, str(folder), size]
+        environment = {**os.environ, "PYTHONPATH": str(code)} if earlier else None
+        ended = subprocess.run(
+            command, cwd=code if earlier else ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=False
+        )
+    if ended.returncode:
+        raise WorkerError(f"{part.module} has failed")
+    line = ended.stdout.splitlines()[-1]
+    progress(f"{'earlier: ' if earlier else ''}{line}")
+    figures: dict[str, float] = json.loads(line)
+    return figures
+
+
+def _costs(part: _Part, quick: bool, earlier: Path | None, rounds: int) -> dict[str, dict[str, float]]:
+    """Return the medians of each figure: of this release, of the earlier one, and of their ratio in a round."""
+    pairs = [(_figures(part, quick), _figures(part, quick, earlier) if earlier else {}) for _ in range(rounds)]
+    found = {name: {"now": statistics.median(now[name] for now, _ in pairs)} for name in pairs[0][0]}
+    for name in found.keys() & pairs[0][1].keys():
+        found[name]["earlier"] = statistics.median(then[name] for _, then in pairs)
+        found[name]["ratio"] = statistics.median(now[name] / then[name] for now, then in pairs)
+    return found
+
+
+def text(report: Report) -> str:
+    """Format the report."""
+    tables = []
+    if costs := report.get("costs"):
+        columns = ["now", "earlier", "ratio"]
+        rows = [[name, *(f"{one[of]:,.2f}" if of in one else "-" for of in columns)] for name, one in costs.items()]
+        tables.append(table_of(["CPU of all processes, or bytes", *columns], rows))
+    if large := report.get("large"):
+        header, *rows = ([name, *(f"{one[name]:,.1f}" for one in large)] for name in large[0])
+        tables.append(table_of(header, rows))
+    if report["runs"]:
+        tables.append(phases.text(report["runs"]))
+    return "\n\n".join(tables)
+
+
+@click.command(help=__doc__)
+@click.option("--quick", is_flag=True, help="A smoke test with few items.")
+@click.option("--part", "parts", type=click.Choice(_PARTS), multiple=True, default=_PARTS, help="Only this; repeat it.")
+@click.option("--rounds", type=click.IntRange(1), default=1, show_default=True, help="Of each cost.")
+@click.option(
+    "--earlier",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="A checkout of an earlier release with its C modules built.",
+)
+@click.option(
+    "--gb",
+    type=click.FloatRange(0.01),
+    multiple=True,
+    default=(1, 10),
+    show_default=True,
+    help="Of a replica in `large`; repeat it. The temporary folder needs three times as much.",
+)
+@click.option(
+    "--items",
+    type=click.IntRange(phases.PER_OWNER),
+    multiple=True,
+    default=(5_000_000, 50_000_000),
+    show_default=True,
+    help="Of a cluster in `phases`; repeat it. A million need about 0.5 GB in the temporary folder.",
+)
+@output_options()
+def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earlier: Path | None, **sizes: Any) -> None:
+    def measure() -> Report:
+        report: Report = {"costs": {}, "large": [], "runs": []}
+        for name in parts:
+            if name == "phases":
+                report["runs"] = [phases.measure(items, quick) for items in ((2_000,) if quick else sizes["items"])]
+            elif name == "large":
+                large = [_Part("rejoin", "measure_beside_clients", gb, 0.01) for gb in sizes["gb"]]
+                report["large"] = [_figures(part, quick) for part in (large[:1] if quick else large)]
+            else:
+                report["costs"] |= _costs(_COSTS[name], quick, earlier, rounds)
+        return report
+
+    output.run("size", measure, text)
