@@ -11,6 +11,8 @@ from typing import Protocol
 
 from ...errors import Unavailable
 
+Seek = Callable[[bytes], Iterator[tuple[bytes, bytes]]]
+
 
 class EngineFailed(Unavailable):
     """A write or flush failed, or data that was read is damaged: what this process considers stored may be lost."""
@@ -46,6 +48,12 @@ class Engine(Protocol):
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows with low <= key < high, as of this moment. Commits what is pending first."""
+
+    def seeker(self, high: bytes) -> Seek:
+        """Return a function that does `scan` from a key up to `high`, at a fraction of the cost.
+
+        Each call ends the scan before it. Write none of these rows while it is in use.
+        """
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `scan`, for rows that are not needed again soon: they displace nothing in a cache."""

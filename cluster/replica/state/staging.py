@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
-from .engine import Engine
+from .engine import Engine, Seek
 from .replica_state import ReplicaState
 from .row_kinds import REDIRECT, STAGED
 from .rows import prefix_end
@@ -84,6 +84,9 @@ class RedirectedEngine:
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[Row]:
         scans = self._scans(lambda start, end: self._engine.scan(start, end, reverse=reverse), low, high)
         return chain.from_iterable(reversed(scans) if reverse else scans)
+
+    def seeker(self, high: bytes) -> Seek:
+        return lambda low: self.scan(low, high)
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[Row]:
         return chain.from_iterable(self._scans(self._engine.scan_once, low, high))

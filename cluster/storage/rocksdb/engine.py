@@ -30,7 +30,7 @@ from rocksdict import (
 
 from ...errors import Corrupt
 from ...identity.folder_identity import Refused
-from ...replica.state.engine import Engine
+from ...replica.state.engine import Engine, Seek
 from ...replica.state.engine import EngineFailed as EngineFailed
 from ...support.durable_file import make_folder_durably, sync_folder, write_durably
 from ...support.own_folder import is_at
@@ -240,6 +240,13 @@ class RocksEngine:
             bounds.set_max_skippable_internal_keys(_MAX_SKIPPED)
             return self._down(self._db.items(backwards=True, read_opt=bounds), low, high, bounds)
         return _up(self._db.iter(bounds), low, high, bounds)
+
+    def seeker(self, high: bytes) -> Seek:
+        self.commit()
+        bounds = ReadOptions()
+        bounds.set_iterate_upper_bound(high)
+        rows = self._db.iter(bounds)
+        return lambda low: _up(rows, low, high, bounds)
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.commit()

@@ -28,6 +28,9 @@ class BatchingEngine:
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         raise NotImplementedError
 
+    def seeker(self, high: bytes) -> Callable[[bytes], Iterator[tuple[bytes, bytes]]]:
+        return lambda low: self.scan(low, high)
+
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.scan(low, high)
 
