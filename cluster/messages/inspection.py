@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..placement.cold_rebalancing import BY_THE_MAP
 from ..timelines.erasures import Erasures
 from .base import Ballot, Message, Part
+
+SINK_TURNS = Gate(4)  # scheduled runs of the sink take the buckets in turns, unless space is scarce
 
 # Details of a timeline's rows to return.
 NO_ROWS = 0
@@ -194,12 +199,14 @@ class AskSpace(Message):
 class SpaceUsed(Message):
     """Response to `AskSpace`. `nbytes`: as `du` counts. `data_bytes`: of these, rows or blocks, alive or not.
 
-    `journal_bytes`: rows that record for peers which timelines have changed.
+    `journal_bytes`: rows that record for peers which timelines have changed. `is_scarce`: a storage node's disk is
+    filling up.
     """
 
     nbytes: int
     data_bytes: int
     journal_bytes: int = 0
+    is_scarce: Annotated[bool, SINK_TURNS] = False
 
 
 class AskCachedAges(Message):
