@@ -25,7 +25,7 @@ import pyarrow as pa
 from ..errors import Corrupt, InvalidRequest
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
 from ..messages import DELETE, LASTING_JUMPS, PUT, TimelineState
-from ..placement.topology import TablePolicy, Topology
+from ..placement.topology import WITHOUT_CHUNKS, TablePolicy, Topology
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
 from ..timelines.erasures import Erasure
 from .target import BackupFile
@@ -100,6 +100,7 @@ class Manifest(msgspec.Struct, frozen=True):
     `cold`: `COPIED` or `REFERENCED`. `tables`, `default_table`: policies of the cluster when the backup was taken.
     `map_checksum`: of the cluster's map from buckets to groups. `first_cold_groups`: see `Topology`; 0: `cold_groups`;
     `RENUMBERED` unless `has_plain_groups`. `expected_us`: the time that the cluster expected, if its clocks had jumped.
+    `without_chunks`: set if its cold files are known to have no chunks (`sink/chunk_search.py`).
     """
 
     format: int
@@ -127,6 +128,7 @@ class Manifest(msgspec.Struct, frozen=True):
     cold_bytes: int
     first_cold_groups: int = 0
     expected_us: Annotated[int | msgspec.UnsetType, LASTING_JUMPS] = msgspec.UNSET  # left out: see `restore_name`
+    without_chunks: Annotated[bool | msgspec.UnsetType, WITHOUT_CHUNKS] = msgspec.UNSET
 
     @property
     def cold_shape(self) -> tuple[int, int, str]:

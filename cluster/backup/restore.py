@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from ..carriers.base import CallError, Carrier
+from ..client.chunk_notes import FOUND, write_notes
 from ..client.restore_record import distrust_versions_request, trust_versions_request
 from ..client.transport.reads_and_writes import WriteRequest, write
 from ..config import defaults
@@ -44,13 +45,15 @@ from ..messages import (
 )
 from ..placement.rebalancing import Rebalancing
 from ..placement.topology import BEGINNING, COPYING, TablePolicy
+from ..replica.queries.chunk_search import has_chunks
 from ..replica.upkeep.restores import DIGEST_BYTES, BucketDigest
 from ..scaling.placement_log import read_rebalancing
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..sink.chunk_search import BLOCKS, ROWS
 from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
-from ..sink.run_record import compare_all_next
+from ..sink.run_record import Fenced, compare_all_next
 from ..sink.settings import SinkSettings
 from .cold_files import ColdTier, RateLimiter, rate_limiter
 from .data_time import time_to_expect, warning_of
@@ -194,6 +197,7 @@ class _RestoreRun:
         self.held: dict[int, BucketContents] = {}
         self.waiting: dict[int, list[TimelineState]] = {}  # by storage group
         self.waiting_bytes = 0
+        self.with_chunks: set[bytes] = set()  # timelines
 
     async def run(self) -> RestoreReport:
         began_s = self.view.now()
@@ -225,12 +229,21 @@ class _RestoreRun:
                 self.report.warnings.append(warning_of(time_us))
 
     async def _request_file_check(self) -> None:
-        """Ask the sink again to compare all files: a run may have done so while the cluster was still empty."""
+        """Ask the sink again to compare all files: a run may have done so while the cluster was still empty.
+
+        Also tell it which timelines have chunks, so that it need not search the rows.
+        """
+        searched = BLOCKS if self.manifest.without_chunks or not self.manifest.cold_file_count else ROWS
+        calls, now_us = self.settings.calls, time.time_ns() // 1_000
         try:
-            await drive(compare_all_next(self.view, self.settings.calls, time.time_ns() // 1_000), self.carrier)
-        except TimeTierError as error:
+            await drive(write_notes(self.view, FOUND, self.with_chunks, calls.write_timeout_s), self.carrier)
+        except Unavailable:
+            searched = 0
+        try:
+            await drive(compare_all_next(self.view, calls, now_us, searched), self.carrier)
+        except (TimeTierError, Fenced) as error:
             self.report.warnings.append(
-                f"the sink may not know of the restored files ({error.message}): "
+                f"the sink may not know of the restored files ({error}): "
                 "run `timetier sink --check-files --purge`"
             )
 
@@ -349,6 +362,8 @@ class _RestoreRun:
                 if not state.before:
                     digest.begin(state.timeline, state.version, state.wiped, state.erasures, state.request_ids)
                 digest.add(state.row_keys, state.rows)
+                if has_chunks(state):
+                    self.with_chunks.add(state.timeline)
                 await self._send(state)
         self._record_digest(bucket, digest)
         await self._flush()

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+import msgspec
 import numpy as np
 
 from ..blocks.link import RECORDS_AT, decode_link
@@ -30,6 +31,7 @@ from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row
 from ..scripting.drive import drive
 from ..scripting.view import View
+from ..sink.chunk_search import never_had_chunks
 from ..sink.settings import SinkSettings
 from ..version import __version__
 from .cold_files import CheckedFile, ColdTier, RateLimiter, check_cold_file, pieces_of, rate_limiter, spool_file
@@ -235,6 +237,7 @@ class _BackupRun:
         report.cold_bytes = sum(file.size for file in self.files.values())
         report.timelines = sum(part.timeline_count for part in self.parts)
         report.items = sum(part.item_count for part in self.parts)
+        without_chunks = bool(self.files) and await drive(never_had_chunks(self.view), self.carrier)
         manifest = Manifest(
             format=FORMAT,
             name=self.name,
@@ -261,6 +264,7 @@ class _BackupRun:
             cold_bytes=report.cold_bytes,
             first_cold_groups=topology.first_cold_groups if has_all and has_plain_groups(topology) else RENUMBERED,
             expected_us=expected_us,
+            without_chunks=without_chunks or msgspec.UNSET,
         )
         lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])

@@ -1,7 +1,8 @@
 """Compatibility code: finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure*.
 
-They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and once more
-after a restore; the record of the runs has the last one that was done.
+They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and none in
+a cluster that began without chunks. The record of the runs has the last one that was done. A restore sees all rows, and
+does the first step on its way; the others follow unless the backup is of a cluster that never had chunks.
 
 1. *Rows.* A majority of each storage group searches its rows, and sends only names of timelines.
 2. *Links.* After the rows, since a row is evicted only when a link covers it. A full chunk is too large to share a
@@ -18,19 +19,25 @@ import msgspec
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link
-from ..client.chunk_notes import FOUND, write_notes
-from ..errors import Unavailable
+from ..client.chunk_notes import FOUND, notes_timeline, write_notes
+from ..client.restore_record import restore_record_timeline
+from ..errors import TimeTierError, Unavailable
 from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
 from ..messages import AskChunks, FoundChunks
+from ..placement.topology import WITHOUT_CHUNKS
 from ..scripting.effects import Script
+from ..scripting.view import View
 from ..timelines.chunks import REFERENCE, is_chunk_key
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .run import SinkRun
-from .storage_calls import ask_first, strong_links
+from .run_record import read_record
+from .settings import SinkSettings
+from .storage_calls import ask_first, current_versions, strong_links
 
 ROWS, LINKS, BLOCKS = 1, 2, 3
 _BUCKETS_AT_ONCE = 1_024
+_BRIEF_S = 3.0  # a backup does not wait longer for what only saves work
 _MOVING = "buckets are moving between storage groups"
 
 
@@ -40,6 +47,8 @@ class BucketsMoving(Unavailable):
 
 def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[None]:
     """Take the steps that are due. Raises Fenced, TimeTierError."""
+    if run.epoch.record.chunk_search < ROWS and (yield from _are_all_announced(run)):
+        yield from run.epoch.write(chunk_search=BLOCKS)
     if run.epoch.record.chunk_search < ROWS:
         growth = run.view.routing.topology.growth
         if growth is not None and not growth.done:
@@ -58,6 +67,27 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
             timelines = [timeline_key(table, owner, total) for table, owner in found]
             yield from write_notes(run.view, FOUND, timelines, run.settings.write_timeout_s)
         yield from run.epoch.write(chunk_search=step)
+
+
+def never_had_chunks(view: View) -> Script[bool]:
+    """Return whether it is certain that the cluster has had no chunks so far, and a backup may say so."""
+    if not WITHOUT_CHUNKS.is_open(view.routing.topology.cluster_version):
+        return False
+    notes, settings = notes_timeline(view), SinkSettings(call_timeout_s=_BRIEF_S, write_timeout_s=_BRIEF_S)
+    try:
+        record, _ = yield from read_record(view, settings)  # first: the search writes its notes before that
+        return record.chunk_search == BLOCKS and not (yield from current_versions(view, [notes], settings))[notes]
+    except TimeTierError:
+        return False
+
+
+def _are_all_announced(run: SinkRun) -> Script[bool]:
+    """Return whether no data are from an earlier release, or from a restore."""
+    topology = run.view.routing.topology
+    restores = restore_record_timeline(topology.buckets)
+    if not topology.began_without_chunks:
+        return False
+    return not (yield from current_versions(run.view, [restores], run.settings))[restores]
 
 
 def _search_rows(run: SinkRun, group: int, placed: int) -> Script[None]:

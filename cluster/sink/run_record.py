@@ -20,11 +20,12 @@ The record also lists what the next run has to check, so that it need not compar
 - `erasure`: how far deleted values are erased from cold files (`erasure.py`).
 - `chunk_search`: the last step done in the search for chunks of earlier releases (`chunk_search.py`), 0 for none.
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
+- `turns`: by period in milliseconds, when each turn was last completed, or 0 (`turns.py`).
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -33,7 +34,7 @@ from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
-from ..messages import PUT
+from ..messages import PUT, SINK_TURNS
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .settings import SinkSettings
@@ -115,6 +116,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     erasure: ErasureRounds = ErasureRounds()
     chunk_search: int = 0
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
+    turns: Annotated[dict[int, list[int]] | msgspec.UnsetType, SINK_TURNS] = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -137,6 +139,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             erasure=self.erasure,
             chunk_search=self.chunk_search,
             leaks=self.leaks,
+            turns=self.turns,
         )
         return successor.bounded()
 
@@ -260,17 +263,19 @@ class Epoch:
         return outcome
 
 
-def compare_all_next(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
+def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_search: int = 0) -> Script[None]:
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
-    They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. A search for
-    chunks is due as well. A run that is still active is fenced. `now_us`: microseconds since 1970.
-    Raises Unavailable, ProtocolError.
+    They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. So are all
+    turns, and the search for chunks after the step `chunk_search`. A run that is still active is fenced. `now_us`:
+    microseconds since 1970. Raises Unavailable, ProtocolError.
     """
     record, _ = yield from read_record(view, settings)
     # Unless the next run does so anyway:
     is_new = (record.state, record.full, record.lost, record.erasure) == (CLEAN, True, [], ErasureRounds())
-    if record.chunk_search or not is_new:
+    if record.chunk_search != chunk_search or record.turns or not is_new:
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
-        yield from epoch.write(state=CLEAN, full=True, lost=[], erasure=ErasureRounds(), chunk_search=0)
+        yield from epoch.write(
+            state=CLEAN, full=True, lost=[], erasure=ErasureRounds(), chunk_search=chunk_search, turns=msgspec.UNSET
+        )

@@ -9,7 +9,7 @@ import contextlib
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -23,7 +23,7 @@ from ....cluster.placement.cold_rebalancing import ColdRebalancing
 from ....cluster.placement.rebalancing import Rebalancing
 from ....cluster.placement.static_map import load_map
 from ....cluster.placement.static_map.map import StaticMap
-from ....cluster.placement.topology import FIRST_FORMAT, FORMAT, Restoring
+from ....cluster.placement.topology import FIRST_FORMAT, FORMAT, WITHOUT_CHUNKS, Restoring
 from ....cluster.support.durable_file import write_durably
 from ....cluster.version import FIRST_CLUSTER_VERSION, why_too_old
 from ..register import NO_BALLOT, Ballot, Copy
@@ -67,6 +67,7 @@ class StoredState(msgspec.Struct):
     cold_placements: tuple[ColdPlacement, ...] = ()  # see `Topology`; only a new cluster takes them from `config`
     gateways: int | None = None  # per zone, as set by `timetier scale`; None: as configured
     cluster_version: int = FIRST_CLUSTER_VERSION
+    began_without_chunks: Annotated[bool, WITHOUT_CHUNKS] = False  # see `Topology`
 
 
 class _File(msgspec.Struct):

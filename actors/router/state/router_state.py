@@ -78,6 +78,7 @@ class RouterState:
             )
             created.places, created.cold_placements, created.format = places, shape.cold_placements, shape.format
             created.ray_session, created.cluster_version = ray_session, CLUSTER_VERSION
+            created.began_without_chunks = True
             store = StateStore(folder, created, static_map)
             store.save()
             return cls(store)

@@ -74,6 +74,7 @@ class StateStore:
             cold_placements=state.cold_placements,
             format=state.format,
             cluster_version=state.cluster_version,
+            began_without_chunks=state.began_without_chunks,
             cache_nodes=state.cache_nodes or shape.cache_nodes,
             restoring=state.restoring,
             map_checksum=state.map_checksum,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...keys import is_internal, is_parts_table
-from ...messages import AskChunks, FoundChunks
+from ...keys import is_internal, is_parts_table, split_timeline
+from ...messages import AskChunks, FoundChunks, TimelineState
 from ...timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..state.core import Core
 from ..state.row_kinds import ITEM, end_of
@@ -27,6 +27,18 @@ def search_rows(core: Core, message: AskChunks, placed: int) -> Slices[tuple[Fou
             break
         yield
     return FoundChunks(found, at[len(ITEM) :], placed, core.incarnations()), 0
+
+
+def has_chunks(state: TimelineState) -> bool:
+    """Return whether `search_rows` would name the timeline of a state."""
+    has_long_keys = max(map(len, state.row_keys), default=0) > MIN_CHUNK_KEY_BYTES
+    if not has_long_keys and _RESERVED_BYTES not in map(len, state.rows):
+        return False
+    table = split_timeline(state.timeline)[1]
+    if not table or is_internal(table) or is_parts_table(table):
+        return False
+    rows = zip(state.row_keys, state.rows, strict=True)
+    return any(is_chunk_key(name[:-VERSION_BYTES]) or row[ROW_HEAD_BYTES:] == REFERENCE for name, row in rows)
 
 
 def _search_slice(core: Core, start: bytes, found: list[bytes]) -> bytes:
