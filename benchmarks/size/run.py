@@ -36,7 +36,7 @@ class _Part(NamedTuple):
 
 _COSTS = {
     "rejoin": _Part("rejoin", "measure", 8_000, 100),
-    "sink": _Part("daily_sink", "measure", 2_000, 100),
+    "sink": _Part("daily_sink", "measure", 8_750, 100),
     "move": _Part("move", "measure", 4_000, 100),
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
     "backups": _Part("backups", "measure", 2_000, 200),
