@@ -84,7 +84,7 @@ sink:                         # the job that moves old items to the cold tier
   block_kb: 256               # maximum KiB of a block's rows before encoding; a larger row gets its own block
   file_mb: 64                 # size after which the sink starts a new file
   min_block_kb: 64            # KiB of old rows that a window needs before it sinks, or sinks again; 0 = no minimum
-  max_wait: 7d                # maximum time that rows wait for min_block_kb, after the table's cold_after
+  max_wait: 7d                # maximum time after cold_after that rows wait for their bucket's turn and min_block_kb
   min_live_share: 0.5         # minimum live share of a cold file; below it, live blocks are rewritten; 0 = never
   rewrite_mb: 1024            # maximum size of live blocks that one run rewrites for that reason
   merge_files: 8              # number of small files of similar size, table and cold group that are merged into one

@@ -166,7 +166,8 @@ class SinkConfig(ScheduledSection):
         "rewrites for few rows; 0 = no minimum",
     )
     max_wait: Duration = Field(
-        default=7 * 86_400.0, description="maximum time that rows wait for min_block_kb, after the table's cold_after"
+        default=7 * 86_400.0,
+        description="maximum time after cold_after that rows wait for their bucket's turn and min_block_kb",
     )
     min_live_share: Annotated[StrictFloat, Field(ge=0, le=1, allow_inf_nan=False)] = Field(
         default=defaults.SINK_MIN_LIVE_SHARE,
