@@ -50,9 +50,7 @@ async def run_backup(
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
-        if config.uri is None:
-            raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
-        uri, keep, mb_per_s = config.uri, keep or config.keep, mb_per_s or config.mb_per_s
+        uri, keep, mb_per_s = _configured_uri(store), keep or config.keep, mb_per_s or config.mb_per_s
     name = name or backup_name(time.time_ns() // 1_000)
     namespace = topology.namespace if store.is_in_ray else None
     async with BackupReports(namespace, name, RedactedUri(uri).shown, run) as reports:
@@ -89,6 +87,27 @@ async def run_backup(
                 report.warnings += pruned.warnings
         reports.finish(report)
         return report
+
+
+async def back_up_survivors(
+    store: ClusterStore,
+    uri: str | None,
+    *,
+    name: str | None = None,
+    mb_per_s: float | None = None,
+    progress: Callable[[BackupProgress], None] = lambda _: None,
+) -> BackupReport:
+    """Back up what is left of a cluster. That prunes nothing, and the Router does not count it as its last backup."""
+    target = await asyncio.to_thread(Target.of, _configured_uri(store) if uri is None else uri)
+    settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
+    name = name or backup_name(time.time_ns() // 1_000)
+    return await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
+
+
+def _configured_uri(store: ClusterStore) -> str:
+    if store.config.backup.uri is None:
+        raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
+    return store.config.backup.uri
 
 
 async def _is_new(store: ClusterStore, target: Target) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,7 @@ def start_cluster(
     timeout_s: float = 600.0,
     progress: Progress | None = None,
     one_machine: bool = False,
+    from_survivors: bool = False,
 ) -> ClusterStatus:
     """Start the Router and the nodes that are not running, and wait until every node serves. Starts no gateways.
 
@@ -73,7 +75,7 @@ def start_cluster(
 
     With zones, a new cluster is created only if each zone has a live Ray node. Later, nodes of a zone without one are
     created anyway, so that they start when it returns; Unavailable lists them at the end. Without zones, a new cluster
-    lives on Ray's head; if Ray has further machines, `one_machine` has to confirm that.
+    lives on Ray's head; if Ray has further machines, `one_machine` has to confirm that. `from_survivors`: see `Copies`.
     """
     if config is None and data_dir is None:
         raise ConfigError("config, data_dir: pass at least one of them")
@@ -91,7 +93,7 @@ def start_cluster(
     revive_stranded(cluster_namespace)
     if not (has_zones or one_machine) and find_actor(ROUTER, cluster_namespace) is None:
         refuse_new_cluster_on_several_machines(folder)
-    router = _start_router(cluster_namespace, folder, config, deadline, report)
+    router = _start_router(cluster_namespace, folder, config, deadline, report, from_survivors=from_survivors)
     running_config = call_actor(router, "config")
     topology = current_topology(router)
     places = call_actor(router, "places")
@@ -142,13 +144,16 @@ def _interrupt_sink(namespace: str) -> None:
             call_actor(router, "interrupt_sink", timeout_s=STOP_S)
 
 
-def create_router(namespace: str, folder: Path, config: Config | None, python: str) -> Any:
+def create_router(
+    namespace: str, folder: Path, config: Config | None, python: str, *, from_survivors: bool = False
+) -> Any:
     """Create the Router unless it exists, and return its handle immediately. `python`: see `pin_options`."""
     wanted = None if config is None else config.to_json(as_given=True)
     machines = alive_machines(None if config is None else config.zones)
     # On the head: its own file is there, and Ray does not work without the head anyway.
     options = {"max_concurrency": CONCURRENT_CALLS + MOST_CONNECTIONS, "resources": ON_THE_HEAD}
-    arguments = namespace, str(folder), wanted, machines, StorageAccess, Copies
+    copies = partial(Copies, from_survivors=True) if from_survivors else Copies
+    arguments = namespace, str(folder), wanted, machines, StorageAccess, copies
     return start_actor(Router, ROUTER, namespace, *arguments, **options, **pin_options(python))
 
 
@@ -166,11 +171,23 @@ def _python_for_router(namespace: str, folder: Path, deadline: float) -> str:
     return own.python
 
 
-def _start_router(namespace: str, folder: Path, config: Config | None, deadline: float, report: Progress) -> Any:
+def _start_router(
+    namespace: str,
+    folder: Path,
+    config: Config | None,
+    deadline: float,
+    report: Progress,
+    *,
+    from_survivors: bool = False,
+) -> Any:
     router = find_actor(ROUTER, namespace)
+    if from_survivors and router is not None and _greet(router, deadline, report).get("waits"):
+        kill_actors(namespace, [ROUTER], deadline)
+        router = None
     existed = router is not None
     if not existed:
-        router = create_router(namespace, folder, config, _python_for_router(namespace, folder, deadline))
+        python = _python_for_router(namespace, folder, deadline)
+        router = create_router(namespace, folder, config, python, from_survivors=from_survivors)
     hello = _greet(router, deadline, report)
     reported_at = 0.0
     while hello.get("waits") and (left_s := deadline - time.monotonic()) > 2 * RETRY_S:

@@ -263,7 +263,8 @@ RULES = (
     Rule(
         "storage group",
         _blocked_storage_groups,
-        "As soon as a majority of its nodes works, so does the group: what each of them lacks is above.",
+        "As soon as a majority of its nodes works, so does the group: what each of them lacks is above. If two "
+        "have lost their data for good, run `timetier backup --from-survivors`, and restore that in a new cluster.",
     ),
     Rule("cold group", _blocked_cold_groups),
     Rule("object store", _object_stores),

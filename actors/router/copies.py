@@ -51,9 +51,13 @@ logger = logging.getLogger(__name__)
 
 
 class Copies:
-    """The copies of one Router's state. All methods run on its event loop. `machines`: None for those of Ray."""
+    """The copies of one Router's state. All methods run on its event loop. `machines`: None for those of Ray.
 
-    def __init__(self, data_dir: Path, machines: Machines | None = None) -> None:
+    `from_survivors`: a Router without a file takes any copy for it. Like an old file, that stays unconfirmed.
+    """
+
+    def __init__(self, data_dir: Path, machines: Machines | None = None, *, from_survivors: bool = False) -> None:
+        self._from_survivors = from_survivors
         self.is_confirmed = False
         self.outdated_folders: dict[str, list[str]] = {}  # see `Machines.survey`
         self._data_dir = data_dir
@@ -107,7 +111,12 @@ class Copies:
             await self.copy()
         except Unavailable as error:
             if not state.store.is_saved:
-                raise Unavailable(f"the Router has lost its state, and can't recover it yet: {error.message}") from None
+                if not self._from_survivors:
+                    raise Unavailable(
+                        f"the Router has lost its state, and can't recover it yet: {error.message}; if those machines "
+                        "are lost for good, run `timetier up --from-survivors`"
+                    ) from None
+                state.store.install(state.store.draft(), state.store.ballot)
             logger.warning("%s", self._alarm)
         if (wanted := self._wanted) is not None and not state.settings.has_config(wanted):
             try:

@@ -27,7 +27,9 @@ from ..harness.prefill import fill
 from ..harness.rejoins import until
 
 
-async def _start(name: str, folder: Path, config: Config, topology: Topology, stack: contextlib.AsyncExitStack) -> Any:
+async def start_service(
+    name: str, folder: Path, config: Config, topology: Topology, stack: contextlib.AsyncExitStack
+) -> Any:
     secret, load = bytes.fromhex(SECRET), LoopLoad()
     carrier = DirectCarrier(secret, host_id=host_id())
     carrier.update(topology.addresses)
@@ -51,7 +53,7 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
     fill(folder, topology_in(folder, one), one, TABLE, data, replicas=one.storage.replicas)
     topology = structs.replace(topology_in(folder, config), growth=Rebalancing(0, 1, 2))
     names = [name for name in topology.node_names() if name.startswith("storage")]
-    services = [await _start(name, folder, config, topology, stack) for name in names]
+    services = [await start_service(name, folder, config, topology, stack) for name in names]
     store = await stack.enter_async_context(open_store(folder, config))
     view, mover = store.view, Mover(store.view)
 

@@ -13,6 +13,7 @@ from ..timelines.heads import MARKER, head_of
 from .cold_files import check_cold_file, spool_file
 from .format import REFERENCED, Manifest
 from .reader import ColdSource, links_of, read_part
+from .salvage import describe_losses
 from .table_items import TableItems
 from .target import Target
 
@@ -39,6 +40,7 @@ class CheckReport:
     seconds: float = 0.0
     errors: list[str] = field(default_factory=list)
     large_values: int = 0
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
@@ -63,7 +65,7 @@ def check_backup(
     `elsewhere`: location of the cold files, for a backup that only names them. `progress`: called with (bytes done,
     total). Blocks. Memory: one part, one large value, and some 50 bytes for each cold block.
     """
-    report = CheckReport(manifest.name, target.uri)
+    report = CheckReport(manifest.name, target.uri, warnings=describe_losses(manifest))
     total = sum(part.timelines.size + part.items.size for part in manifest.parts) + manifest.cold_bytes
     blocks: dict[str, set[tuple[int, int]]] = {}
     with_large_values: set[bytes] = set()  # tables

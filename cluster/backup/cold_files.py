@@ -115,13 +115,15 @@ class ColdTier:
     """The cold nodes of a running cluster, as used by a backup or a restore.
 
     `max_wait_s`: how long a node that a file is written to may be unavailable. Of a group in an object store, any one
-    node answers for all. `tokens`: by group, those that let it write there (`sink/ownership.py`).
+    node answers for all. `tokens`: by group, those that let it write there (`sink/ownership.py`). `absent`: nodes that
+    are known to be lost, and are not asked.
     """
 
     def __init__(
         self, view: View, carrier: Carrier, settings: SinkSettings, limiter: RateLimiter, *, max_wait_s: float = 0.0
     ) -> None:
         self.tokens: dict[int, list[str]] = {}
+        self.absent: frozenset[str] = frozenset()
         self._view = view
         self._carrier = carrier
         self._settings = settings
@@ -131,7 +133,7 @@ class ColdTier:
 
     def nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
-        return self._view.routing.topology.cold_nodes(group)
+        return [node for node in self._view.routing.topology.cold_nodes(group) if node not in self.absent]
 
     def _has_objects(self, group: int) -> bool:
         return self._view.routing.topology.prefix_of(group) is not None

@@ -10,18 +10,20 @@ from ..errors import Corrupt, InvalidRequest
 from ..keys import is_internal, is_parts_table
 from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, timelines_in
 from .reader import ColdSource, complete_backups, read_manifest, require_all
+from .salvage import describe_losses
 from .table_items import TableItems
 from .target import Target
 
-WHOLE, INCOMPLETE, DAMAGED = "whole", "incomplete", "damaged"
+WHOLE, INCOMPLETE, DAMAGED, SALVAGED = "whole", "incomplete", "damaged", "salvaged"
 
 
 @dataclass(slots=True)
 class ListedBackup:
     """A folder that is, or was meant to be, a backup.
 
-    `state`: `WHOLE` if all its files are there, by name and size. `problem`: why it is not. `tables`: those that have
-    items, or have lost them other than by `delete_timeline` or a drop. `bytes`: with the cold files that it shares.
+    `state`: `WHOLE` if all its files are there, by name and size, but `SALVAGED` if it is from survivors. `problem`:
+    why it is not whole. `tables`: those that have items, or have lost them other than by `delete_timeline` or a drop.
+    `bytes`: with the cold files that it shares.
     """
 
     name: str
@@ -48,6 +50,8 @@ def _listed(target: Target, name: str) -> ListedBackup:
         manifest = read_manifest(target, name)
         listed.cluster_id, listed.began_us = manifest.cluster_id, manifest.began_us
         listed.bytes, listed.has_cold_files = manifest.storage_bytes + manifest.cold_bytes, manifest.cold == COPIED
+        if manifest.is_from_survivors:
+            listed.state, listed.problem = SALVAGED, "; ".join(describe_losses(manifest))
         require_all(target, manifest)
         listed.tables = sorted({table for table, _, may_have_items in _timelines(target, manifest) if may_have_items})
         if listed.has_cold_files:

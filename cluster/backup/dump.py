@@ -90,8 +90,11 @@ class GroupDump:
         self._names.clear()
         self._parts.clear()
 
-    def page(self, position: DumpPosition) -> Script[DumpPage]:
-        """Return the states from `position` on. Raises Unavailable if there is no strong snapshot, ProtocolError."""
+    def page(self, position: DumpPosition, known: bytes | None = None) -> Script[DumpPage]:
+        """Return the states from `position` on. `known`: see `Dump`.
+
+        Raises Unavailable if there is no strong snapshot, ProtocolError.
+        """
         floors: dict[bytes, int] = {}
         links: dict[int, int] = {}
         reason = "replicas are stale"
@@ -100,7 +103,7 @@ class GroupDump:
             if attempt:
                 yield Sleep(min(_PAUSE_S * 2 ** (attempt - 1), _LONGEST_PAUSE_S))
             try:
-                page = yield from self._attempt(position, (first + attempt) % len(self._nodes), floors, links)
+                page = yield from self._attempt(position, known, (first + attempt) % len(self._nodes), floors, links)
             except Unavailable as error:
                 reason = error.message
                 continue
@@ -113,7 +116,7 @@ class GroupDump:
         raise Unavailable(f"no strong snapshot of the timelines from {position.cursor!r} on: {reason}")
 
     def _attempt(
-        self, position: DumpPosition, turn: int, floors: dict[bytes, int], links: dict[int, int]
+        self, position: DumpPosition, known: bytes | None, turn: int, floors: dict[bytes, int], links: dict[int, int]
     ) -> Script[DumpPage | None]:
         """Return a page, requested first from replica `turn`; None if it lacks something.
 
@@ -121,11 +124,11 @@ class GroupDump:
         that time.
         """
         view, settings = self._view, self._settings
-        message = Dump(position.cursor, settings.scan_bytes, position.version, position.row_cursor)
+        message = Dump(position.cursor, settings.scan_bytes, position.version, position.row_cursor, known)
         nodes = self._nodes[turn:] + self._nodes[:turn]
         sender, answer = yield from ask_first(view, nodes, message, Dumped, settings)
         self._sender = self._nodes.index(sender)
-        page = _page_of(answer, position)
+        page = page_of(answer, position)
         names, asked = yield from self._known(position.cursor, page.following)
         held = {state.timeline: state.version for state in page.states}
         found = {bucket_of(state.timeline): version for state, version in zip(page.states, page.systems, strict=True)}
@@ -246,7 +249,7 @@ def _may_have_heads(state: TimelineState, links_version: int) -> bool:
     return links_version > 0 or any(row.startswith(MARKER, ROW_HEAD_BYTES) for row in state.rows)
 
 
-def _page_of(answer: Dumped, position: DumpPosition) -> DumpPage:
+def page_of(answer: Dumped, position: DumpPosition) -> DumpPage:
     """Convert a response to a page. Raises ProtocolError if it is malformed."""
     systems = unpack_i64(answer.systems)
     keys = [state.timeline for state in answer.states]

@@ -8,23 +8,28 @@
     URI/cold/FILE.arrow               unchanged cold files, shared by all backups of this folder
 
 Parts are numbered; files with the same number belong together. A bucket's own timeline (table and owner empty) comes
-before the others of its bucket; its items are the cold links.
+before the others of its bucket; its items are the cold links. The footer of a file of timelines may have their
+fingerprints (`reuse.py`), which no restore needs.
 """
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable, Iterator
-from typing import Annotated, Any
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import google_crc32c
 import msgspec
+import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from ..errors import Corrupt, InvalidRequest
+from ..gates import Gate
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
-from ..messages import DELETE, LASTING_JUMPS, PUT, TimelineState
+from ..messages import DELETE, FINGERPRINTS, LASTING_JUMPS, PUT, SURVIVORS, TimelineState
 from ..placement.topology import WITHOUT_CHUNKS, TablePolicy, Topology
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
 from ..timelines.erasures import Erasure
@@ -39,6 +44,7 @@ RENUMBERED = -1  # as `first_cold_groups`: no cluster has this shape, so every r
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,79}")
 PART_NAME = re.compile(r"(timelines|items)-[0-9]+\.arrow|cold-files\.arrow")
 _BATCH_ROWS = 16_384
+_FINGERPRINTS_KEY: Annotated[bytes, FINGERPRINTS] = b"timetier.fingerprints"
 
 TIMELINES = pa.schema(
     [
@@ -94,6 +100,41 @@ class ColdFile(msgspec.Struct, frozen=True):
         return BackupFile(place, self.size, self.crc)
 
 
+class MissingFile(msgspec.Struct, frozen=True):
+    """A cold file that a survivor's links name, and how many `rows` they had in it."""
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+    file: str
+    table: str
+    rows: int
+    reason: str
+
+
+class LostValue(msgspec.Struct, frozen=True):
+    """An item whose large value lacks parts. `owner`: as `owner_text` has it."""
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+    table: str
+    owner: str
+    timestamp: int
+
+
+class Losses(msgspec.Struct, frozen=True):
+    """What a backup from survivors lacks.
+
+    `survivors`: by storage group, the one replica that was read. `behind`: an earlier backup that has more, or "".
+    """
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+    survivors: dict[int, str]
+    cold_files: list[MissingFile]
+    large_values: list[LostValue]
+    behind: str
+
+
 class Manifest(msgspec.Struct, frozen=True):
     """Description of one backup. Times: microseconds since 1970.
 
@@ -129,6 +170,12 @@ class Manifest(msgspec.Struct, frozen=True):
     first_cold_groups: int = 0
     expected_us: Annotated[int | msgspec.UnsetType, LASTING_JUMPS] = msgspec.UNSET  # left out: see `restore_name`
     without_chunks: Annotated[bool | msgspec.UnsetType, WITHOUT_CHUNKS] = msgspec.UNSET
+    losses: Annotated[Losses | msgspec.UnsetType, SURVIVORS] = msgspec.UNSET
+
+    @property
+    def is_from_survivors(self) -> bool:
+        """Whether it may lack writes that were acknowledged before it began."""
+        return self.losses is not msgspec.UNSET
 
     @property
     def cold_shape(self) -> tuple[int, int, str]:
@@ -185,8 +232,58 @@ class _Format(msgspec.Struct):
 # ---------------------------------------------------------------- parts
 
 
-def encode_part(states: Iterable[TimelineState]) -> tuple[bytes, bytes]:
+@dataclass(frozen=True, slots=True, eq=False)
+class PartTables:
+    """States as two Arrow tables. `fingerprints`: of each state, with its `TimelineState.nbytes`."""
+
+    timelines: Any
+    items: Any
+    fingerprints: list[tuple[bytes, int]]
+
+    @classmethod
+    def decode(cls, timelines: bytes, items: bytes, name: str) -> PartTables:
+        """Decode the files of a part that has fingerprints. Raises Corrupt."""
+        return cls(read_timelines(timelines, name), _read_table(items, ITEMS, name), read_fingerprints(timelines))
+
+    def item_counts(self) -> npt.NDArray[np.int64]:
+        return np.asarray(self.timelines["items"].to_numpy())
+
+    def take(self, rows: list[int]) -> PartTables:
+        """Return a copy of some states, at least one. A slice would carry bytes of other rows into a file."""
+        all_counts, wanted = self.item_counts(), np.array(rows)
+        ends, counts = np.cumsum(all_counts)[wanted], all_counts[wanted]
+        items = np.repeat(ends - np.cumsum(counts), counts) + np.arange(counts.sum())
+        fingerprints = [self.fingerprints[row] for row in rows]
+        return PartTables(_take(self.timelines, wanted), _take(self.items, items), fingerprints)
+
+
+class StoredState(NamedTuple):
+    """A whole state in a `row` of tables, with the number of its `items` and its `TimelineState.nbytes`."""
+
+    timeline: bytes
+    tables: PartTables
+    row: int
+    items: int
+    size: int
+
+
+def encode_part(states: Sequence[TimelineState | StoredState]) -> tuple[bytes, bytes]:
     """Encode (timelines, items) of a part as Arrow files."""
+    tables = _tables_of([state for state in states if isinstance(state, TimelineState)])
+    if stored := dict.fromkeys(state.tables for state in states if isinstance(state, StoredState)):
+        sources, fresh = [tables, *stored], itertools.count()
+        starts = dict(zip(stored, itertools.accumulate(len(one.timelines) for one in sources), strict=False))
+        tables = PartTables(
+            pa.concat_tables([one.timelines for one in sources]),
+            pa.concat_tables([one.items for one in sources]),
+            [fingerprint for one in sources for fingerprint in one.fingerprints],
+        ).take([starts[one.tables] + one.row if isinstance(one, StoredState) else next(fresh) for one in states])
+    has_any = any(fingerprint for fingerprint, _ in tables.fingerprints)
+    footer = {_FINGERPRINTS_KEY: msgspec.json.encode(tables.fingerprints)} if has_any else None
+    return _encode(tables.timelines, footer), _encode(tables.items)
+
+
+def _tables_of(states: Sequence[TimelineState]) -> PartTables:
     timelines: dict[str, list[Any]] = {name: [] for name in TIMELINES.names}
     items: dict[str, list[Any]] = {name: [] for name in ITEMS.names}
     for state in states:
@@ -214,7 +311,8 @@ def encode_part(states: Iterable[TimelineState]) -> tuple[bytes, bytes]:
         )
         for name, column in zip(ITEMS.names, columns, strict=True):
             items[name] += column
-    return _encode(timelines, TIMELINES), _encode(items, ITEMS)
+    fingerprints = [(state.fingerprint, state.nbytes()) for state in states]
+    return PartTables(_table(timelines, TIMELINES), _table(items, ITEMS), fingerprints)
 
 
 def decode_part(timelines: bytes, items: bytes, name: str, buckets: int) -> Iterator[TimelineState]:
@@ -244,7 +342,24 @@ def decode_part(timelines: bytes, items: bytes, name: str, buckets: int) -> Iter
 
 def buckets_in(timelines: bytes, name: str) -> set[int]:
     """Return the buckets of which a part has anything. Raises Corrupt."""
-    return {facts["bucket"] for facts in timelines_in(timelines, name)}
+    return set(read_timelines(timelines, name)["bucket"].to_pylist())
+
+
+def read_timelines(timelines: bytes, name: str) -> Any:
+    """Return a part's file of timelines as an Arrow table. Raises Corrupt."""
+    return _read_table(timelines, TIMELINES, name)
+
+
+def key_at(timelines: Any, row: int) -> bytes:
+    """Return the key of a timeline in such a table."""
+    bucket, table, owner = (timelines[name][row].as_py() for name in ("bucket", "table", "owner"))
+    return _key_of(bucket, table, owner, buckets=0)
+
+
+def read_fingerprints(timelines: bytes) -> list[tuple[bytes, int]]:
+    """Return `PartTables.fingerprints` from an intact file of timelines; [] if it has none."""
+    with pa.ipc.open_file(pa.BufferReader(timelines)) as reader:
+        return msgspec.json.decode((reader.metadata or {}).get(_FINGERPRINTS_KEY, b"[]"), type=list[tuple[bytes, int]])
 
 
 def timelines_in(timelines: bytes, name: str) -> Iterator[dict[str, Any]]:
@@ -279,7 +394,7 @@ def encode_cold_files(files: Iterable[ColdFile]) -> bytes:
     """Encode the list of cold files as an Arrow file."""
     rows = [(file.name, file.size, file.crc, file.group) for file in files]
     columns = zip(*rows, strict=True) if rows else [()] * len(COLD_FILES)
-    return _encode({name: list(column) for name, column in zip(COLD_FILES.names, columns, strict=True)}, COLD_FILES)
+    return _encode(_table(dict(zip(COLD_FILES.names, map(list, columns), strict=True)), COLD_FILES))
 
 
 def decode_cold_files(data: bytes, name: str) -> list[ColdFile]:
@@ -290,23 +405,38 @@ def decode_cold_files(data: bytes, name: str) -> list[ColdFile]:
 # ---------------------------------------------------------------- Arrow
 
 
-def _encode(columns: dict[str, list[Any]], schema: Any) -> bytes:
-    arrays = [pa.array(columns[field.name], field.type) for field in schema]
-    sink = pa.BufferOutputStream()
-    with pa.ipc.new_file(sink, schema, options=pa.ipc.IpcWriteOptions(compression="lz4")) as writer:
-        writer.write_table(pa.Table.from_arrays(arrays, schema=schema), max_chunksize=_BATCH_ROWS)
+def _table(columns: dict[str, list[Any]], schema: Any) -> Any:
+    return pa.Table.from_arrays([pa.array(columns[field.name], field.type) for field in schema], schema=schema)
+
+
+def _take(table: Any, rows: npt.NDArray[np.int64]) -> Any:
+    """Copy rows. Arrow joins all chunks of a table first, so it gets only the span that has them."""
+    if not len(rows):
+        return table.schema.empty_table()
+    low = int(rows.min())
+    return table.slice(low, int(rows.max()) + 1 - low).take(rows - low)
+
+
+def _encode(table: Any, footer: dict[bytes, bytes] | None = None) -> bytes:
+    sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4")
+    with pa.ipc.new_file(sink, table.schema, options=options, metadata=footer) as writer:
+        writer.write_table(table, max_chunksize=_BATCH_ROWS)
     data: bytes = sink.getvalue().to_pybytes()
     return data
 
 
 def _records(data: bytes, schema: Any, name: str) -> Iterator[dict[str, Any]]:
-    """Yield the rows of an Arrow file. Raises Corrupt if it is not one, or has other columns."""
+    """Yield the rows of an Arrow file. Raises Corrupt."""
+    for batch in _read_table(data, schema, name).to_batches():
+        yield from batch.to_pylist()
+
+
+def _read_table(data: bytes, schema: Any, name: str) -> Any:
+    """Return the content of an Arrow file. Raises Corrupt if it is not one, or has other columns."""
     try:
         with pa.ipc.open_file(pa.BufferReader(data)) as reader:
             if not (reader.schema.equals(schema) or (schema is TIMELINES and reader.schema.equals(_TIMELINES_1))):
                 raise Corrupt(f"{name} of the backup has other columns than format {FORMAT}")
-            batches = (reader.get_batch(number) for number in range(reader.num_record_batches))
-            for batch in batches:
-                yield from batch.to_pylist()
+            return reader.read_all()
     except (pa.ArrowException, ValueError) as error:
         raise Corrupt(f"{name} of the backup is damaged: {error}") from None

@@ -112,13 +112,16 @@ class _Pruning:
         return sorted(complete, key=lambda manifest: (manifest.began_us, manifest.name), reverse=True), failed
 
     def _surplus(self, own: list[Manifest], keep: int) -> list[Manifest]:
-        """Return the backups that are older than `keep` whole ones. The last one with its own cold files stays."""
+        """Return the backups that are older than `keep` whole ones. The last one with its own cold files stays.
+
+        One from survivors takes no other one's place.
+        """
         surplus = []
         has_copied = False
         for manifest in own:
             if keep <= 0 and (has_copied or manifest.cold != COPIED):
                 surplus.append(manifest)
-            elif self._is_whole(manifest):
+            elif not manifest.is_from_survivors and self._is_whole(manifest):
                 keep -= 1
                 has_copied |= manifest.cold == COPIED
             elif keep <= 0:

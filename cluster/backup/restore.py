@@ -60,6 +60,7 @@ from .data_time import time_to_expect, warning_of
 from .format import Manifest, has_plain_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
 from .reader import ColdSource, read_part, require_all
+from .salvage import describe_losses
 from .target import Target
 
 _PAUSE_S = 0.1
@@ -190,7 +191,7 @@ class _RestoreRun:
         self.settings = settings or RestoreSettings()
         self.progress = progress
         self.restore = manifest.restore_name
-        self.report = RestoreReport(manifest.name, self.restore)
+        self.report = RestoreReport(manifest.name, self.restore, warnings=describe_losses(manifest))
         self.limiter: RateLimiter = rate_limiter(self.settings.bytes_per_s, view.now)
         self.nodes = _Replicas(view, carrier, self.restore, self.settings)
         self.cold = ColdTier(view, carrier, self.settings.calls, self.limiter, max_wait_s=self.settings.max_wait_s)
@@ -243,8 +244,7 @@ class _RestoreRun:
             await drive(compare_all_next(self.view, calls, now_us, searched), self.carrier)
         except (TimeTierError, Fenced) as error:
             self.report.warnings.append(
-                f"the sink may not know of the restored files ({error}): "
-                "run `timetier sink --check-files --purge`"
+                f"the sink may not know of the restored files ({error}): run `timetier sink --check-files --purge`"
             )
 
     def _check_shape(self) -> None:

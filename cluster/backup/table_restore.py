@@ -33,6 +33,7 @@ from .cold_files import rate_limiter
 from .contents import latest_with_items
 from .format import Manifest
 from .reader import ColdSource, require_all
+from .salvage import describe_losses
 from .table_items import TableItems
 from .target import Target
 
@@ -145,6 +146,7 @@ async def restore_table(
         if not report.restored:
             raise InvalidRequest(lack)
         report.warnings.append(lack)
+    report.warnings += describe_losses(manifest)
     if report.items_expired:
         report.warnings.append(
             f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, restore "

@@ -3,8 +3,8 @@
 It reads bucket by bucket, group by group. Everything that the parts hold of a bucket was read at one version of its
 links. If a sink chooses a link or collects large values in between, or a cold file that the links name is already gone,
 the bucket is read again. A bucket counts only when all files that its links name are in the backup. The manifest, which
-makes the backup complete, is written last. Memory holds one part at most, whatever the size of a bucket or of a
-timeline.
+makes the backup complete, is written last. Memory holds one part, and two of the backup before (`reuse.py`), whatever
+the size of a bucket or of a timeline.
 
 Buckets may move between storage groups meanwhile. A bucket counts only if the group that was read has served it all the
 time (`dump.py`), and only once. Those that were missed are read in further rounds, from the groups that have them then.
@@ -16,19 +16,19 @@ import asyncio
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
 
-from ..blocks.link import RECORDS_AT, decode_link
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..keys import bucket_of, bucket_prefix, is_internal, is_system, split_item_key, split_timeline
-from ..messages import PUT, TimelineState
-from ..replica.state.rows import VERSION_BYTES, decode_row
+from ..keys import bucket_of, bucket_prefix, is_internal, is_system, split_timeline
+from ..messages import FINGERPRINTS, TimelineState
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..sink.chunk_search import never_had_chunks
@@ -48,6 +48,7 @@ from .format import (
     BackupPart,
     ColdFile,
     Manifest,
+    StoredState,
     check_backup_name,
     encode_cold_files,
     encode_manifest,
@@ -55,7 +56,10 @@ from .format import (
     has_plain_groups,
 )
 from .leases import BACKUP, Lease, is_being_pruned, is_lease
-from .reader import complete_backups, read_cold_files
+from .reader import complete_backups, links_of, read_cold_files
+from .reuse import EarlierBackup
+from .salvage import Salvage, describe_losses
+from .survivors import LoneDump, LoneReplica, Survey, survey
 from .target import BackupFile, Target
 
 _BUCKET_ATTEMPTS = 8  # at one version of its links
@@ -76,6 +80,7 @@ class BackupSettings:
     `copy_cold`: copy cold files, else only name them. `bytes_per_s`: rate limit for reads from the cluster, 0 for none.
     `part_bytes`: approximate size of one part in memory. `calls`: time-outs and retries.
     `check_kept`: read the cold files of earlier backups before relying on them; else only their sizes are compared.
+    `from_survivors`: take what is left of groups without a majority, and of cold files; see `survivors.py`.
     """
 
     copy_cold: bool = True
@@ -83,6 +88,7 @@ class BackupSettings:
     part_bytes: int = 32 << 20
     calls: SinkSettings = field(default_factory=lambda: SinkSettings(scan_bytes=4 << 20))
     check_kept: bool = True
+    from_survivors: bool = False
 
 
 @dataclass(slots=True)
@@ -91,6 +97,7 @@ class BackupReport:
 
     `bytes`: read from the cluster. `files_kept`: cold files that existed from an earlier backup. `buckets_again`:
     buckets read more than once, because a sink was running. `removed`, `cold_files_removed`: by pruning afterwards.
+    `timelines_reused`: taken from the backup before. `losses`: as in the manifest of a backup from survivors.
     """
 
     name: str
@@ -109,6 +116,8 @@ class BackupReport:
     removed: list[str] = field(default_factory=list)
     cold_files_removed: int = 0
     warnings: list[str] = field(default_factory=list)
+    timelines_reused: int = 0
+    losses: dict[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,11 +137,12 @@ class _Bucket:
 
     number: int
     system_version: int
-    states: list[TimelineState] = field(default_factory=list)
+    states: list[TimelineState | StoredState] = field(default_factory=list)
     nbytes: int = 0
     parts: list[BackupPart] = field(default_factory=list)
     files: dict[str, int] = field(default_factory=dict)  # with their cold groups
     rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier pieces
+    reused: int = 0
 
 
 class _RereadBucket(Exception):
@@ -201,12 +211,22 @@ class _BackupRun:
         self.files: dict[str, ColdFile] = {}
         self.known: dict[str, ColdFile] = {}  # from the latest backup of this cluster
         self.parts: list[BackupPart] = []
-        self.waiting: list[TimelineState] = []  # of complete buckets, not yet in a part
+        self.waiting: list[TimelineState | StoredState] = []  # of complete buckets, not yet in a part
         self.waiting_bytes = 0
         self.part_count = 0
         self.left = np.ones(view.routing.topology.buckets, np.bool_)  # buckets that are still to be read
+        self.last: Manifest | None = None  # the latest ordinary backup of this cluster
+        self.earlier = EarlierBackup(target, [])
+        self.survey = Survey()
+        self.lone: LoneReplica | None = None  # while one is read
+        self.gone: dict[str, str] = {}  # why a cold file is not in a backup from survivors
 
     async def run(self) -> BackupReport:
+        if self.settings.from_survivors:
+            if not self.settings.copy_cold:
+                raise InvalidRequest("a backup from survivors copies its cold files: leave out --reference-cold")
+            self.survey = await drive(survey(self.view, self.settings.calls), self.carrier)
+            self.cold.absent = self.survey.absent_cold_nodes
         await self._leftovers()  # before anything is written there
         lease = Lease(self.target, self.name, BACKUP, self.view.routing.topology.cluster_id)
         await asyncio.to_thread(lease.begin)
@@ -224,7 +244,7 @@ class _BackupRun:
         await self._inspect_target()
         groups = self.view.routing.topology.all_cold_groups
         await self._take_all()
-        expected_us = await drive(time_for_manifest(self.view), self.carrier)
+        expected_us = min(self.survey.expected_us, default=0) or await drive(time_for_manifest(self.view), self.carrier)
         topology = self.view.routing.topology
         # Links that were read early may name groups that are gone by now.
         has_all = {*groups, *(file.group for file in self.files.values())} <= set(topology.all_cold_groups)
@@ -237,7 +257,9 @@ class _BackupRun:
         report.cold_bytes = sum(file.size for file in self.files.values())
         report.timelines = sum(part.timeline_count for part in self.parts)
         report.items = sum(part.item_count for part in self.parts)
-        without_chunks = bool(self.files) and await drive(never_had_chunks(self.view), self.carrier)
+        without_chunks = (
+            bool(self.files) and not self.survey.lone and await drive(never_had_chunks(self.view), self.carrier)
+        )
         manifest = Manifest(
             format=FORMAT,
             name=self.name,
@@ -266,10 +288,27 @@ class _BackupRun:
             expected_us=expected_us,
             without_chunks=without_chunks or msgspec.UNSET,
         )
+        if self.survey.lone or self.gone:
+            manifest = await asyncio.to_thread(self._salvage, manifest)
+        await self._warn_of_damage()
         lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])
         report.seconds = self.view.now() - began_s
         report.mb_per_s = (report.storage_bytes + report.copied_bytes) / 1e6 / max(report.seconds, 1e-9)
+
+    def _salvage(self, draft: Manifest) -> Manifest:
+        survivors, report = {one.group: one.node for one in self.survey.lone}, self.report
+        manifest = Salvage(self.target, draft, self.gone, self._store_part).run(survivors, self.last)
+        report.timelines, report.items = manifest.timelines, manifest.items
+        report.losses = msgspec.to_builtins(manifest.losses) if manifest.is_from_survivors else None
+        report.warnings += describe_losses(manifest)
+        return manifest
+
+    async def _warn_of_damage(self) -> None:
+        """Report damage of the backup before, unless that has just been pruned."""
+        last, damage = self.last, self.earlier.damage
+        if last and damage and await asyncio.to_thread(self.target.size, f"{last.name}/{MANIFEST}"):
+            self.report.warnings.append(f"the earlier backup {last.name} can't be restored: {damage}")
 
     def _require_latest(self) -> None:
         """Check that a restore would find this backup, or one that began after it. Raises Unavailable."""
@@ -303,9 +342,13 @@ class _BackupRun:
         """Find out what exists from earlier backups."""
         for file in await self._leftovers():
             await asyncio.to_thread(self.target.remove, f"{self.name}/{file}")
-        for manifest in await asyncio.to_thread(complete_backups, self.target, leave_out_damaged=True):
-            fits = manifest.cold == COPIED or not self.settings.copy_cold
-            if fits and manifest.cluster_id == self.view.routing.topology.cluster_id:
+        complete = await asyncio.to_thread(complete_backups, self.target, leave_out_damaged=True)
+        own = [manifest for manifest in complete if manifest.cluster_id == self.view.routing.topology.cluster_id]
+        self.last = next((manifest for manifest in own if not manifest.is_from_survivors), None)
+        if self.last is not None and self._has_fingerprints:
+            self.earlier = await asyncio.to_thread(EarlierBackup, self.target, self.last.parts)
+        for manifest in own:
+            if manifest.cold == COPIED or not self.settings.copy_cold:
                 try:
                     listed = await asyncio.to_thread(read_cold_files, self.target, manifest)
                 except Corrupt:
@@ -313,10 +356,18 @@ class _BackupRun:
                 self.known = {file.name: file for file in listed}
                 return  # other files of earlier ones have been removed since
 
+    @property
+    def _has_fingerprints(self) -> bool:
+        return FINGERPRINTS.is_open(self.view.routing.topology.cluster_version)
+
     # ------------------------------------------------------------ buckets
 
     async def _take_all(self) -> None:
         """Read all buckets, group by group, until none is left. Raises Unavailable."""
+        for lone in self.survey.lone:
+            self.lone = lone
+            await self._take_group(lone.group, scattered=False)
+        self.lone = None
         idle = rounds = 0
         while left := int(self.left.sum()):
             for group in range(self.view.routing.topology.storage_groups):
@@ -335,7 +386,7 @@ class _BackupRun:
         routing = self.view.routing
         if group >= routing.topology.storage_groups:
             return None  # it was removed
-        owned = routing.buckets_of_storage_group(group)
+        owned = routing.buckets_of_storage_group(group) if self.lone is None else np.flatnonzero(self.lone.buckets)
         wanted = owned[self.left[owned]]
         at = int(np.searchsorted(wanted, bucket))
         return DumpPosition(bucket_prefix(int(wanted[at]))) if at < len(wanted) else None
@@ -347,16 +398,21 @@ class _BackupRun:
         calls = self.settings.calls
         if scattered:
             calls = replace(calls, scan_bytes=min(calls.scan_bytes, _SCATTERED_BYTES))
-        dump = GroupDump(self.view, group, calls)
+        dump = GroupDump(self.view, group, calls) if self.lone is None else LoneDump(self.view, self.lone, calls)
         rereads = _Rereads(-1, 0.0)
         bucket: _Bucket | None = None
         while place is not None:
             try:
-                page = await drive(dump.page(place), self.carrier)
-            except Unavailable:
-                if group < self.view.routing.topology.storage_groups:
+                page = await drive(dump.page(place, await self._offer(group, place)), self.carrier)
+            except Unavailable as error:
+                if group >= self.view.routing.topology.storage_groups:
+                    break  # it was removed, after all its buckets had left
+                if self.settings.from_survivors or self.view.routing.topology.storage_replicas == 1:
                     raise
-                break  # it was removed, after all its buckets had left
+                raise Unavailable(
+                    f"{error.message}; if two replicas of storage group {group} are lost for good, run "
+                    "`timetier backup --from-survivors`"
+                ) from None
             start = place.cursor
             try:
                 bucket = await self._take_page(page, bucket)
@@ -385,6 +441,13 @@ class _BackupRun:
         if bucket is not None:
             await self._drop(bucket)
 
+    async def _offer(self, group: int, place: DumpPosition) -> bytes | None:
+        """Return the `known` of a `Dump`."""
+        if not self._has_fingerprints:
+            return None
+        group_of = self.view.routing.storage_group_of
+        return await asyncio.to_thread(self.earlier.offer, place.cursor, lambda bucket: group_of(bucket) == group)
+
     def _note_empty(self, start: bytes, end: int, page: DumpPage) -> None:
         """Mark the buckets that a page has passed, up to `end` (-1: all), as done, even if they have no timelines."""
         first = bucket_of(start) + (start != bucket_prefix(bucket_of(start)))  # else it is noted when it is complete
@@ -406,7 +469,7 @@ class _BackupRun:
         if bucket is not None and not page.served[bucket.number]:
             await self._drop(bucket)  # its other group has the rest
             bucket = None
-        for state, system_version in zip(page.states, page.systems, strict=True):
+        for state, system_version in zip(self.earlier.fill_in(page.states), page.systems, strict=True):
             number = bucket_of(state.timeline)
             if not (page.served[number] and self.left[number]):
                 continue
@@ -430,28 +493,33 @@ class _BackupRun:
             bucket.states, bucket.nbytes = [], 0
         return bucket
 
-    def _add(self, bucket: _Bucket, state: TimelineState) -> int:
+    def _add(self, bucket: _Bucket, state: TimelineState | StoredState) -> int:
+        bucket.states.append(state)
+        if isinstance(state, StoredState):
+            bucket.nbytes += state.size + _OBJECT_BYTES * (1 + 2 * state.items)  # as it will be in a restore
+            bucket.reused += 1
+            return state.size
         state.before = bucket.rows_of.get(state.timeline, 0)
         bucket.rows_of = {state.timeline: state.before + len(state.rows)}
-        bucket.states.append(state)
-        if is_system(state.timeline):
-            for name, row in zip(state.row_keys, state.rows, strict=True):
-                _, kind, value = decode_row(row)
-                if kind == PUT and split_item_key(name[:-VERSION_BYTES])[0] != RECORDS_AT:
-                    link = decode_link(value)
-                    group = self.view.routing.cold_group_with(link.bucket, link.cold_group)
-                    bucket.files.update(dict.fromkeys((block.file for block in link.blocks), group))
+        for link in links_of(state):
+            group = self.view.routing.cold_group_with(link.bucket, link.cold_group)
+            bucket.files.update(dict.fromkeys((block.file for block in link.blocks), group))
         size = state.nbytes()
         bucket.nbytes += size + _OBJECT_BYTES * (1 + len(state.rows) + len(state.request_ids))
         return size
 
     async def _finish(self, bucket: _Bucket) -> None:
         """Complete a bucket: back up its cold files, and keep its states. Raises _RereadBucket."""
-        for file in sorted(bucket.files.keys() - self.files.keys()):
-            found = await self._back_up_file(file, bucket.files[file])
-            if found is None:
-                raise _RereadBucket(f"its links refer to {file}, which is gone", bucket)
-            self.files[file] = found
+        files = sorted(file for file in bucket.files if file not in self.files and file not in self.gone)
+        for file in files:
+            if (found := await self._back_up_file(file, bucket.files[file])) is not None:
+                self.files[file] = found
+            elif not self.settings.from_survivors:
+                break
+        # Where a majority serves, a sink may have replaced the file. It is lost only if the links still name it.
+        if self.lone is None and (gone := [file for file in files if file not in self.files]):
+            raise _RereadBucket(f"its links refer to {gone[0]}, which is gone", bucket)
+        self.report.timelines_reused += bucket.reused
         self.left[bucket.number] = False
         self.parts += bucket.parts  # a large one's first states, before its waiting ones
         self.waiting += bucket.states
@@ -491,7 +559,7 @@ class _BackupRun:
             if there is not None and (kept := await self._check_existing(file, group, place)) is not None:
                 self.report.files_kept += 1
                 return kept
-            found = await self.cold.fetch(file, group, spool)
+            found = await self._fetch(file, group, spool)
             if found is None or not self.settings.copy_cold:
                 return found
             stored = await asyncio.to_thread(self.target.write, place, pieces_of(spool))
@@ -499,6 +567,20 @@ class _BackupRun:
             raise Corrupt(f"{file} was changed in transit to {self.target.uri}")
         self.report.files_copied += 1
         self.report.copied_bytes += found.size
+        return found
+
+    async def _fetch(self, file: str, group: int, spool: Path) -> ColdFile | None:
+        """Do `ColdTier.fetch`. A backup from survivors notes a file that no disk gives, and goes on."""
+        reason = "no cold node that responds has it"
+        try:
+            found = await self.cold.fetch(file, group, spool)
+        except (Corrupt, Unavailable) as error:
+            is_passing = isinstance(error, Unavailable) and self.view.routing.topology.prefix_of(group) is not None
+            if is_passing or not self.settings.from_survivors:
+                raise
+            found, reason = None, error.message
+        if found is None and self.settings.from_survivors:
+            self.gone[file] = reason
         return found
 
     def _is_intact(self, stored: BackupFile) -> bool:
@@ -548,14 +630,17 @@ class _BackupRun:
         self.waiting, self.waiting_bytes = [], 0
         return [part]
 
-    async def _write_part(self, states: list[TimelineState]) -> BackupPart:
+    async def _write_part(self, states: Sequence[TimelineState | StoredState]) -> BackupPart:
+        return await asyncio.to_thread(self._store_part, states)
+
+    def _store_part(self, states: Sequence[TimelineState | StoredState]) -> BackupPart:
         self.part_count += 1
-        timelines, items = await asyncio.to_thread(encode_part, states)
+        timelines, items = encode_part(states)
         return BackupPart(
-            await self._write(f"timelines-{self.part_count:05d}.arrow", [timelines]),
-            await self._write(f"items-{self.part_count:05d}.arrow", [items]),
-            sum(not state.before for state in states),
-            sum(len(state.rows) for state in states),
+            self.target.write(f"{self.name}/timelines-{self.part_count:05d}.arrow", [timelines]),
+            self.target.write(f"{self.name}/items-{self.part_count:05d}.arrow", [items]),
+            sum(isinstance(state, StoredState) or not state.before for state in states),
+            sum(state.items if isinstance(state, StoredState) else len(state.rows) for state in states),
         )
 
     async def _write(self, file: str, pieces: Iterable[bytes]) -> BackupFile:

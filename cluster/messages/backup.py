@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Annotated, ClassVar
+
+from ..gates import Gate
+from ..placement.rebalancing import Rebalancing
 from ..timelines.erasures import Erasures
 from .base import Message, Part
+from .clocks import ClockReading
+
+FINGERPRINTS = Gate(4)  # a backup takes what has not changed from the one before
+SURVIVORS = Gate(4)  # not waited for: without a majority no upgrade can be finished. Earlier nodes count as absent
+FINGERPRINT_BYTES: Annotated[int, FINGERPRINTS] = 16
 
 
 class TimelineState(Part, gc=False):
@@ -12,7 +21,7 @@ class TimelineState(Part, gc=False):
     `request_ids`: of its last entries, by entry; only in the first part. `before`: number of rows in earlier parts.
     `more`: another part follows. `row_keys`: item key and version, increasing; `rows`: written, kind and value, both as
     in the engine. A bucket's system timeline is included like any other: its rows are the cold links. `erasures`: its
-    deleted spans.
+    deleted spans. `fingerprint`: equal only for equal states, b"" for none; see `Dump`.
     """
 
     timeline: bytes
@@ -24,6 +33,7 @@ class TimelineState(Part, gc=False):
     row_keys: list[bytes]
     rows: list[bytes]
     erasures: Erasures = ()
+    fingerprint: Annotated[bytes, FINGERPRINTS] = b""
 
     def nbytes(self) -> int:
         """Return the approximate size in a message. A timeline that has sunk has no rows, but still its ids."""
@@ -37,12 +47,14 @@ class Dump(Message):
 
     `at`, `row_cursor`: continue timeline `cursor` at that version, after the rows already returned (-1: start it).
     `limit_bytes`: size after which the response ends; a larger timeline is returned in parts.
+    `known`: fingerprints, joined; states with one of them come without rows and ids. None: compute no fingerprints.
     """
 
     cursor: bytes
     limit_bytes: int
     at: int = -1
     row_cursor: bytes = b""
+    known: Annotated[bytes | None, FINGERPRINTS] = None
 
 
 class Dumped(Message):
@@ -58,6 +70,31 @@ class Dumped(Message):
     cursor: bytes
     row_cursor: bytes = b""
     whole: bool = True
+
+
+class AskSurvivor(Message):
+    """Backup from survivors: request that a replica answers if it has its data, even if no peer confirms that."""
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+
+class Survivor(Message):
+    """Response to `AskSurvivor`. `growth`: as in `Lives`. `missing`: its buckets that it has yet to copy."""
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+    votes: bool
+    growth: Rebalancing | None
+    missing: list[int]
+    clock: ClockReading
+
+
+class DumpSurvivor(Message):
+    """A `Dump` for such a replica, of all buckets that it has rows of. Accepted entries count as chosen."""
+
+    gate: ClassVar[Gate] = SURVIVORS
+
+    dump: Dump
 
 
 class AskRestore(Message):

@@ -50,6 +50,7 @@ from ..messages import (
     Checked,
     CopyEntries,
     Dump,
+    DumpSurvivor,
     Message,
     Pong,
     RepairTimelines,
@@ -58,6 +59,7 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
+from .paxos.member import JOINING
 from .queries.chunk_search import search_rows
 from .queries.later_changes import later_entries, later_rows
 from .queries.owners import OwnerLists
@@ -89,13 +91,14 @@ class QueryHandler(NamedTuple):
 
     `answer`: called as `answer(replica, message, now)`, answers at once. `slices`: called as `slices(replica,
     message)`, answers a slice at a time. `in_restore`: whether it is also answered while the cluster is being restored
-    from a backup.
+    from a backup. `is_vote`: False for slices on which nothing is decided; a replica without peers answers them too.
     """
 
     answer: Callable[[Replica, Any, float], Answer] | None = None
     slices: Callable[[Replica, Any], Slices[Answer]] | None = None
     in_restore: bool = False
     priority: Priority = Priority.AT_ONCE
+    is_vote: bool = True
 
 
 def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
@@ -115,10 +118,19 @@ def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
 
 def slices(replica: Replica, message: Message) -> Slices[Answer]:
     """Answer a query about many rows, a slice at a time. Raises Unavailable."""
-    replica.require_voting()
     query = QUERIES[type(message)]
+    if query.is_vote:
+        replica.require_voting()
+    else:
+        require_data(replica)
     assert query.slices is not None, f"a {type(message).__name__} is not answered in slices"
     return _while_served(replica, _isolated(replica.core, query.slices(replica, message)))
+
+
+def require_data(replica: Replica) -> None:
+    """Check that a replica votes, or only waits for a peer to confirm its life. Raises Unavailable."""
+    if replica.state != JOINING:
+        replica.require_voting()
 
 
 def _isolate(core: Core, error: Exception) -> None:
@@ -296,6 +308,9 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskLaterRows: QueryHandler(slices=_later_rows),
     # backups
     Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set)),
+    DumpSurvivor: QueryHandler(
+        slices=lambda r, message: r.dumps.slices(message.dump, range(r.core.buckets), is_alone=True), is_vote=False
+    ),
     AskRestored: QueryHandler(
         slices=lambda replica, message: replica.restores.slices(message, replica.owned_set), in_restore=True
     ),

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from ...cluster.backup.format import Manifest
     from ...cluster.backup.restore import RestoreReport
     from ...cluster.backup.table_restore import TableChoice, TableRestoreReport
-    from ...cluster.backup.take import BackupReport
+    from ...cluster.backup.take import BackupProgress, BackupReport
     from ...cluster.backup.target import Target
     from ...cluster.placement.topology import Topology
 
@@ -87,6 +87,12 @@ rate_option = click.option(
 @click.option(
     "--take-over", is_flag=True, help="Go on with the backups that another copy of this cluster has written there."
 )
+@click.option(
+    "--from-survivors",
+    is_flag=True,
+    help="When two replicas of a group are lost for good: back up what the third has, and say what may be missing. "
+    "Prunes nothing. The exit status is 1 if cold files or large values are missing.",
+)
 @name_option
 @cold_from_option
 @rate_option
@@ -97,6 +103,7 @@ def backup(
     verify: bool,
     keep: int | None,
     take_over: bool,
+    from_survivors: bool,
     name: str | None,
     cold_from: str | None,
     mb_per_s: float | None,
@@ -109,6 +116,8 @@ def backup(
     backup has copied there are not copied again. Without URI: backup.uri of the configuration.
     """
     uri = None if uri is None else absolute_uri(uri)
+    if from_survivors and (verify or keep is not None or take_over or not copy_cold):
+        raise click.UsageError("--from-survivors takes no --verify, --keep, --take-over or --reference-cold")
     if verify:
         if uri is None or keep is not None or take_over:
             raise click.UsageError("--verify needs the URI of the backups, and takes no --keep or --take-over")
@@ -118,10 +127,15 @@ def backup(
     cluster.reach()
 
     from ...actors.client.connection import connect_async
-    from ..backup import run_backup
+    from ..backup import back_up_survivors, run_backup
+
+    def follow(now: BackupProgress) -> None:
+        advance(now.buckets_done, now.buckets)
 
     async def run() -> BackupReport | None:
         async with await connect_async(namespace=cluster.namespace) as store:
+            if from_survivors:
+                return await back_up_survivors(store, uri, name=name, mb_per_s=mb_per_s, progress=follow)
             return await run_backup(
                 store,
                 uri,
@@ -130,7 +144,7 @@ def backup(
                 keep=keep,
                 take_over=take_over,
                 mb_per_s=mb_per_s,
-                progress=lambda p: advance(p.buckets_done, p.buckets),
+                progress=follow,
             )
 
     with progress("backing up buckets") as advance:
@@ -138,8 +152,10 @@ def backup(
     assert report is not None, "only a scheduled backup is skipped"
     for warning in report.warnings:
         note(f"timetier: {warning}")
+    if from_survivors and report.losses is None:
+        note("timetier: every storage group has a majority, and no cold file is missing: this is an ordinary backup")
     show(_report_json(report), _backup_text(report), as_json=cluster.as_json)
-    return 0
+    return 1 if report.losses and (report.losses["cold_files"] or report.losses["large_values"]) else 0
 
 
 backup.add_command(list_command)
@@ -480,5 +496,6 @@ def _check_text(report: CheckReport) -> str:
         f"backup {report.name} in {report.uri} {verdict}: the storage tier, {large}{cold}; "
         f"{size(report.bytes)} in {report.seconds:.1f} s",
         *report.errors,
+        *report.warnings,
     ]
     return "\n".join(lines)

@@ -71,6 +71,11 @@ _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
     is_flag=True,
     help="Create a cluster without zones in a Ray of several machines: all its data are on the head.",
 )
+@click.option(
+    "--from-survivors",
+    is_flag=True,
+    help="Start even if only one copy of the Router's state is left, for `timetier backup --from-survivors`.",
+)
 # Passed by the supervisor: its data folder, spelled as at the first start, whereas --data-dir resolves links.
 @click.option("--supervised", type=click.Path(path_type=Path), hidden=True)
 @cluster_options
@@ -80,6 +85,7 @@ def up(
     client_port: int | None,
     foreground: bool,
     one_machine: bool,
+    from_survivors: bool,
     supervised: Path | None,
     cluster: ClusterOptions,
 ) -> int:
@@ -109,7 +115,7 @@ def up(
         _make_data_folder(folder)
         make_folder_durably(folder / "ray")
         options = [f"--config={config_file}"] * (config_file is not None) + ["--json"] * cluster.as_json
-        options += ["--one-machine"] * one_machine
+        options += ["--one-machine"] * one_machine + ["--from-survivors"] * from_survivors
         return supervise_in_foreground(orders, options, note)
     environment = dict(os.environ)  # before Ray changes it
 
@@ -147,6 +153,7 @@ def up(
                 timeout_s=timeout_s,
                 progress=report_start,
                 one_machine=one_machine,
+                from_survivors=from_survivors,
             )
     except BaseException as error:
         has_ray = cluster.address is not None or find_local_ray(folder) is not None

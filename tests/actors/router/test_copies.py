@@ -66,12 +66,15 @@ class Folders(Machines):
     def keep_only(self, machines: Collection[str]) -> None:
         pass
 
-    async def start(self, config: Config | None = None, *, beside: bool = False) -> Router:
+    async def start(
+        self, config: Config | None = None, *, beside: bool = False, from_survivors: bool = False
+    ) -> Router:
         """Start a Router; without `beside` the others are killed first."""
         if not beside:
             await self.kill()
         text = None if config is None else config.to_json()
-        router = Router("ns", str(self.folder / "a"), text, PLACES, None, lambda folder: Copies(folder, self))
+        copies = functools.partial(Copies, machines=self, from_survivors=from_survivors)
+        router = Router("ns", str(self.folder / "a"), text, PLACES, None, copies)
         self.routers.append(router)
         await router.hello()
         return router
@@ -184,6 +187,24 @@ async def test_a_router_that_ray_restarts_on_an_empty_disk_goes_on_as_before(mac
     assert msgspec.structs.replace(new, epoch=old.epoch) == old
     assert new.epoch > old.epoch + 1, "clients may know epochs that were not copied"
     assert Config.from_json(await router.config()).erase_within == 77.0
+
+
+@on_a_loop
+async def test_on_request_one_copy_is_enough_to_find_nodes_but_not_to_decide(machines: Folders, lazy: None) -> None:
+    router = await machines.start(machines.config)
+    machines.away = {"c"}
+    await router.set_table("chats", POLICY, True)
+    await machines.lose("a")
+    machines.away = {"b"}
+    assert "`timetier up --from-survivors`" in (await (await machines.start()).hello())["reason"]
+    router = await machines.start(from_survivors=True)
+    await register(router, 5)
+    assert "cache-0-0" in (await topology(router)).addresses
+    with pytest.raises(Unavailable):
+        await router.may_format("storage-0-0")
+    machines.away = set()
+    await router.may_format("storage-0-0")
+    assert "chats" in await router.set_tables(), "a majority that returns overrules the copy"
 
 
 @on_a_loop

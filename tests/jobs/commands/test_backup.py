@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from support.permissions import readable_by_others
 from support.waiting import until
 from timetier import Store, Table, VersionConflict, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.actors.lifecycle.actor_calls import kill_actors
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import BackupConfig, Config, load_config
 from timetier.jobs.command_line import commands
@@ -153,6 +155,17 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         values = [item.value for item in table.iterate(OWNERS[4])]
         assert values == [b"yes", *(row[2] for row in expected["commits", OWNERS[4]][1])]
         assert shell.run(NEW, "restore", "--abandon")["abandoned"] == ""
+        lose_two_replicas(shell)
+
+
+def lose_two_replicas(shell: Commands) -> None:
+    whole = shell.run(NEW, "backup", "backups", "--name", "whole")
+    kill_actors(NEW, ["storage-0-0", "storage-0-1"], time.monotonic() + 120)
+    command = ["backup", "backups", "--from-survivors"]
+    assert "takes no" in shell.run(NEW, *command, "--keep", "1", status=2)["error"]
+    rest = shell.run(NEW, *command)
+    assert (rest["losses"]["survivors"], rest["timelines"]) == ({"0": "storage-0-2"}, whole["timelines"])
+    assert shell.run(NEW, "backup", "backups", "--verify")["warnings"] == rest["warnings"]
 
 
 def test_scheduled_backups_are_pruned_and_a_deleted_timeline_comes_back(

@@ -1,0 +1,287 @@
+"""Makes a backup from survivors consistent before its manifest is written, and says what it lacks. All of it blocks.
+
+A survivor may lag, and by another amount on each timeline. What a restored cluster could not serve is mended:
+
+| found | would be | becomes |
+|---|---|---|
+| a link to a file that is gone | `Corrupt` for its readers, and for the sink | a link without these blocks |
+| a timeline below the version that a link needs | never answered, as no peer has more | raised to that version |
+| an owner that only a link knows | the same | a timeline, if a block has its name; else it leaves the link |
+| the head of a large value without all its parts | `Corrupt` for each page with it | deleted |
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from contextlib import closing, suppress
+from itertools import groupby
+from typing import TypeVar
+
+import numpy as np
+from msgspec.structs import replace
+
+from ..blocks.block import checksum, decode_block
+from ..blocks.link import Carried, Link, encode_link
+from ..client.large.manifests import Stage, decode_manifest
+from ..errors import Corrupt, Unavailable
+from ..keys import (
+    bucket_of,
+    is_parts_table,
+    item_key,
+    main_table,
+    owner_text,
+    parts_timeline,
+    split_item_key,
+    split_timeline,
+    timeline_hash,
+    timeline_key,
+)
+from ..messages import DELETE, PUT, TimelineState
+from ..replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, encode_row, written_of
+from ..support.formatting import count
+from ..timelines.heads import MANIFEST_TIMESTAMP, MARKER, Head, head_of
+from .format import BackupPart, Losses, LostValue, Manifest, MissingFile, buckets_in, read_timelines
+from .reader import ColdSource, links_of, read_part
+from .table_items import TableItems
+from .target import Target
+
+C = TypeVar("C", Link, Carried)
+
+_NAMED = 10  # files or values in a message; the manifest has all
+
+
+class Salvage:
+    """Mends the parts of `manifest`, and replaces it. `gone`: by cold file, why it is not in the backup."""
+
+    def __init__(
+        self,
+        target: Target,
+        manifest: Manifest,
+        gone: Mapping[str, str],
+        write_part: Callable[[list[TimelineState]], BackupPart],
+    ) -> None:
+        self._target = target
+        self._manifest = manifest
+        self._gone = gone
+        self._write_part = write_part
+        self._source = ColdSource(target, manifest, None)
+        self._lost_rows: Counter[tuple[str, bytes]] = Counter()  # by file and table
+        self._buckets: set[int] = set()  # whose links or versions have to change
+        self._raised: dict[bytes, int] = {}
+        self._added: dict[bytes, list[TimelineState]] = {}  # by the timeline that they follow
+        self._nameless: dict[int, set[int]] = {}  # hashes of owners, by bucket
+        self._with_large_values: set[bytes] = set()  # tables
+        self._broken: dict[bytes, list[bytes]] = {}  # keys of heads that are still to be deleted, by timeline
+        self._rows_before = 0
+
+    def run(self, survivors: dict[int, str], earlier: Manifest | None) -> Manifest:
+        """Return the manifest to write. `earlier`: the last ordinary backup. Raises Corrupt, Unavailable."""
+        behind = "" if earlier is None or not self._is_behind(earlier) else earlier.name
+        with closing(self._source):
+            states = (state for part in self._manifest.parts for state in self._read(part))
+            for bucket, of_bucket in groupby(states, lambda state: bucket_of(state.timeline)):
+                self._inspect(bucket, of_bucket)
+            self._rewrite(self._buckets, self._fit_to_links)
+            values = list(self._find_broken_values()) if self._with_large_values else []
+        self._rewrite(set(map(bucket_of, self._broken)), self._delete_broken)
+        files = [
+            MissingFile(file, main_table(table).decode(), rows, self._gone[file])
+            for (file, table), rows in sorted(self._lost_rows.items())
+        ]
+        if not (survivors or files or values):
+            return self._manifest
+        return replace(self._manifest, losses=Losses(survivors, files, values, behind))
+
+    def _read(self, part: BackupPart) -> Iterator[TimelineState]:
+        return read_part(self._target, part, self._manifest.buckets)
+
+    def _rewrite(self, buckets: Set[int], mend: Callable[[TimelineState], Iterable[TimelineState]]) -> None:
+        """Replace the parts that have anything of these buckets."""
+        parts = list(self._manifest.parts)
+        for at, part in enumerate(parts):
+            if buckets and buckets & buckets_in(self._target.read(part.timelines), part.timelines.name):
+                parts[at] = self._write_part([mended for state in self._read(part) for mended in mend(state)])
+                with suppress(Unavailable):  # they only take space
+                    self._target.remove(part.timelines.name)
+                    self._target.remove(part.items.name)
+        timelines, items = sum(part.timeline_count for part in parts), sum(part.item_count for part in parts)
+        self._manifest = replace(self._manifest, parts=parts, timelines=timelines, items=items)
+
+    def _is_behind(self, earlier: Manifest) -> bool:
+        """Return whether another backup has more writes of some bucket: then a survivor has lagged since before it."""
+        surplus = np.zeros(self._manifest.buckets, np.int64)
+        for manifest, sign in ((earlier, 1), (self._manifest, -1)):
+            for part in manifest.parts:
+                with suppress(Corrupt):
+                    found = read_timelines(self._target.read(part.timelines), part.timelines.name)
+                    versions = found["version"].to_numpy() * (found["before"].to_numpy() == 0)
+                    np.add.at(surplus, found["bucket"].to_numpy(), sign * versions)
+        return bool((surplus > 0).any())
+
+    # ------------------------------------------------------------ links
+
+    def _inspect(self, bucket: int, states: Iterable[TimelineState]) -> None:
+        """Compare the links of a bucket with the cold files and with its timelines."""
+        links: list[Link] = []
+        held: dict[int, tuple[bytes, int]] = {}  # key and version, by the owner's hash, in the order of the keys
+        for state in states:
+            _, table, owner = split_timeline(state.timeline)
+            held[timeline_hash(table, owner)] = state.timeline, state.version
+            links += links_of(state)
+            if is_parts_table(table) or any(row.startswith(MARKER, ROW_HEAD_BYTES) for row in state.rows):
+                self._with_large_values.add(main_table(table))
+        self._with_large_values.update(main_table(link.table) for link in links if is_parts_table(link.table))
+        for link in links:
+            for block in link.blocks:
+                if block.file in self._gone:
+                    self._lost_rows[block.file, link.table] += block.rows
+                    self._buckets.add(bucket)
+        links = [kept for link in links if (kept := self._without_gone(link))]
+        needed = _needed_versions(links)
+        raised = {key: needed[owner] for owner, (key, version) in held.items() if needed.get(owner, 0) > version}
+        unknown = needed.keys() - held.keys()
+        if raised or unknown:
+            self._buckets.add(bucket)
+            self._raised |= raised
+            named, keys = self._names_in_blocks(links, unknown), [key for key, _ in held.values()]
+            self._nameless[bucket] = unknown - set(named.values())
+            for key, owner_hash in sorted(named.items()):
+                state = TimelineState(key, needed[owner_hash], 0, [], 0, False, [], [])
+                self._added.setdefault(keys[bisect_left(keys, key) - 1], []).append(state)
+
+    def _without_gone(self, link: Link) -> Link | None:
+        """Return None if all blocks are gone: the link would only evict rows that the survivor still has."""
+        blocks = [block for block in link.blocks if block.file not in self._gone]
+        if len(blocks) == len(link.blocks):
+            return link
+        return replace(link, blocks=blocks, rows=sum(block.rows for block in blocks)) if blocks else None
+
+    def _names_in_blocks(self, links: list[Link], hashes: Set[int]) -> dict[bytes, int]:
+        """Return those of the hashes whose owners have rows in blocks, by the keys of their timelines."""
+        found = {}
+        for link in links:
+            for block in () if hashes.isdisjoint(link.owner_hashes().tolist()) else link.blocks:
+                data = self._source.block(block.file, block.offset, block.length)
+                if checksum(data) != block.crc:
+                    raise Corrupt(f"cold file {block.file} of the backup is damaged: its block at {block.offset}")
+                for owner in set(decode_block(data, link.format).all_rows().owners):
+                    if (owner_hash := timeline_hash(link.table, owner)) in hashes:
+                        found[timeline_key(link.table, owner, self._manifest.buckets)] = owner_hash
+        return found
+
+    def _fit_to_links(self, state: TimelineState) -> Iterator[TimelineState]:
+        if links := {link.key: link for link in links_of(state)}:
+            for at, name in enumerate(state.row_keys):
+                if link := links.get(name[:-VERSION_BYTES]):
+                    state.rows[at] = self._mended_row(link, state.rows[at])
+        if version := self._raised.get(state.timeline):
+            state.version, state.request_ids = version, []  # a log has no gaps
+        yield state
+        if not state.more:
+            yield from self._added.get(state.timeline, ())
+
+    def _mended_row(self, link: Link, row: bytes) -> bytes:
+        mended = self._without_gone(link)
+        if mended is not None and (nameless := self._nameless.get(link.bucket)):
+            mended = _without_owners(mended, nameless)
+        if mended is link:
+            return row
+        if mended is None or not mended.owners:
+            return encode_row(written_of(row), DELETE, b"")
+        return encode_row(written_of(row), PUT, encode_link(mended))
+
+    # ------------------------------------------------------------ large values
+
+    def _find_broken_values(self) -> Iterator[LostValue]:
+        with closing(TableItems(self._target, self._manifest, self._source, self._with_large_values, None)) as items:
+            while timelines := items.next_timelines():
+                for timeline in timelines:
+                    for key, value in items.items(timeline):
+                        if (head := head_of(value)) and not _is_whole(items, timeline, head):
+                            self._broken.setdefault(timeline, []).append(key)
+                            _, table, owner = split_timeline(timeline)
+                            yield LostValue(table.decode(), owner_text(owner), split_item_key(key)[0])
+
+    def _delete_broken(self, state: TimelineState) -> Iterator[TimelineState]:
+        """Add an entry with tombstones, each in the piece where it belongs: the heads may be in blocks."""
+        if (keys := self._broken.get(state.timeline)) is not None:  # the greatest first
+            state.version, state.request_ids = state.version + 1, []
+            rows = {name[:-VERSION_BYTES]: (name, row) for name, row in zip(state.row_keys, state.rows, strict=True)}
+            tombstone = encode_row(self._manifest.ended_us, DELETE, b"")
+            while keys and (not state.more or keys[-1] <= state.row_keys[-1]):
+                key = keys.pop()
+                rows[key] = key + state.version.to_bytes(VERSION_BYTES, "big"), tombstone
+            ordered = sorted(rows.values())
+            state.row_keys, state.rows = [name for name, _ in ordered], [row for _, row in ordered]
+            state.before = self._rows_before if state.before else 0
+            self._rows_before = state.before + len(rows)
+        yield state
+
+
+def _needed_versions(links: list[Link]) -> dict[int, int]:
+    """Return the greatest `Link.needed_version` of each owner that has one."""
+    needed: dict[int, int] = {}
+    for link in links:
+        pairs = list(link.later)
+        for owners, versions in [(link.owners, link.versions), *((one.owners, one.versions) for one in link.carried)]:
+            pairs += zip(memoryview(owners).cast("Q"), memoryview(versions).cast("q"), strict=True)
+        for owner, version in pairs:
+            if version > needed.get(owner, 0):
+                needed[owner] = version
+    return needed
+
+
+def _without_owners(link: Link, hashes: Set[int]) -> Link:
+    leaving = np.array(sorted(hashes), np.uint64)
+
+    def without(part: C) -> C:
+        owners, versions = np.frombuffer(part.owners, "<u8"), np.frombuffer(part.versions, "<i8")
+        stays = ~np.isin(owners, leaving)
+        return replace(part, owners=owners[stays].tobytes(), versions=versions[stays].tobytes())
+
+    emptied = link.emptied
+    if emptied:
+        bits = np.unpackbits(np.frombuffer(emptied, np.uint8), count=len(link.owner_hashes()), bitorder="little")
+        emptied = np.packbits(bits[~np.isin(link.owner_hashes(), leaving)], bitorder="little").tobytes()
+    carried = [kept for part in link.carried if (kept := without(part)).owners]
+    later = [one for one in link.later if one[0] not in hashes]
+    return replace(without(link), carried=carried, later=later, emptied=emptied)
+
+
+def _is_whole(items: TableItems, timeline: bytes, head: Head) -> bool:
+    """Return whether a value has its parts, and keeps them: the collector removes those of an unsealed upload."""
+    try:
+        items.large_value(timeline, head)
+    except Corrupt:
+        return False
+    key = item_key(MANIFEST_TIMESTAMP, head.upload)
+    uploads = [decode_manifest(value) for _, value in items.items(parts_timeline(timeline), key, key)]
+    return all(upload.stage not in (Stage.OPEN, Stage.ABANDONED) for upload in uploads)
+
+
+def describe_losses(manifest: Manifest) -> list[str]:
+    """Return what an operator has to know of a backup from survivors, a line for each fact; nothing for others."""
+    if not isinstance(losses := manifest.losses, Losses):
+        return []
+    lines = [
+        f"storage group {group} was read from {node} alone, and may lack its last writes and deletions"
+        for group, node in losses.survivors.items()
+    ]
+    if losses.behind:
+        lines.append(f"a survivor has lagged for long: the earlier backup {losses.behind} has writes that it lacks")
+    lines += [
+        f"cold file {one.file} is missing, with {count(one.rows, 'row')} of table {one.table!r}: {one.reason}"
+        for one in losses.cold_files[:_NAMED]
+    ]
+    lines += [
+        f"the large value of {one.owner} at {one.timestamp} in table {one.table!r} lacks parts, and is left out"
+        for one in losses.large_values[:_NAMED]
+    ]
+    if max(len(losses.cold_files), len(losses.large_values)) > _NAMED:
+        lines.append(
+            f"{count(len(losses.cold_files), 'cold file')} and {count(len(losses.large_values), 'large value')} are "
+            f"missing in all: see `losses` in {manifest.name}/manifest.json"
+        )
+    return lines

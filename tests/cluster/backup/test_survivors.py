@@ -1,0 +1,243 @@
+"""When two replicas are lost, a backup of the third restores to a cluster that works, and says what it lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
+from clusters.large_values import collect, timeline_of
+from clusters.rebalancing_cluster import RebalancingCluster
+from clusters.scripted_cluster import QUICK
+from support import fast_forward
+from support.waiting import wait_for
+from timetier.cluster.backup.check import check_backup
+from timetier.cluster.backup.contents import list_backups
+from timetier.cluster.backup.prune import prune_backups
+from timetier.cluster.backup.reader import find_backup, read_part
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.errors import Unavailable
+from timetier.cluster.keys import is_system, item_key, parts_timeline
+from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor
+from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
+from timetier.cluster.version import CLUSTER_VERSION
+
+pytestmark = pytest.mark.long
+
+SURVIVOR, LOST = "storage-0-2", ("storage-0-0", "storage-0-1")
+WHOLE = BackupSettings(from_survivors=True)
+ROW_BY_ROW = replace(WHOLE, part_bytes=1, calls=SinkSettings(scan_bytes=1))
+IN_PARTS = MARKER.ljust(HEAD_BYTES)  # small, but stored like a large value
+
+Steps = Callable[[ClockedCluster], Awaitable[None]]
+
+
+def target_of(cluster: ClockedCluster) -> Target:
+    return Target.of(str(cluster.folder.parent / "backups"))
+
+
+async def back_up(cluster: ClockedCluster, name: str, settings: BackupSettings | None = None) -> BackupReport:
+    return await take_backup(cluster.store.view, cluster.client, target_of(cluster), name, settings=settings)
+
+
+def owners_of_the_lost(cluster: ClockedCluster, count: int) -> list[str]:
+    """Return owners whose writes the survivor does not propose."""
+    return [owner for owner in map(str, range(50)) if cluster.first_replica(owner) != 2][:count]
+
+
+def disaster(folder: Path, before: Steps, after: Steps, settings: BackupSettings = WHOLE) -> dict[str, Any]:
+    """Wipe two replicas, lose two cold nodes, restart, back up and restore. Return the losses."""
+    reports = []
+
+    async def old(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await before(cluster)
+        await cluster.stop_nodes(*cluster.storage, "cold-0-0", "cold-0-1")
+        for name in LOST:
+            shutil.rmtree(cluster.folder / name)
+        await cluster.start(wait=False)
+        reports.append(await back_up(cluster, "rest", settings))
+        assert cluster.storage[SURVIVOR].status()["state"] == "joining", "it still takes part in nothing"
+
+    async def new(cluster: ClockedCluster) -> None:
+        target = target_of(cluster)
+        manifest = find_backup(target, None)
+        checked = check_backup(target, manifest)
+        assert (checked.errors, checked.warnings) == ([], reports[0].warnings)
+        restored = await restore_backup(cluster.store.view, cluster.client, cluster, target, manifest, settings=QUICK)
+        assert "storage group 0 was read from storage-0-2 alone" in restored.warnings[0]
+        await asyncio.sleep(1.0)
+        await after(cluster)
+
+    play(folder / "old", old)
+    play(folder / "new", new)
+    losses = reports[0].losses
+    assert losses is not None and losses["survivors"] == {0: SURVIVOR}
+    return losses
+
+
+@pytest.mark.parametrize("settings", [WHOLE, ROW_BY_ROW])
+def test_acknowledged_writes_that_the_survivor_has_only_accepted_are_kept(
+    tmp_path: Path, settings: BackupSettings
+) -> None:
+    def only_accepts(node: str, message: Message) -> None:
+        if node == SURVIVOR and isinstance(message, PeerBatch):
+            message.messages = [one for one in message.messages if isinstance(one, Accept | Accepts)]
+
+    async def before(cluster: ClockedCluster) -> None:
+        owners = first, longer, wiped, cut = owners_of_the_lost(cluster, 4)
+        await cluster.table.put_many([(owner, at, b"%d" % at) for owner in owners[1:] for at in (1, 2, 3)])
+        await cluster.table.put("large", 1, IN_PARTS)
+        await cluster.sink(before=2)
+        await back_up(cluster, "night")
+        cluster.intercept = only_accepts
+        await cluster.table.put(first, 1, b"first")
+        await cluster.table.put(longer, 4, b"4")
+        await cluster.table.delete_timeline(wiped)
+        await cluster.table.delete_range(cut, before=3)
+        await asyncio.sleep(0.01)
+        replica = cluster.storage[SURVIVOR]._life.replica
+        assert replica and all(replica.core.timeline(timeline_of(cluster, owner)).record for owner in owners)
+
+    async def after(cluster: ClockedCluster) -> None:
+        found = [await cluster.values(owner) for owner in [*owners_of_the_lost(cluster, 4), "large"]]
+        assert found == [[b"first"], [b"1", b"2", b"3", b"4"], [], [b"3"], [IN_PARTS]]
+
+    losses = disaster(tmp_path, before, after, settings)
+    assert (losses["cold_files"], losses["large_values"], losses["behind"]) == ([], [], "")
+
+
+@pytest.mark.parametrize("settings", [WHOLE, ROW_BY_ROW])
+def test_timelines_that_lag_behind_their_links_can_be_read_and_written(
+    tmp_path: Path, settings: BackupSettings
+) -> None:
+    async def before(cluster: ClockedCluster) -> None:
+        behind, unknown, emptied = owners_of_the_lost(cluster, 3)
+        await cluster.table.put_many([(behind, 1, b"replaced"), (behind, 500, b"hot")])
+        await asyncio.sleep(1.0)
+        cluster.withhold(SURVIVOR, lambda timeline: not is_system(timeline))
+        await cluster.table.put_many([(owner, 1, b"sunk") for owner in (behind, unknown, emptied)])
+        await cluster.sink(before=100)
+        await cluster.table.delete(emptied, 1)
+        await cluster.sink(before=100)
+        await asyncio.sleep(15.0)  # it fetches the links
+        await back_up(cluster, "night")
+
+    async def after(cluster: ClockedCluster) -> None:
+        owners = owners_of_the_lost(cluster, 3)
+        assert [await cluster.values(owner) for owner in owners] == [[b"sunk", b"hot"], [b"sunk"], []]
+        await cluster.table.put_many([(owner, 1, b"new") for owner in owners])
+        assert (await cluster.sink(before=100)).errors == []
+        assert [await cluster.values(owner) for owner in owners] == [[b"new", b"hot"], [b"new"], [b"new"]]
+
+    assert disaster(tmp_path, before, after, settings)["behind"] == "night"
+
+
+@pytest.mark.parametrize("way", ["removed", "damaged", "no node"])
+def test_lost_cold_files_come_from_earlier_backups_or_are_named(tmp_path: Path, way: str) -> None:
+    lost: set[str] = set()
+
+    async def before(cluster: ClockedCluster) -> None:
+        await cluster.table.put("a", 1, b"backed up")
+        await cluster.sink(before=100)
+        await back_up(cluster, "night")
+        await cluster.table.put_many([("a", YEAR_US, b"lost"), ("a", 3 * YEAR_US, b"hot")])
+        await cluster.sink(before=2 * YEAR_US)
+        files = list((cluster.folder / "cold-0-2").rglob("*.arrow"))
+        lost.update(path.name for path in files if not (tmp_path / "backups" / "cold" / path.name).exists())
+        await cluster.stop_nodes("cold-0-2")
+        for path in files:
+            path.write_bytes(bytes(path.stat().st_size)) if way == "damaged" else path.unlink()
+        for peer in ("cold-0-0", "cold-0-1"):
+            cluster.network.cut("cold-0-2", peer)
+        if way != "no node":
+            await cluster.start_cold_node("cold-0-2", clock=asyncio.get_running_loop().time)
+
+    async def after(cluster: ClockedCluster) -> None:
+        assert await cluster.values("a") == [b"backed up", b"hot"]
+        await cluster.table.put("a", YEAR_US, b"again")
+        assert (await cluster.sink(before=2 * YEAR_US)).errors == []
+        assert await cluster.values("a") == [b"backed up", b"again", b"hot"]
+
+    (missing,) = disaster(tmp_path, before, after)["cold_files"]
+    assert ({missing["file"]}, missing["table"], missing["rows"]) == (lost, "t", 1)
+
+
+@pytest.mark.parametrize("settings", [WHOLE, ROW_BY_ROW])
+def test_a_large_value_without_its_parts_is_named_and_left_out(tmp_path: Path, settings: BackupSettings) -> None:
+    def owner_of(cluster: ClockedCluster) -> str:
+        order = cluster.store.view.routing.storage_order
+        owners = owners_of_the_lost(cluster, 20)
+        return next(one for one in owners if order(parts_timeline(timeline_of(cluster, one)))[0] != SURVIVOR)
+
+    async def before(cluster: ClockedCluster) -> None:
+        owner = owner_of(cluster)
+        await cluster.table.put(owner, 1, IN_PARTS)
+        await asyncio.sleep(1.0)
+        cluster.withhold(SURVIVOR, parts_timeline(timeline_of(cluster, owner)).__eq__)
+        await cluster.table.put_many([(owner, 2, IN_PARTS), (owner, 3, b"small"), (owner, 4, IN_PARTS)])
+        await cluster.sink(before=3)
+        await asyncio.sleep(15.0)  # it fetches the heads
+
+    async def after(cluster: ClockedCluster) -> None:
+        await collect(cluster, impatient=True)
+        assert await cluster.values(owner_of(cluster)) == [IN_PARTS, b"small"]
+
+    assert [one["timestamp"] for one in disaster(tmp_path, before, after, settings)["large_values"]] == [4, 2]
+
+
+def test_it_is_taken_only_on_request_and_displaces_no_other_backup(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        target, cluster_id = target_of(cluster), cluster.topology.cluster_id
+        await cluster.table.put("a", 1, b"x")
+        assert (await back_up(cluster, "1", WHOLE)).losses is None, "a majority is read where there is one"
+        await cluster.stop_nodes(*LOST)
+        with pytest.raises(Unavailable, match="--from-survivors"):
+            await back_up(cluster, "2")
+        await back_up(cluster, "2", WHOLE)
+        assert [one.state for one in list_backups(target)] == ["whole", "salvaged"]
+        assert prune_backups(target, cluster_id, 1).removed == []
+        await cluster.stop_nodes(SURVIVOR)
+        with pytest.raises(Unavailable, match="no replica of storage group 0 can be read"):
+            await back_up(cluster, "3", WHOLE)
+        await cluster.start()
+        await back_up(cluster, "3")
+        assert prune_backups(target, cluster_id, 2).removed == []
+        assert prune_backups(target, cluster_id, 1).removed == ["1", "2"]
+
+    play(tmp_path / "old", steps)
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_buckets_that_were_moving_are_read_where_their_rows_are(tmp_path: Path, group: int) -> None:
+    """A batch is sealed, and the last replica of the new group has copied nothing."""
+
+    async def body() -> None:
+        target = Target.of(str(tmp_path / "backups"))
+        async with RebalancingCluster(tmp_path / "old") as cluster:
+            timelines = sorted(cluster.key("t", b"%d" % number) for number in range(60))
+            await asyncio.gather(*(cluster.put(timeline, {item_key(1): b"x"}) for timeline in timelines))
+            for replica in range(3):
+                cluster.network.cut("storage-1-2", f"storage-0-{replica}")
+            assert (await cluster.move(2, batches=1, stop_sealed=True)).sealed
+            await cluster.stop_nodes(f"storage-{group}-0", f"storage-{group}-1")
+
+            async def lacks_buckets() -> bool:
+                answer = await cluster.client.call("storage-1-2", AskSurvivor(), 10.0)
+                return isinstance(answer, Survivor) and bool(answer.missing)
+
+            await wait_for(lacks_buckets, "the replica knows of the move")
+            await take_backup(cluster.view, cluster.client, target, "rest", settings=WHOLE)
+        manifest = find_backup(target, "rest")
+        states = [state for part in manifest.parts for state in read_part(target, part, manifest.buckets)]
+        assert sorted(state.timeline for state in states if state.rows) == timelines
+
+    fast_forward.run(body())
