@@ -35,6 +35,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   link_cache_mb: 256          # links to cold blocks in memory, 16 to 32 bytes per owner and window
   version_cache_mb: 16        # version cache per node, 25 bytes per timeline; it saves lookups in RocksDB
   version_cache_dir: /dev/shm # shared memory for that cache, so that it stays warm when the process restarts
+  rejoin_files_from_mb: 16    # MiB of data from which a replica that lost them copies files; null = always rows
   catch_up_interval_s: 5      # seconds between two checks of a replica for data that it lacks and its peers have
 
 cache:                        # the memory tier: pages of hot timelines, proven current at each read

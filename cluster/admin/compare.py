@@ -24,12 +24,13 @@ class DigestReport:
     """One replica's report on a timeline.
 
     `version`: the version that it is about, -1 if unknown. `system`: the version of the bucket's cold links. `digest`:
-    16 bytes.
+    16 bytes. `donor`: the peer of which the replica is an unchecked copy, or -1.
     """
 
     version: int
     system: int
     digest: bytes
+    donor: int = -1
 
     @property
     def known(self) -> bool:
@@ -80,6 +81,9 @@ class Difference:
         if self.kind == DIFFERS and self.outliers:
             others = _listed(r for r in sorted(self.reports) if r not in self.outliers)
             return f"replica {numbers} differs from {others}"
+        if self.kind == DIFFERS and (copies := _copies(_comparable(self.reports))):
+            donor = self.reports[copies[0]].donor
+            return f"replica {copies[0]} is a copy of replica {donor}, so no majority decides which is right"
         if self.kind == DIFFERS:
             distinct = len({report.digest for report in _comparable(self.reports).values()})
             return (
@@ -100,6 +104,21 @@ def _comparable(reports: Mapping[int, DigestReport]) -> dict[int, DigestReport]:
         digests = comparable([answer.digest for answer in alike.values()])
         found |= {r: replace(answer, digest=digest) for (r, answer), digest in zip(alike.items(), digests, strict=True)}
     return {r: found[r] for r in reports if r in found}
+
+
+def _copies(reports: Mapping[int, DigestReport]) -> list[int]:
+    """Return the replicas that agree with a peer whose files they have copied: they would repeat its errors."""
+    return [r for r, one in reports.items() if one.donor in reports and reports[one.donor].digest == one.digest]
+
+
+def trusting(difference: Difference, trusted: int) -> Difference:
+    """Return a difference with the `trusted` replica as its source, if no majority has decided it."""
+    reports = _comparable(difference.reports)
+    if difference.kind != DIFFERS or difference.outliers or (right := reports.get(trusted)) is None:
+        return difference
+    alike = [r for r, one in sorted(reports.items()) if (one.version, one.system) == (right.version, right.system)]
+    outliers = tuple(r for r in alike if reports[r].digest != right.digest)
+    return replace(difference, outliers=outliers, source=trusted) if outliers else difference
 
 
 def verdict(reports: Mapping[int, DigestReport], asked: int) -> str:
@@ -131,7 +150,7 @@ def conclusion(group: int, timeline: bytes, reports: dict[int, DigestReport], ta
     has_majority = count >= replicas // 2 + 1
     if any(len(found) > 1 for found in distinct.values()):
         wrong = tuple(sorted(r for r, a in current.items() if a.digest != most[2] and a.version == most[0]))
-        outliers = wrong if has_majority else ()
+        outliers = wrong if len(set(right).difference(_copies(current))) > replicas // 2 else ()
         return Difference(group, timeline, DIFFERS, reports, outliers, right[0] if outliers else -1)
     if lagging and has_majority:
         return Difference(group, timeline, BEHIND, reports, lagging, right[0])

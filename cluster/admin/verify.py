@@ -8,7 +8,7 @@ round is reported as such. So is a replica that does not respond: the others are
 
 A repair uses the same loop. A replica that a majority disagrees with is asked to replace the timeline by the state of a
 replica of that majority, and both are compared again. Where no majority agrees nothing is changed, since it is unknown
-which replica is right.
+which replica is right, unless the caller names one. A replica and an unchecked copy of its files count as one.
 
 While buckets move between storage groups, a replica leaves out those that it does not serve. A bucket counts as
 compared only if all replicas of the group served it throughout (`bucket_ownership.py`); further rounds compare the
@@ -29,7 +29,7 @@ from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
 from ..scripting.bucket_ownership import served_between
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
-from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, verdict
+from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, trusting, verdict
 
 DIGEST_BYTES = 16
 _END = b"\xff" * 8  # after every timeline key
@@ -46,7 +46,8 @@ class VerifySettings:
     more than the interval at which replicas compare their progress. `patience_s`: how long a replica may fail to
     respond until the others continue without it. `named`: maximum number of differences listed; further ones are only
     counted. `by_name`: timelines in one request by name, and in one repair order. `mend_patience_s`: time limit for
-    repairing the timelines of a page, after which those that still differ count as not repaired.
+    repairing the timelines of a page, after which those that still differ count as not repaired. `trusted`: the
+    node that is right where no majority of its group agrees.
     """
 
     timelines_per_s: float = 20_000.0
@@ -58,6 +59,7 @@ class VerifySettings:
     named: int = 1_000
     by_name: int = 100
     mend_patience_s: float = 20.0
+    trusted: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +127,11 @@ def verify_replicas(
     """
     if routing.topology.storage_replicas < 2:
         raise InvalidRequest("the groups of this cluster have one replica each: there is nothing to compare")
-    return (yield from _Comparison(routing, settings or VerifySettings(), table, mend, progress).run())
+    settings = settings or VerifySettings()
+    nodes = [node for group in range(routing.topology.storage_groups) for node in routing.storage_nodes(group)]
+    if settings.trusted not in (None, *nodes):
+        raise InvalidRequest(f"{settings.trusted!r} is no storage node of this cluster: name one such as {nodes[0]}")
+    return (yield from _Comparison(routing, settings, table, mend, progress).run())
 
 
 Reports = dict[int, DigestReport]
@@ -323,6 +329,9 @@ class _Comparison:
     def _compare(self, reports: dict[bytes, Reports]) -> Script[None]:
         """Compare the timelines of a page, repair if requested, and count."""
         differences = yield from self._judge(reports)
+        for replica in self.live:
+            if self._node(replica) == self.settings.trusted:
+                differences = [trusting(difference, replica) for difference in differences]
         compared = len(self._still_here(list(reports)))
         self.report.timelines += compared
         self.report.equal += compared - len(differences)
@@ -429,7 +438,7 @@ def _rows(page: Digests) -> Iterator[tuple[bytes, DigestReport]]:
     versions, systems = unpack_i64(page.versions), unpack_i64(page.systems)
     for at, name in enumerate(page.timelines):
         digest = page.digests[at * DIGEST_BYTES : (at + 1) * DIGEST_BYTES]
-        yield name, DigestReport(versions[at], systems[at], digest)
+        yield name, DigestReport(versions[at], systems[at], digest, page.donor)
 
 
 def _end_of(page: Digests) -> bytes:

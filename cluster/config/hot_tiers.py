@@ -14,6 +14,7 @@ from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .yaml_file import TAG
 
 _DISK_KEYS = Gate(4)
+_FILE_KEYS = Gate(4)
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
 
 
@@ -142,6 +143,13 @@ class StorageConfig(Section):
         ge=1,
         le=65_536,
         description="maximum MiB per second that such a replica copies, or one that gets buckets; null = no limit",
+    )
+    rejoin_files_from_mb: StrictInt | None = gated_key(
+        _FILE_KEYS,
+        default=16,
+        ge=0,
+        le=16_777_216,
+        description="MiB of data from which such a replica copies a peer's files instead of rows; null = always rows",
     )
     catch_up_interval_s: Seconds = Field(
         default=5.0,

@@ -37,6 +37,7 @@ from .columns import *
 from .comparison import *
 from .erasure import *
 from .feeds import *
+from .files import *
 from .inspection import *
 from .native import decode_answer
 from .owners import *

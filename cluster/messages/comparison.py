@@ -7,6 +7,7 @@ from typing import Annotated
 from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
+from .files import FILE_REJOIN
 from .peers import Value
 
 
@@ -112,7 +113,7 @@ class Digests(Message):
     `versions`: int64, of each digest; -1 if this replica can't compute it (it has not applied that version, or no
     longer has all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its links are not
     included. `digests`: 16 bytes each. `next_bucket`, `next_cursor`: as in `ChosenList`; a response for one table may
-    have no timelines although there are more.
+    have no timelines although there are more. `donor`: the peer of which the replica is an unchecked copy, or -1.
     """
 
     timelines: list[bytes]
@@ -122,6 +123,7 @@ class Digests(Message):
     next_bucket: int
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
+    donor: Annotated[int, FILE_REJOIN] = -1
 
 
 class RepairTimelines(Message):

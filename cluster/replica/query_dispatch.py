@@ -277,7 +277,11 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskVersions: QueryHandler(_versions),
     AskSame: QueryHandler(lambda replica, message, _: replica.reads.same(message)),
     # peers
-    AskChosen: QueryHandler(lambda r, message, _: (r.reads.chosen_list(message, r.owned_set), 0), in_restore=True),
+    AskChosen: QueryHandler(
+        lambda r, message, _: (r.reads.chosen_list(message, r.owned_set), 0),
+        in_restore=True,
+        priority=Priority.BACKGROUND,
+    ),
     AskChanged: QueryHandler(lambda r, message, _: (r.core.journal.answer(message), 0), in_restore=True),
     AskAccepted: QueryHandler(
         lambda replica, message, _: replica.accepted_list(message), in_restore=True, priority=Priority.BACKGROUND

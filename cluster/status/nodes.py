@@ -5,7 +5,7 @@ from typing import NotRequired, Required, TypedDict, TypeGuard
 from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
 from .cold import DiskStatus, FileChecks, ObjectStoreStatus
-from .storage import CatchUpStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
+from .storage import CatchUpStatus, CopyCheckStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
 from .tasks import TaskStatus
 
 
@@ -61,6 +61,7 @@ class StorageStatus(ServiceStatus, total=False):
     in_quarantine: list[str]  # what they are about; since 0.5
     space: SpaceStatus
     rejoin: RejoinStatus  # only while it copies lost data
+    copy_check: CopyCheckStatus  # only after a rejoin by files, until all is found equal; since 0.6
     growth: HandoverStatus  # only if the number of storage groups has ever changed
 
     # Only while its database is open.

@@ -17,7 +17,7 @@ class CatchUpStatus(TypedDict):
 class RejoinStatus(TypedDict):
     """The progress of a replica that copies its lost data from its peers."""
 
-    phase: str  # "asking", "fencing", "copying" or "verifying"
+    phase: str  # "asking", "files", "checking", "adopting", "fencing", "copying" or "verifying"
     peer: int  # the replica that it copies from, or -1
     timelines: int
     bytes: int
@@ -26,6 +26,20 @@ class RejoinStatus(TypedDict):
     verified: int
     mended: int  # timelines that were copied again because their digests differed
     reason: str  # what it waits for, or ""
+    files_bytes: NotRequired[int]  # of the files that it begins with, 0 without; this and the next two since 0.6
+    percent: NotRequired[int]  # of this phase, with this peer
+    remaining_s: NotRequired[int | None]  # likewise; in the phase "files" with their check. None if not known yet
+
+
+class CopyCheckStatus(TypedDict):
+    """The progress of a replica that has rejoined with the files of a peer, and compares itself with the other one."""
+
+    donor: int
+    peer: int
+    buckets_done: int
+    buckets: int
+    differing: int  # timelines
+    remaining_s: int | None
 
 
 class SpaceStatus(TypedDict):
@@ -58,3 +72,8 @@ class HandoverStatus(TypedDict):
     is_sealed: bool  # the former owners have stopped serving the current batch of buckets
     is_emptied: bool  # this replica owns no bucket
     reason: str  # what it waits for, or ""
+
+
+def percent_of(rejoin: RejoinStatus) -> int:
+    """Return how much of its phase is done, also for a node of an earlier release."""
+    return rejoin.get("percent", 100 * rejoin["buckets_done"] // max(1, rejoin["buckets"]))

@@ -11,7 +11,7 @@ import contextlib
 import gc
 import logging
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -74,10 +74,12 @@ class Compactions:
         wall_us: Callable[[], int],
         sweep_within_s: float,
         is_urgent: Callable[[], bool],
+        drop_checkpoint: Callable[[], Awaitable[None]] | None,
     ) -> None:
         """`sweep_within_s`: after this time there is a sweep, even without a request.
 
-        `is_urgent`: whether somebody waits for a purge, which may use the disk's reserve.
+        `is_urgent`: whether somebody waits for a purge, which may use the disk's reserve. `drop_checkpoint`: see
+        `FileDonor.drop`.
         """
         self.turns = _CompactionTurns(node)
         self.waits_for = ""
@@ -86,6 +88,7 @@ class Compactions:
         self._life = life
         self._disk = disk
         self._is_urgent = is_urgent
+        self._drop_checkpoint = drop_checkpoint
         self._wall_us = wall_us
         self._sweep_within_s = sweep_within_s
         self._asked: tuple[EngineSpace | None, int] = None, 0  # the arguments of the next sweep
@@ -207,6 +210,10 @@ class Compactions:
             space.save()
             self._update_gauges(space)
         await self._wait_for_old_files(space)
+        is_sweep = self._sweeps_begun > self._sweeps_done or ledger.job_until_us
+        if is_sweep and self._drop_checkpoint is not None:
+            await self._drop_checkpoint()  # its hard links may keep files that this job or an earlier one has replaced
+            self._require_open(space)
         ledger.end_job()
         space.save()
         self._sweeps_done, self.waits_for = self._sweeps_begun, ""

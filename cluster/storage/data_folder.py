@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from ..config.model import StorageConfig
 
 ENGINE_FOLDER = "engine"
+CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `engine_files.py`
 
 OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
@@ -66,7 +67,7 @@ def remove_engine(folder: Path) -> None:
 
 def remove_engines(folder: Path) -> None:
     """Remove the engines of all incarnations from the data folder of a node that has stopped. Raises OSError."""
-    for engine in folder.glob(f"{ENGINE_FOLDER}*"):
+    for engine in (*folder.glob(f"{ENGINE_FOLDER}*"), folder / CHECKPOINT_FOLDER, folder / INCOMING_FOLDER):
         remove_engine(engine)
 
 
@@ -89,7 +90,7 @@ class DataFolder:
         and FolderLost.
         """
         identity = self._identity
-        place, create = self._folder_of(identity.incarnation), identity.learning or not identity.formatted
+        place, create = self.folder_of(identity.incarnation), identity.learning or not identity.formatted
         try:
             with identity.entered():
                 if not create and (known := self._births.get(place)) and birth_ns(place) not in (0, known):
@@ -110,12 +111,16 @@ class DataFolder:
             raise
         return engine
 
+    def open_incoming(self) -> DurableEngine:
+        """Open the copy of a peer's files. Raises Corrupt, EngineFailed, OSError."""
+        return self._open_engine(self.folder / INCOMING_FOLDER, False)
+
     def remove(self, incarnation: int) -> None:
         """Remove the engine of an incarnation, if there is one. Raises OSError."""
         with self._identity.entered() as anchor:
-            self._remove(anchor / self._folder_of(incarnation).name)
+            self._remove(anchor / self.folder_of(incarnation).name)
 
-    def _folder_of(self, incarnation: int) -> Path:
+    def folder_of(self, incarnation: int) -> Path:
         return self.folder / (ENGINE_FOLDER if incarnation <= 1 else f"{ENGINE_FOLDER}-{incarnation}")
 
     def _row(self) -> bytes:
@@ -124,7 +129,7 @@ class DataFolder:
     def _check(self, engine: DurableEngine) -> None:
         identity = self._identity
         found = engine.get(IDENTITY_KEY)
-        place = self._folder_of(identity.incarnation)
+        place = self.folder_of(identity.incarnation)
         if found is None and identity.formatted and not identity.learning:
             raise Corrupt(f"the database in {place} is empty, although {identity.node} was formatted before")
         if found is not None and found != self._row():

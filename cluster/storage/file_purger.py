@@ -55,6 +55,7 @@ class FilePurger:
         disk: DiskSpace,
         wall_us: Callable[[], int],
         erase_within_s: float,
+        drop_checkpoint: Callable[[], Awaitable[None]] | None,
     ) -> None:
         self._node = node
         self._life = life
@@ -65,7 +66,7 @@ class FilePurger:
         self._every_s = erase_within_s / ROUNDS
         # Even while the rounds are blocked, as by a rebalancing, sweeps remove what the replica has deleted.
         self._compactions: Compactions = Compactions(
-            node, life, disk, wall_us, 2 * self._every_s, lambda: self._files.is_asked_for
+            node, life, disk, wall_us, 2 * self._every_s, lambda: self._files.is_asked_for, drop_checkpoint
         )
         self._files: TicketedRounds = TicketedRounds(self._purge)
         self._rows: TicketedRounds = TicketedRounds(lambda: self._purge_rows(self._rows))  # for peers

@@ -2,7 +2,7 @@
 
 A life is an open engine and the in-memory replica on top of it. A disk failure or a violated invariant ends it, and the
 next life begins from the durable state. A node that has lost its data begins a new incarnation instead and copies the
-data from its peers (see `rejoin.py`).
+data from its peers (see `file_copy.py` and `rejoin.py`).
 
 Data that looks damaged is not given up at once: what could not be read is read again for some seconds, and for as long
 as another replica of the group does not vote. If two replicas gave up their data at the same time, what both had could
@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable
 
 from ..errors import Corrupt
+from ..messages import Lives
 from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
@@ -25,6 +26,7 @@ from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
 from .context import NodeContext
 from .data_folder import DataFolder
+from .file_copy import FileCopy
 from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
 from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
@@ -51,8 +53,12 @@ class LifeCycle:
         data_folder: DataFolder,
         make_replica: Callable[[DurableEngine], Replica],
         began: Callable[[], None],
+        file_copy: FileCopy | None,
     ) -> None:
-        """`make_replica`: creates the replica over an open engine. `began`: called when a further life has begun."""
+        """`make_replica`: creates the replica over an open engine. `began`: called when a further life has begun.
+
+        `file_copy`: None if the engine has no files.
+        """
         self.replica: Replica | None = None
         self.engine: DurableEngine | None = None
         self.failed = "not started"
@@ -68,6 +74,8 @@ class LifeCycle:
         self._data_folder = data_folder
         self._make_replica = make_replica
         self._began = began
+        self._file_copy = file_copy
+        self._lost_at = node.now()
         self._begins_incarnation = False
 
     # ------------------------------------------------------------ a life
@@ -244,7 +252,7 @@ class LifeCycle:
             logger.error("%s has lost its data and copies it from its peers: %s", self._node.name, reason)
             self._node.counters.add("rejoins")
             engine = self._end(reason)
-            self._begins_incarnation = True
+            self._begins_incarnation, self._lost_at = True, self._node.now()
             self.rejoining = RejoinProgress(reason=reason)
             self._node.tasks.spawn("new-incarnation", self._begin_incarnation(self.rejoining, engine))
 
@@ -257,10 +265,7 @@ class LifeCycle:
         while self.replica is None:
             try:
                 await asyncio.to_thread(self._identity.lose_data)
-                lives = await drive(ask_lives(self._node.peers(), progress), self._node.carrier)
-                noted = [life[1] for answer in lives for life in answer.noted if life[0] == self._node.number]
-                incarnation = max(noted, default=1) + 1
-                await asyncio.to_thread(self._data_folder.remove, incarnation)
+                incarnation = await self._prepare_incarnation(progress)
                 await asyncio.to_thread(self._identity.begin_incarnation, incarnation)
                 self._open()
                 self._begins_incarnation = False
@@ -273,13 +278,37 @@ class LifeCycle:
                 )
             await asyncio.sleep(REOPEN_S)
 
+    async def _prepare_incarnation(self, progress: RejoinProgress) -> int:
+        """Return the number of the next incarnation. Its engine is then missing, or made of a peer's files."""
+        while True:
+            incarnation, _ = await self._free_incarnation(progress)
+            if self._file_copy is None or (copy := await self._file_copy.run(progress)) is None:
+                return incarnation
+            incarnation, lives = await self._free_incarnation(progress)  # hours may have passed
+            states = [answer.growth for answer in lives if answer.growth is not None]
+            if copy.placed == max([state.version for state in states], default=0):
+                break
+            await asyncio.sleep(REOPEN_S)  # buckets have begun to move; the donor may not know it yet
+        for state in states:
+            self.apply_rebalancing(state)  # by an earlier state, it might delete buckets that have come back since
+        await asyncio.to_thread(self._file_copy.files.install, self._data_folder.folder_of(incarnation))
+        self._node.counters.add("rejoins_by_files")
+        return incarnation
+
+    async def _free_incarnation(self, progress: RejoinProgress) -> tuple[int, list[Lives]]:
+        """Return a number that no peer has seen, and their responses. Remove what an earlier attempt has left there."""
+        progress.begin("asking")
+        lives = await drive(ask_lives(self._node.peers(), progress), self._node.carrier)
+        noted = [life[1] for answer in lives for life in answer.noted if life[0] == self._node.number]
+        incarnation = max(noted, default=1) + 1
+        await asyncio.to_thread(self._data_folder.remove, incarnation)
+        return incarnation, lives
+
     async def _learn(self, replica: Replica) -> None:
         """Copy and verify the data, make it durable, then vote."""
         progress = self.rejoining = self.rejoining or RejoinProgress()
         peers = self._node.peers()
         rate = (self._node.config.rejoin_mb_per_s or 0) * (1 << 20)
-        began = self._node.now()
-
         step = self.step_of(replica)
         try:
             # Otherwise messages of a peer's old life, which the other peer knows to be over, could be accepted here
@@ -288,7 +317,9 @@ class LifeCycle:
             step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
             rejoin = Rejoin(step, self._node.now, peers, rate, progress)
             await drive(rejoin.fence(), self._node.carrier)
-            await drive(rejoin.agree(self.apply_rebalancing), self._node.carrier)
+            if not await drive(rejoin.agree(self.apply_rebalancing), self._node.carrier):
+                self._declare_data_lost("buckets have moved since it copied the files of a peer")
+                return
             await drive(rejoin.script(), self._node.carrier)
             step(lambda r: r.learning.forget_positions())
             engine = self.engine
@@ -303,7 +334,8 @@ class LifeCycle:
                 self.end_after_error(error)  # the next life resumes where this one stopped
             return
         self.rejoining = None
-        logger.warning("%s has copied its data in %.1f s, and votes again", self._node.name, self._node.now() - began)
+        how, took_s = "rows" if replica.learning.copy is None else "files", self._node.now() - self._lost_at
+        logger.warning("%s has copied its data in %.1f s, and votes again (by %s)", self._node.name, took_s, how)
         await self.remove_old_engines()
 
     async def remove_old_engines(self) -> None:

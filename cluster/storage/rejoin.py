@@ -6,10 +6,11 @@ Requests without a response are retried: the rejoin waits, and reports the reaso
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from itertools import cycle
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from ..keys import bucket_of, system_timeline
 from ..messages import (
@@ -34,6 +35,7 @@ from ..replica.queries.digests import DIGEST_BYTES
 from ..replica.queries.slices import Slices
 from ..replica.replica import Replica
 from ..scripting.effects import Call, CallFailed, Script, Sleep
+from ..status.storage import RejoinStatus
 from ..timelines.digest_parts import comparable
 
 T = TypeVar("T")
@@ -50,13 +52,23 @@ VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which the comparison be
 _BEHIND_ALL = b"\xff"  # a cursor after which there is no timeline
 
 
+class TimeLeft:
+    """Estimates the `seconds` that some work will still take, by its speed since the first `note`; None before."""
+
+    def __init__(self) -> None:
+        self.seconds: int | None = None
+        self._first: tuple[float, float] | None = None
+
+    def note(self, done: float, now: float, later_s: float = 0.0) -> None:
+        """Record the share that is done. `later_s`: the time of what follows."""
+        before, began = self._first = self._first or (done, now)
+        if done > before:
+            self.seconds = round((1 - done) * (now - began) / (done - before) + later_s)
+
+
 @dataclass(slots=True)
 class RejoinProgress:
-    """Progress of a rejoin, as shown by `status`.
-
-    `phase`: `asking`, `fencing`, `copying`, `verifying`. `buckets_done`: of `buckets`, in this phase and with this
-    `peer`. `mended`: timelines that were copied again because their digests differed.
-    """
+    """Progress of a rejoin; `RejoinStatus` describes the fields."""
 
     phase: str = "asking"
     peer: int = -1
@@ -67,6 +79,23 @@ class RejoinProgress:
     verified: int = 0
     mended: int = 0
     reason: str = ""
+    files_bytes: int = 0
+    percent: int = 0
+    time_left: TimeLeft = field(default_factory=TimeLeft)
+
+    def begin(self, phase: str, peer: int = -1) -> None:
+        """Begin a phase."""
+        self.phase, self.peer, self.buckets_done, self.percent, self.time_left = phase, peer, 0, 0, TimeLeft()
+
+    def note(self, done: float, now: float, later_s: float = 0.0) -> None:
+        """Record the share of the phase that is done; see `TimeLeft`."""
+        self.percent = int(100 * done)
+        self.time_left.note(done, now, later_s)
+
+    def status(self) -> RejoinStatus:
+        fields = asdict(self)
+        fields["remaining_s"] = fields.pop("time_left").seconds
+        return cast(RejoinStatus, fields)
 
 
 class ReplicaStep(Protocol):
@@ -127,7 +156,7 @@ class Rejoin:
         self.progress = progress
 
     def script(self) -> Script[None]:
-        """Run until the replica has all data, verified.
+        """Run until the replica has all data, verified; `copy_check.py` verifies a copy of files later.
 
         The node then has to make the data durable, and let the replica vote.
         """
@@ -135,30 +164,36 @@ class Rejoin:
         yield from self.fence()
         for peer in self._nodes:
             yield from self._copy(peer)
-        yield from self.verify()
+        if self._step(lambda replica: replica.learning.copy) is None:
+            yield from self.verify()
 
     # ---- fence
 
     def fence(self) -> Script[None]:
         """Wait until every peer has recorded this life durably, and so rejects messages of earlier ones."""
-        self.progress.phase = "fencing"
+        self.progress.begin("fencing")
         while missing := set(self._nodes) - self._step(lambda replica: set(replica.confirmed)):
             names = ", ".join(self._nodes[peer] for peer in sorted(missing))
             self.progress.reason = f"waiting until {names} reject messages of its earlier lives"
             yield Sleep(POLL_S)
         self.progress.reason = ""
 
-    def agree(self, apply: Callable[[Rebalancing], None]) -> Script[None]:
+    def agree(self, apply: Callable[[Rebalancing], None]) -> Script[bool]:
         """Make sure that all replicas know the same state of the rebalancing before anything is copied.
 
         So what the lost votes have helped to decide is in buckets that a peer lists, and is copied from there. Only
         peers that have fenced this replica's earlier lives may be asked. `apply`: applies a state here.
+
+        Return False if the replica began with a peer's files, and these are of another state.
         """
+        copy = self._step(lambda replica: replica.learning.copy)
         while not self._step(lambda replica: replica.learning.has_begun):
             for lives in (yield from ask_lives(self._nodes, self.progress)):
                 if lives.growth is not None:
                     apply(lives.growth)
             rebalancing = self._step(lambda replica: replica.handover.growth)
+            if copy is not None and copy.placed != (0 if rebalancing is None else rebalancing.version):
+                return False
             answers = []
             if rebalancing is not None:
                 for peer in self._nodes:
@@ -167,13 +202,14 @@ class Rejoin:
                 yield Sleep(RETRY_S)
                 continue
             self._step(lambda replica, known=rebalancing: replica.handover.growth != known or replica.learning.begin())  # type: ignore[misc]
+        return True
 
     # ---- copy
 
     def _copy(self, peer: int) -> Script[None]:
         life = self._step(lambda replica: replica.core.life)
         position = self._step(lambda replica: replica.learning.position(peer))
-        self._begin("copying", peer)
+        self.progress.begin("copying", peer)
         while position.bucket != DONE:
             self._note_bucket(position.bucket)
             answer = yield from self._ask(peer, AskAccepted(life, position.bucket, position.cursor))
@@ -238,7 +274,7 @@ class Rejoin:
 
     def _verify(self, peer: int) -> Script[bool]:
         """Compare all timelines with a peer and repair differences. Return False if the peer stops responding."""
-        self._begin("verifying", peer)
+        self.progress.begin("verifying", peer)
         query = AskDigests(0, b"")
         failures = 0
         while query.bucket != DONE:
@@ -361,9 +397,7 @@ class Rejoin:
         found: Message = answer
         return found
 
-    def _begin(self, phase: str, peer: int) -> None:
-        self.progress.phase, self.progress.peer, self.progress.buckets_done = phase, peer, 0
-
     def _note_bucket(self, bucket: int) -> None:
         owned = self._step(lambda replica: replica.owned)
-        self.progress.buckets_done = sum(1 for one in owned if one < bucket)
+        self.progress.buckets_done = bisect_left(owned, bucket)
+        self.progress.note(self.progress.buckets_done / max(1, len(owned)), self._clock())

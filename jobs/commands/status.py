@@ -20,6 +20,7 @@ from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
+from ...cluster.status.storage import percent_of
 from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
@@ -125,8 +126,11 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
     can_manage = not upgrade or upgrade["state"] != "needs_outage"  # else don't advise commands that are refused
     lines += ending_lines(found, can_manage=can_manage)
     if learners := [actor for actor in found["nodes"] if actor.get("rejoin")]:
-        headings = ["learner", "phase", "from", "timelines", "bytes", "buckets"]
+        headings = ["learner", "phase", "from", "timelines", "bytes", "done", "time left"]
         lines += ["", table_of(headings, [_rejoin_row(actor) for actor in learners])]
+    if copies := [actor for actor in found["nodes"] if actor.get("copy_check")]:
+        headings = ["rejoined", "files from", "compares with", "buckets", "differing", "time left"]
+        lines += ["", table_of(headings, [_copy_check_row(actor) for actor in copies])]
     if out := [
         listed_disk(actor["node"], disk)
         for actor in found["nodes"]
@@ -215,8 +219,20 @@ def _rejoin_row(actor: NodeStatus) -> list[str]:
     """Return the table row of a replica that copies its lost data from its peers."""
     rejoin = actor["rejoin"]
     peer = f"replica {rejoin['peer']}" if rejoin["peer"] >= 0 else ""
-    buckets = f"{rejoin['buckets_done']:,} of {rejoin['buckets']:,}"
-    return [actor["node"], rejoin["phase"], peer, f"{rejoin['timelines']:,}", f"{rejoin['bytes']:,}", buckets]
+    figures = f"{rejoin['timelines']:,}", f"{rejoin['bytes']:,}", f"{percent_of(rejoin)} %"
+    return [actor["node"], rejoin["phase"], peer, *figures, _time_left(rejoin.get("remaining_s"))]
+
+
+def _copy_check_row(actor: NodeStatus) -> list[str]:
+    """Return the table row of a replica that compares its copy of a peer's files with the other peer."""
+    check = actor["copy_check"]
+    peers = f"replica {check['donor']}", f"replica {check['peer']}"
+    buckets = f"{check['buckets_done']:,} of {check['buckets']:,}"
+    return [actor["node"], *peers, buckets, f"{check['differing']:,}", _time_left(check["remaining_s"])]
+
+
+def _time_left(seconds: int | None) -> str:
+    return "" if seconds is None else formatting.duration(seconds)
 
 
 def _autoscaler_lines(autoscaler: AutoscalerStatus | None) -> list[str]:

@@ -65,6 +65,7 @@ def verify(
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Only show what would be repaired, and from which replica.")
 @click.option("--from-backup", metavar="URI", help="Instead, put lost and damaged objects back from these backups.")
+@click.option("--trust", metavar="NODE", help="Where no majority of its group agrees, this storage node is right.")
 @only_table
 @rate_option
 @named_option
@@ -72,6 +73,7 @@ def verify(
 def repair(
     dry_run: bool,
     from_backup: str | None,
+    trust: str | None,
     table: str | None,
     timelines_per_s: float,
     named: int,
@@ -80,7 +82,8 @@ def repair(
     """Repair replicas that differ from the majority.
 
     Compares all replicas as `timetier verify` does, and overwrites each differing timeline with the majority's data.
-    Where no majority agrees, nothing is changed. The exit status is 0 if all replicas are equal afterwards.
+    Where no majority agrees, nothing is changed without --trust. The exit status is 0 if all replicas are equal
+    afterwards.
 
     Files that an object store lacks are named, with exit status 1: only a backup has a copy. --from-backup puts
     them back, and those in which a read or `timetier scrub --now` has found damage.
@@ -88,10 +91,12 @@ def repair(
     if from_backup is not None:
         if table is not None:
             raise click.UsageError("--from-backup repairs the files of all tables: leave out --table")
+        if trust is not None:
+            raise click.UsageError("--from-backup repairs no replicas: leave out --trust")
         cluster.enter()
         return run_async(_repair_objects(from_backup, dry_run, cluster))
     what = "comparing" if dry_run else "repairing"
-    return _run(what, table, timelines_per_s, named, not dry_run, cluster)
+    return _run(what, table, timelines_per_s, named, not dry_run, cluster, trust)
 
 
 async def _repair_objects(uri: str, dry_run: bool, cluster: ClusterOptions) -> int:
@@ -118,11 +123,12 @@ def _run(
     named: int,
     mend: bool,
     cluster: ClusterOptions,
+    trusted: str | None = None,
 ) -> int:
     cluster.enter()
     from ...cluster.admin.verify import VerifySettings
 
-    settings = VerifySettings(timelines_per_s=timelines_per_s, named=named)
+    settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted)
     with progress(f"{what} buckets") as advance:
         report, files = run_async(
             _compare(
@@ -249,6 +255,7 @@ def _summary_text(report: VerifyReport) -> str:
         lines.append("`timetier repair` overwrites the data of a differing replica with that of the majority")
     if any(difference.kind == "differs" and not difference.outliers for difference in left):
         lines.append("where no majority agrees, nothing is repaired: compare such a timeline with a backup")
+        lines.append("`timetier repair --trust NODE` then takes the side of one replica")
     if report.undecided:
         lines.append("undecided: run this again when there are fewer writes, or after the sink has ended")
     lines.append("all replicas are equal" if report.ok else "the replicas are NOT all equal, or not all were compared")

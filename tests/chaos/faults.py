@@ -94,6 +94,9 @@ class Faults:
         window.healed = time.monotonic()
         if window.passes:
             window.removed = window.healed
+        if window.kind == "wipe-storage":
+            figures = self._system.status().get(window.target, {}).get("figures", {})
+            window.note = f"{window.note} rejoined by {'files' if figures.get('rejoins_by_files') else 'rows'}".lstrip()
 
     def _target(self, fault: Fault) -> str:
         tier = fault.kind.tier

@@ -268,7 +268,15 @@ class _Run:
         if not options.shared_only:
             self._start("a job", lambda: self._jobs.repeat(self._ended, max(options.healthy_s, 2.0)))
         if options.groups:
+            # While buckets move, a replica rejoins by rows. So one is also wiped before that.
+            wipes = [fault for fault in plans if fault.kind.name == "wipe-storage"]
+            if trouble := self._inflict(faults, wipes[:1], ends):
+                return trouble
             self._start("a move of buckets", self._grow_and_shrink)
+        return self._inflict(faults, plans, ends)
+
+    def _inflict(self, faults: Faults, plans: list[Fault], ends: float) -> str:
+        options = self._options
         for fault in plans:
             if time.monotonic() + fault.hold_s >= ends and not options.is_each_once:
                 continue  # a shorter one may fit

@@ -19,7 +19,13 @@ RETENTION_S = 60
 _POLICY = {"timestamp_unit": "s", "cold_after": 10, "window": 10}  # what sinks fills two windows
 
 SECTIONS: dict[str, dict[str, Any]] = {
-    "storage": {"log_keep_for": 4, "timelines_in_memory": 1_000, "engine_cache_mb": 8, "engine_write_buffer_mb": 4},
+    "storage": {
+        "log_keep_for": 4,
+        "timelines_in_memory": 1_000,
+        "engine_cache_mb": 8,
+        "engine_write_buffer_mb": 4,
+        "rejoin_files_from_mb": 0,
+    },
     "cache": {"budget_mb": 1, "block_cache_mb": 1, "page_items": 4},
     "sink": {"every": None, "orphan_grace": 1.0, "block_rows": 16},
     "default_table": _POLICY,

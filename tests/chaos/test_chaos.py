@@ -61,6 +61,7 @@ def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_bucke
     assert (report["violations"], report["undecided"], report["acknowledged_missing"]) == (0, 0, 0)
     assert report["verify"]["ok"], report["verify"]
     assert set(report["faults"]) == set(KINDS), report["left_out"]
+    assert any(note.endswith("rejoined by files") for note in report["faults"]["wipe-storage"]["notes"])
     assert report["faults"]["upgrade"]["notes"] == [f"cluster: to {next_release.RELEASE}"]
     assert re.match(r"cluster: [1-9]\d* of \d+ lost files were put back", report["faults"]["lose-files"]["notes"][0])
     assert set(report["calls"]) == {"ray", "http"}, "a call that either has not made would be among the violations"

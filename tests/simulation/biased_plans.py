@@ -664,6 +664,12 @@ def losses(seed: int) -> Plan:
     return Plan(seed, shape, operations, faults)
 
 
+def file_rejoins(seed: int) -> Plan:
+    """Rejoins by files, in which donor and learner crash at any step."""
+    plan = losses(seed)
+    return replace(plan, shape=replace(plan.shape, kills_copies=True))
+
+
 def power_cuts(seed: int) -> Plan:
     """Slow disks that receive many writes during a flush, and power failures at that moment."""
     random = stream(seed, "power cuts")
@@ -1082,6 +1088,7 @@ PLANS: dict[str, Planner] = {
     "expiring watchers": expiring_watchers,
     "datasets": datasets,
     "losses": losses,
+    "file rejoins": file_rejoins,
     "slowness": slowness,
     "disk caches": disk_caches,
     "slow disks": slow_disks,

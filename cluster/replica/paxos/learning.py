@@ -6,7 +6,8 @@ Such a replica could break promises that it no longer knows. It restarts under a
 2. The learner asks each of them, timeline by timeline, how far it has chosen, and what it has promised and accepted
    for the entry after. It catches up to that version, takes the highest promise as its own, and keeps the highest
    accepted value as *knowledge*: it reports the value in promises like an acceptance of its own, but it is no vote.
-3. It compares the digests of all timelines with one of them.
+3. It compares the digests of all timelines with one of them. One that began with the files of a peer
+   (`upkeep/adoption.py`) has checked their sums instead, and compares while it votes.
 4. It votes.
 
 Why that is enough: whatever an earlier vote of the lost replica has helped to decide was counted by a proposer, and its
@@ -20,19 +21,21 @@ from __future__ import annotations
 
 from collections.abc import Set
 from dataclasses import dataclass
+from itertools import islice
 
 import msgspec
 
 from ...errors import ProtocolError
 from ...keys import bucket_of, bucket_prefix
 from ...messages import NO_BALLOT, AcceptedList, AskAccepted, Ballot, Value, pack_i64, unpack_i64
+from ..state.copy_record import read_copy_record
 from ..state.core import Core
 from ..state.row_kinds import META, end_of
-from ..state.rows import LEARNING_KEY
+from ..state.rows import LEARNING_KEY, TimelineMeta, is_plain_meta, log_key
 from ..state.timeline import Timeline
 from .acceptor import Acceptor
 
-TIMELINES_PER_ANSWER = 500
+TIMELINES_PER_ANSWER = 200  # a millisecond or two, which clients wait for
 BYTES_PER_ANSWER = 4 << 20
 FETCHES_AT_ONCE = 64  # a peer answers each with up to `ReplicaSettings.transfer_bytes`
 DONE = -1  # bucket of a position after the last one
@@ -57,9 +60,10 @@ class _Wanted:
 
 
 class Learning:
-    """Both sides of learning, for all timelines of one replica."""
+    """Both sides of learning, for all timelines of one replica. `copy`: its record, if it began with a peer's files."""
 
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
+        self.copy = read_copy_record(core)
         self.core = core
         self.acceptor = acceptor
         self._wanted: list[_Wanted] = []
@@ -71,19 +75,26 @@ class Learning:
         self.core.save_all_meta()
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []
-        size = after = 0
-        start = META + (message.cursor or bucket_prefix(max(message.bucket, 0)))
-        for name, _ in self.core.engine.scan(start, end_of(META)):
-            key = name[1:]
+        size, after = 0, self.core.copied_batch
+        versions, rest = resting_versions(self.core, message.cursor or bucket_prefix(max(message.bucket, 0)))
+        if rest:
+            answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
+        for key, version in versions.items():
             if bucket_of(key) not in owned:
                 continue
-            if len(chosen) >= TIMELINES_PER_ANSWER or size >= BYTES_PER_ANSWER:
+            if size >= BYTES_PER_ANSWER:
                 answer.next_bucket, answer.next_cursor = bucket_of(key), key
                 break
+            answer.timelines.append(key)
+            if version >= 0:
+                chosen.append(version)
+                answer.promised.append(NO_BALLOT)
+                answer.accepted.append(NO_BALLOT)
+                answer.values.append(None)
+                continue
             self.core.set_subject(key)
             timeline = self.core.timeline(key)
             value = self.acceptor.accepted_value(timeline)
-            answer.timelines.append(key)
             chosen.append(timeline.chosen)
             answer.promised.append(timeline.promised)
             answer.accepted.append(timeline.accepted)
@@ -110,7 +121,12 @@ class Learning:
             raise ProtocolError(
                 "malformed AcceptedList: an accepted ballot without a value, or a value without a ballot"
             )
-        self._wanted = [_Wanted(*row) for row in zip(answer.timelines, *columns, strict=True)]
+        rows = zip(self.core.chosen_of(answer.timelines), answer.timelines, *columns, strict=True)
+        self._wanted = [
+            _Wanted(key, version, promised, accepted, value)
+            for own, key, version, promised, accepted, value in rows
+            if own < version or max(promised, accepted) != NO_BALLOT
+        ]
 
     def advance(self, peer: int, now: float) -> int:
         """Fetch missing entries from `peer` and adopt what has arrived. Return the number of timelines left.
@@ -170,6 +186,32 @@ class Learning:
     def _positions(self) -> dict[int, CopyPosition]:
         row = self.core.engine.get(LEARNING_KEY)
         return _decoder.decode(row) if row is not None else {}
+
+
+def resting_versions(core: Core, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
+    """Return the next timelines with their versions, without loading any; and where to continue, b"" at the end.
+
+    A version is -1 unless the disk shows that nothing is promised or accepted after it.
+    """
+    rows = list(islice(core.engine.scan_once(META + cursor, end_of(META)), TIMELINES_PER_ANSWER + 1))
+    rest = rows.pop()[0][1:] if len(rows) > TIMELINES_PER_ANSWER else b""
+    versions = {name[1:]: -1 for name, _ in rows}
+    if not core.quarantine.keys:
+        saved = {name[1:]: _version_without_promise(row) for name, row in rows if not core.holds(name[1:])}
+        records = core.engine.get_many([log_key(key, version + 1) for key, version in saved.items()])
+        versions.update(pair for pair, record in zip(saved.items(), records, strict=True) if record is None)
+    return versions, rest
+
+
+def _version_without_promise(row: bytes) -> int:
+    """Return the version in a meta row; -1 if it has a promise, or an error that loading its timeline will report."""
+    if is_plain_meta(row):
+        return int.from_bytes(row[:8], "little")
+    try:
+        meta = TimelineMeta.decode(row)
+    except Exception:
+        return -1
+    return meta.chosen if meta.promised == NO_BALLOT else -1
 
 
 _encoder = msgspec.msgpack.Encoder()

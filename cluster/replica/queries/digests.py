@@ -29,6 +29,7 @@ from ...keys import (
 )
 from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
 from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
+from ..state.copy_record import donor_of
 from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex
@@ -64,7 +65,7 @@ class DigestIndex:
 
     def slices(self, message: AskDigests, owned: Set[int]) -> Slices[tuple[Digests, int]]:
         """Return the answer, and the engine batch that must be durable before it is sent. Sliced, as rows are many."""
-        answer = Digests([], b"", b"", b"", -1, b"", self.core.life)
+        answer = Digests([], b"", b"", b"", -1, b"", self.core.life, donor_of(self.core))
         versions: list[int] = []
         systems: list[int] = []
         digests = bytearray()

@@ -76,6 +76,11 @@ def journal_key(place: JournalOffset) -> bytes:
     return JOURNAL + _PLACE.pack(*place)
 
 
+def cut_journal() -> bytes:
+    """Return the row `JOURNAL_KEY` of a replica with data that its journal never listed: peers compare all, once."""
+    return _encoder.encode(_JournalState((0, 1), (0, 1)))
+
+
 def compared_key(peer: int) -> bytes:
     return FACT + b"compared" + bytes((peer,))
 

@@ -2,7 +2,7 @@
 
 To add a kind, add a line to the table below. Its traits decide whether a move, erasure and the count of bytes see it.
 A kind of which a replica keeps a copy in memory also needs a case in `MovedCleanup._forget`. A new kind is a new
-format: see docs/internals/changing-formats.md.
+format: see docs/internals/changing-formats.md. One that is `OF_REPLICA` needs a line in `upkeep/adoption.py`.
 
 The column path and its C code assemble `L`, `R` and `M` rows themselves: see docs/internals/safety-rules.md.
 """

@@ -32,6 +32,10 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
+def visit_key(boot: int, number: int) -> bytes:
+    return TRIM_QUEUE + _PLACE.pack(boot, number)
+
+
 class DueTimelines(NamedTuple):
     """Timelines to visit. `rows`: those that list them; none in the sweep, which resumes at `cursor`."""
 
@@ -99,7 +103,7 @@ class TrimQueue:
         return self._core.settings.log_keep_s * 1e6 / GENERATIONS
 
     def _last_name(self) -> bytes:
-        return TRIM_QUEUE + _PLACE.pack(self._core.life[2], self._number)
+        return visit_key(self._core.life[2], self._number)
 
     def _limit_generation(self, now_us: int) -> None:
         if self._generation is not None and (

@@ -12,7 +12,7 @@ import gc
 import logging
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib import metadata
@@ -36,6 +36,7 @@ from ...support.durable_file import make_folder_durably, sync_folder, write_dura
 from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import BlockLoader
+from .checkpoint import read_all_blocks
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
@@ -159,6 +160,10 @@ class RocksEngine:
         self._batch.delete(key)
         self._deleted.append(key)
 
+    def delete_range(self, low: bytes, high: bytes) -> None:
+        """Delete the rows with low <= key < high. The ledger does not learn of it, so they must hold no items."""
+        self._batch.delete_range(low, high)
+
     def commit(self) -> int:
         self.before_commit()
         if not self._batch.is_empty():
@@ -254,6 +259,10 @@ class RocksEngine:
         bounds.set_iterate_upper_bound(high)
         bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
         return _up(self._db.iter(bounds), low, high, bounds)
+
+    def read_all(self) -> Generator[float, None, None]:
+        """See `read_all_blocks`."""
+        return read_all_blocks(self._db)
 
     def _down(self, rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of an open iterator from `high` down to `low`.

@@ -190,6 +190,22 @@ class EngineSpace:
         with contextlib.suppress(Exception):
             self._db.set_options(options)
 
+    def flush(self) -> int:
+        """Flush the write buffers, in any thread. Return a write up to which the tables have all; 0 if that fails.
+
+        It does not wait for a compaction, which may take hours. A failure of the disk shows at the next write.
+        """
+        if not self._working.acquire(blocking=False):
+            return 0
+        try:
+            last = self.last_write()
+            self._db.flush(wait=True)
+        except Exception:  # rocksdict raises plain Exception; or the database is closed
+            last = 0
+        finally:
+            self._working.release()
+        return last
+
     def compact(self, span: KeyRange) -> None:
         """Flush the write buffers, which ends their logs; compact a range through all levels. Raises EngineFailed."""
         options = CompactOptions()

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import re
 import shutil
+import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 from programs import checked_load
 from programs.releases import ROOT, unpack
+from support.waiting import until
 from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.cluster.version import CLUSTER_VERSION
@@ -19,6 +24,13 @@ from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_fo
 pytestmark = pytest.mark.own_ray
 
 PREVIOUS_COMMIT, PREVIOUS_VERSION = "1a7beb9d", "0.5.0"
+ENOUGH_FOR_FILES = """
+import os, time, timetier
+
+with timetier.connect() as store:
+    for number in range(20):
+        store.table("ballast").put(str(number), time.time_ns() // 1000, os.urandom(1_000_000))
+"""
 
 
 def both_releases(folder: Path) -> tuple[Release, Release]:
@@ -27,6 +39,23 @@ def both_releases(folder: Path) -> tuple[Release, Release]:
     unpack(PREVIOUS_COMMIT, old.packages / "timetier")
     new.install(ROOT)
     return old, new
+
+
+def wipe(release: Release, name: str) -> str:
+    """Kill a replica and take its folder away, once all vote. Return how it has rejoined, by its log."""
+
+    def voters() -> dict[str, Any]:
+        with release.begin("status") as command:  # its exit status may be 1
+            nodes = json.loads(command.communicate(timeout=COMMAND_S)[0])["nodes"]
+        found = {node["node"]: node for node in nodes if node["state"] == "voting"}
+        return found if len(found) == 3 else {}
+
+    pid = until(voters, "all replicas vote")[name]["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    (release.data / name).rename(release.data.parent / f"wiped-{name}")
+    os.kill(pid, signal.SIGKILL)
+    log = release.data / "logs" / f"{name}.log"
+    return str(until(lambda: re.search(r"votes again \(by (\w+)\)", log.read_text()), f"{name} has rejoined")[1])
 
 
 def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_path: Path) -> None:
@@ -50,6 +79,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         with new.begin("upgrade") as command:
             wait_for_line(command, "restarting storage-0-1")
         assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
+        assert wipe(new, "storage-0-0") == "rows"  # the old release will open this folder
         rest = set(new.run("upgrade")["restarted"])
         assert {"storage-0-2", "gateway-0"} <= rest
         assert not rest & {"router", "cold-0-0", "storage-0-0"}
@@ -69,6 +99,8 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
         assert new.run("sink", "--before", "3", "--by-event-time")["rows"]
+        new.execute(ENOUGH_FOR_FILES)
+        assert wipe(new, "storage-0-2") == "files"
         assert_no_failure(loads)
         assert new.run("status")["alarms"] == []
         reports = [json.loads(load.communicate(timeout=COMMAND_S)[0]) for load in loads]

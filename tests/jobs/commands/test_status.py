@@ -12,6 +12,7 @@ from support.statuses import actor_status, alarm_about, assert_has_type, status_
 from support.waiting import wait_for
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.storage.rejoin import RejoinProgress
 from timetier.jobs.commands.status import status_text
 
 
@@ -75,3 +76,18 @@ def test_status_shows_the_number_of_cache_nodes_and_its_bounds_if_it_follows_the
     assert f"{line}, 31% busy" in status_text(status_with(autoscaler=told)).splitlines()
     waits = {**told, "load": None, "reason": "waits for something"}
     assert f"{line}; waits for something" in status_text(status_with(autoscaler=waits)).splitlines()
+
+
+def test_status_shows_the_time_left_of_a_copy_of_files_and_of_its_comparison() -> None:
+    progress = RejoinProgress(bytes=3_000)
+    progress.begin("files", 0)
+    progress.note(0.25, 100.0)  # as much was kept of an earlier attempt
+    progress.note(0.5, 160.0, later_s=60.0)
+    check = {"donor": 0, "peer": 1, "buckets_done": 5, "buckets": 64, "differing": 2, "remaining_s": 7_200}
+    nodes = [
+        actor_status("storage-0-2", state="learning", rejoin=progress.status()),
+        actor_status("storage-1-2", state="voting", copy_check=check),
+    ]
+    lines = [" ".join(line.split()) for line in status_text(status_with(nodes=nodes)).splitlines()]
+    assert "storage-0-2 files replica 0 0 3,000 50 % 3 minutes" in lines
+    assert "storage-1-2 replica 0 replica 1 5 of 64 2 2 hours" in lines

@@ -63,6 +63,8 @@ class SimDisk:
         self.operations = 0
         self.engines: dict[Path, EngineFolder] = {}
         self.engine = EngineFolder()  # the one opened last
+        self.checkpoint: dict[str, bytes] = {}  # files; for this and the next see `engine_files.py`
+        self.incoming: dict[str, bytes] = {}
         self.identity: dict[str, Any] | None = None
         self.losable: list[Callable[[], None]] = []  # callbacks of other components that lose unsynced data
 
@@ -109,6 +111,7 @@ class SimDisk:
     def wipe(self) -> None:
         """Delete everything."""
         self.engines, self.identity = {}, None
+        self.checkpoint, self.incoming = {}, {}
         self.replaced = True
 
     def is_hurt(self) -> bool:
@@ -277,6 +280,10 @@ class SimEngine(BatchingEngine):
             self.sequence += 1
             self._disk.point(self._life, "written")
         return self.sequence - 1
+
+    def delete_range(self, low: bytes, high: bytes) -> None:
+        for name in self._stored(low, high):
+            self.delete(name)
 
     def work_begins(self, what: str) -> None:
         """Called when a thread starts one of the methods: a flush covers only batches committed before."""

@@ -79,6 +79,63 @@ BUGS = [
         plans="losses",
         schedule="learner",
     ),
+    # ---- rejoin by files
+    Bug(
+        "donor's vote inherited",
+        "an open entry in copied files is no vote",
+        [Edit("_drop_votes", "if timeline.record is not None:", "if False:")],
+        plans="file rejoins",
+        schedule="test_an_open_entry_in_the_files_is_no_vote",
+    ),
+    Bug(
+        "copy's journal not cut",
+        "peers compare all timelines with a copy of files",
+        [Edit("adopt_rows", "engine.put(JOURNAL_KEY, cut_journal())", "pass")],
+        plans="file rejoins",
+        schedule="test_a_peer_that_is_behind_catches_up_from_the_copy_alone",
+    ),
+    Bug(
+        "donor's visits not renumbered",
+        "a purge visits the timelines that the donor had queued",
+        [Edit("adopt_rows", "yield from _renumber_visits(engine)", "pass")],
+        plans="file rejoins",
+        schedule="test_a_purge_erases_what_was_hidden_in_the_files",
+    ),
+    Bug(
+        "donor's deletions not swept",
+        "the first sweep of a copy covers all its files",
+        [Edit("RocksFiles.check", "is_partial=True", "is_partial=False")],
+        plans="file rejoins",
+        schedule="test_a_purge_erases_what_the_donor_had_deleted_but_not_compacted",
+    ),
+    Bug(
+        "checkpoint outlives a sweep",
+        "a sweep ends only when no hard link keeps the old files",
+        [Edit("Compactions._do_job", "await self._drop_checkpoint()", "pass")],
+        plans="file rejoins",
+        schedule="test_a_purge_of_the_donor_reaches_its_checkpoint_and_the_copy_goes_on",
+    ),
+    Bug(
+        "copied blocks not checked",
+        "all blocks of copied files are read before they are used",
+        [Edit("read_all_blocks", "rest.status()", "return")],
+        plans="file rejoins",
+        schedule="test_a_damaged_block_is_not_inherited",
+    ),
+    Bug(
+        "only the donor is asked",
+        "a learner with files still asks all peers what they have accepted",
+        [Edit("Rejoin.script", "for peer in self._nodes:", "for peer in list(self._nodes)[:1]:")],
+        plans="file rejoins",
+        schedule="test_what_only_the_other_peer_has_accepted_survives_a_copy_of_files",
+    ),
+    Bug(
+        "copy outvotes the third replica",
+        "a donor and its unchecked copy are no majority for a repair",
+        [Edit("conclusion", "difference(_copies(current))", "difference()")],
+        plans="file rejoins",
+        schedule="test_a_wrong_timeline_of_the_donor_is_an_alarm_and_no_majority",
+    ),
     # ---- damage and transient errors
     Bug(
         "passing error taken for damage",
