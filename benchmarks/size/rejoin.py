@@ -17,7 +17,7 @@ from pathlib import Path
 
 import numpy as np
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.config.model import Config
+from timetier.cluster.config.model import load_config
 from timetier.cluster.identity.folder_identity import open_identity
 
 from ..disk.shape import TABLE, History
@@ -88,7 +88,7 @@ class _Group:
 
 @contextlib.asynccontextmanager
 async def _group(folder: Path, owners: int) -> AsyncIterator[_Group]:
-    data, config = History.of(owners), Config()
+    data, config = History.of(owners), load_config(None)
     cut = config.model_copy(update={"storage": config.storage.model_copy(update={"log_keep_entries": _LOG_ENTRIES})})
     fill(folder, topology_in(folder, config), cut, TABLE, data, replicas=config.storage.replicas)
     with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes:
