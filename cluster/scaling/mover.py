@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import msgspec
 
 from ..carriers.base import Carrier
-from ..messages import ApplyRebalancing, Arrived, AskArrived, Message, Pong
+from ..messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
 from ..node_names import group_of
 from ..placement.rebalancing import Rebalancing, moving_buckets
 from ..scripting.drive import drive
@@ -26,6 +26,7 @@ from ..scripting.view import View
 from .placement_log import read_rebalancing, write_rebalancing
 
 CALL_S = 1.0  # all queries are answered at once, and may be repeated
+COUNT_S = 3.0  # for a slice of a bucket's timelines, which is background work
 QUIET_S = 0.1
 SILENCE_S = 0.3
 HASTY_S = 0.075  # replaces both at first: calls to a sealed batch are waiting, and a majority is enough
@@ -41,7 +42,7 @@ class MoveSettings:
     `sealed_s`: how long a batch should be sealed; its size follows from that. `first_batch`, `most_buckets`: bounds of
     that size. `few`: a batch may be sealed when at most this many timelines are missing, at first. `poll_s`: first
     pause between polls of the progress. `late_s`: how long the last replica of a group may delay a batch that a
-    majority has.
+    majority has. `most_timelines`: of a batch of several buckets; all are listed while it is sealed.
     """
 
     sealed_s: float = 0.15
@@ -50,6 +51,7 @@ class MoveSettings:
     few: int = 100
     poll_s: float = 0.01
     late_s: float = 0.02
+    most_timelines: int = 20_000
 
 
 class Mover:
@@ -64,6 +66,8 @@ class Mover:
         self._view = view
         self._settings = settings or MoveSettings()
         self._buckets = self._settings.first_batch
+        self._most_buckets = self._settings.most_buckets
+        self._has_counted = False
         self._sealed_at: float | None = None
         self._sealed_s: deque[float] = deque(maxlen=8)  # how long the last batches were sealed
         self._log_version = 0  # of the log's timeline, after the last state that this mover has read or written
@@ -141,6 +145,28 @@ class Mover:
             rebalancing, version=rebalancing.version + 1, moved=moved, batch=batch, sealed=False
         )
 
+    def limit_batches(self, rebalancing: Rebalancing) -> Script[None]:
+        """Keep the next batches within `most_timelines`. One bucket is counted: a hash gives all about as many.
+
+        The time of a seal can't do that: it comes too late for the first batch, and may be that of a slow machine.
+        """
+        if self._has_counted or rebalancing.done or rebalancing.paused:
+            return
+        if rebalancing.sealed:  # calls wait, so the size that an earlier mover has chosen must do
+            self._buckets = min(self._buckets, rebalancing.batch)
+            return
+        routing, most = self._view.routing, self._settings.most_timelines
+        query, timelines = AskMoving(rebalancing.version, False, pack_u32([0])), 0
+        for node in routing.storage_nodes(routing.storage_group_of(0)):
+            while isinstance(answer := (yield [Call(node, query, COUNT_S, QUIET_S, SILENCE_S)])[0], MovingList):
+                timelines += len(answer.timelines)
+                self._most_buckets = max(1, min(self._most_buckets, most // max(1, timelines)))
+                self._buckets = min(self._buckets, self._most_buckets)
+                if not answer.next_cursor or self._most_buckets == 1:
+                    self._has_counted = True
+                    return
+                query = msgspec.structs.replace(query, cursor=answer.next_cursor)
+
     def _adapt_batch_size(self, rebalancing: Rebalancing) -> None:
         """Adapt the size of the next batches to how long the last one was sealed.
 
@@ -160,7 +186,7 @@ class Mover:
                 factor = 4 if sealed_s < self._settings.sealed_s / 2 else 2
                 moving = len(moving_buckets(self._view.routing.static_map, rebalancing.low, rebalancing.high))
                 most = max(self._settings.first_batch, moving // LEAST_BATCHES)
-                self._buckets = min(self._settings.most_buckets, most, factor * self._buckets)
+                self._buckets = min(self._most_buckets, most, factor * self._buckets)
 
     # ------------------------------------------------------------ waiting
 
@@ -268,6 +294,7 @@ async def move_buckets(
         await drive(mover.announce(rebalancing), carrier)
         if not rebalancing.sealed:
             await publish(rebalancing)
+        await drive(mover.limit_batches(rebalancing), carrier)
         following = await drive(mover.advance(rebalancing), carrier)
         if following is None:
             return rebalancing
@@ -294,6 +321,7 @@ async def finish_steps(mover: Mover, carrier: Carrier, publish: Callable[[Rebala
         if rebalancing == seen and rebalancing.version > published:
             await drive(mover.announce(rebalancing), carrier)
             if rebalancing.sealed:
+                await drive(mover.limit_batches(rebalancing), carrier)
                 rebalancing = await drive(mover.advance(rebalancing), carrier) or rebalancing
                 await drive(mover.announce(rebalancing), carrier)
             if not rebalancing.sealed:

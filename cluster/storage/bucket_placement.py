@@ -37,6 +37,8 @@ FEW = 100  # with at most this many timelines behind, the next round waits until
 POLL_S = 0.1  # between two checks for that, or for a changed rate limit
 RETRY_S = 0.1
 LEAVE_S = 0.3  # after this, sealing no longer pauses: the mover waits, and reads of the batch take the slow path
+# A replica that has missed a move holds the names of all timelines that it copies at once, so it takes them in parts.
+LATE_PARTS, LEAST_LATE_BUCKETS = 64, 8
 
 _OVER = object()
 
@@ -164,9 +166,11 @@ class BucketPlacement:
             group: [topology.storage_node(group, number) for number in range(topology.storage_replicas)]
             for group in set(wanted.values())
         }
-        late = {bucket: group for bucket, group in wanted.items() if bucket not in handover.share.coming}
-        if late:
-            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, late).complete(version))
+        late = [(bucket, group) for bucket, group in wanted.items() if bucket not in handover.share.coming]
+        size = max(LEAST_LATE_BUCKETS, len(late) // LATE_PARTS)
+        for first in range(0, len(late), size):
+            part = dict(late[first : first + size])
+            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, part).complete(version))
         coming = {bucket: group for bucket, group in wanted.items() if bucket in handover.share.coming}
         if coming and handover.is_sealed:
             await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, coming).complete(version))
