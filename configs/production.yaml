@@ -18,6 +18,7 @@ zones:
 storage:
   groups: 1                   # one storage node per machine; `timetier scale --storage-groups` adds groups later
   replicas: 3                 # one per zone
+  engine_cache_mb: 512        # 2 for each GB of a replica; docs/reference/limits.md has more settings for large groups
 
 cache:
   nodes: 3                    # per storage group: one per zone

@@ -41,6 +41,7 @@ from .availability import (
     usable_disks,
     works,
 )
+from .group_sizes import SIZE_SECTION
 from .slow_nodes import slow_disk, slow_node_alarms
 from .task_alarms import erasure_alarms, explains_waits, task_alarms
 
@@ -233,6 +234,12 @@ def _slow_nodes(reports: _Reports) -> _Alarms:
         yield f"slow {reports.router['node']}", f"{found.cause}. Changes to the cluster wait for it", found.advice
 
 
+def _shortages(reports: _Reports) -> _Alarms:
+    for node in reports.nodes:
+        for shortage in node["capacity"]["shortages"] if "capacity" in node else ():
+            yield f"capacity {node['node']}", shortage
+
+
 def _consumers(reports: _Reports) -> _Alarms:
     for lag in reports.router.get("consumers", ()):
         if lag["lag_s"] >= LAG_ALARM_S:
@@ -278,6 +285,7 @@ RULES = (
     Rule("slow", _slow_nodes),
     Rule("erasure", _erasure, 'When the cause is gone, "timetier sink --purge" erases at once, and checks every node.'),
     Rule("task", _tasks, '"timetier logs" has the traceback; if a restart does not help, report it as a bug.'),
+    Rule("capacity", _shortages, f"Reads are slower until then. Or add a storage group: see {SIZE_SECTION}"),
     Rule("move", _paused_moves, '"timetier scale resume" continues it, "timetier scale roll-back" undoes it.'),
     Rule(
         "consumer",

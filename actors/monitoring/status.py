@@ -50,6 +50,7 @@ from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of
 from .availability import absent_status, groups_of, outages_of
 from .frozen_disks import frozen_disks
+from .group_sizes import notes_on_sizes
 from .machine_notes import machine_notes
 from .node_ends import node_ends
 from .versions import versions_of
@@ -123,7 +124,7 @@ def cluster_status(
     found = assess(router_status, nodes, autoscaler, topology, serving, helping)
     others: list[NamedProcess] = [*(state for name, state in states.items() if name != ROUTER), *helping]
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
-    found["notes"] = machine_notes(namespace, found)
+    found["notes"] = [*machine_notes(namespace, found), *notes_on_sizes(nodes)]
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
 
 

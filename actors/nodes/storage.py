@@ -6,6 +6,7 @@ import contextlib
 import shutil
 from pathlib import Path
 
+from ...cluster.carriers.reserved_places import OTHER_FILES
 from ...cluster.service import Service
 from ...cluster.storage.data_folder import remove_engines
 from ...cluster.storage.service import StorageService
@@ -41,6 +42,7 @@ class StorageNode(NodeActor):
             counters=self.counters,
             versions=open_version_memory(config.version_cache_dir, self.identity, config.version_cache_mb << 20),
             erase_within_s=self.config.erase_within,
+            other_files=self.config.network.max_connections + OTHER_FILES,
         )
         return self._storage
 

@@ -49,7 +49,9 @@ async def start_service(
 
 
 async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack) -> dict[str, float]:
-    one, config = (Config.model_validate({"buckets": 64, "storage": {"groups": groups}}) for groups in (1, 2))
+    one, config = (
+        Config.model_validate({"buckets": 128, "default_table": {}, "storage": {"groups": groups}}) for groups in (1, 2)
+    )
     fill(folder, topology_in(folder, one), one, TABLE, data, replicas=one.storage.replicas)
     topology = structs.replace(topology_in(folder, config), growth=Rebalancing(0, 1, 2))
     names = [name for name in topology.node_names() if name.startswith("storage")]

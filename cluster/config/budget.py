@@ -4,11 +4,11 @@ The budget is the sum of all limits; usually a node takes far less, because they
 need 192 MiB for the process itself (interpreter, libraries, buffers of the allocator), memory for each of
 `network.max_connections`, and in addition:
 
-- a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `link_cache_mb`;
-  `timelines_in_memory` with eight request ids each; the records of each table in each bucket; the send queue of each
-  peer; and six times `max_queued_mb`, once each for writes in progress, for responses that wait for the disk, for pages
-  that it reads while no cache node serves, for responses that callers don't read, for what it has fetched from its
-  peers, and for their early messages;
+- a storage node: `engine_cache_mb`; four times `engine_write_buffer_mb`; `version_cache_mb`; `link_cache_mb`; its
+  open table files; `timelines_in_memory` with eight request ids each; the records of each table in each bucket; the
+  send queue of each peer; and six times `max_queued_mb`, once each for writes in progress, for responses that wait for
+  the disk, for pages that it reads while no cache node serves, for responses that callers don't read, for what it has
+  fetched from its peers, and for their early messages;
 - a cache node: `budget_mb`; `block_cache_mb`; its queue of reads; `max_fetched_mb`; twice `max_queued_mb`,
   for responses in progress and for those that callers don't read; the index and the buffers of its disk cache;
 - a cold node: `block_cache_mb`; for each of its disks 64 MiB for each of its `read_threads`, for a block and its
@@ -38,6 +38,13 @@ READ_BYTES = 400
 DISK_BYTES_PER_ENTRY, DISK_ENTRY_BYTES = 4_096, 14  # of the index of a disk cache
 DISK_BUFFERS_MB = 80  # its pages that wait to be written, and those being read, as records and as pages
 PLACE_BYTES = 640  # for each table in each bucket: whether it is quiet, its horizon and its oldest window
+TABLES_PER_CACHE_MB, MOST_OPEN_TABLES = 64, 16_384
+OPEN_TABLE_KB = 12  # outside the block cache, in both instances of RocksDB
+
+
+def open_tables(engine_cache_mb: int) -> int:
+    """Return how many table files the budget of a storage node lets it keep open."""
+    return min(TABLES_PER_CACHE_MB * engine_cache_mb, MOST_OPEN_TABLES)
 
 
 def queued_mb(tier: str, config: Config) -> int:
@@ -60,7 +67,7 @@ def budget_mb(tier: str, config: Config) -> int:
         storage = config.storage
         timeline_bytes = TIMELINE_BYTES + IDS_PER_TIMELINE * ID_BYTES
         kept = storage.engine_cache_mb + 4 * storage.engine_write_buffer_mb + storage.version_cache_mb
-        kept += storage.link_cache_mb
+        kept += storage.link_cache_mb + (open_tables(storage.engine_cache_mb) * OPEN_TABLE_KB >> 10)
         kept += storage.timelines_in_memory * timeline_bytes >> 20
         kept += config.buckets // storage.groups * max(1, len(config.tables)) * PLACE_BYTES >> 20
         peers = storage.replicas - 1

@@ -5,7 +5,15 @@ from typing import NotRequired, Required, TypedDict, TypeGuard
 from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
 from .cold import DiskStatus, FileChecks, ObjectStoreStatus
-from .storage import CatchUpStatus, CopyCheckStatus, HandoverStatus, RejoinStatus, SpaceStatus, VersionCacheStatus
+from .storage import (
+    CapacityStatus,
+    CatchUpStatus,
+    CopyCheckStatus,
+    HandoverStatus,
+    RejoinStatus,
+    SpaceStatus,
+    VersionCacheStatus,
+)
 from .tasks import TaskStatus
 
 
@@ -66,6 +74,7 @@ class StorageStatus(ServiceStatus, total=False):
 
     # Only while its database is open.
     engine_bytes: int
+    capacity: CapacityStatus  # since 0.6
     timelines_in_memory: int
     queued_requests: int
     chores: int  # pending background work, such as deleting rows that have sunk

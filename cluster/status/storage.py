@@ -51,6 +51,13 @@ class SpaceStatus(TypedDict):
     erasure_overdue_s: NotRequired[float]  # by how much it is later than `erase_within` allows, or 0; since 0.5
 
 
+class CapacityStatus(TypedDict):
+    """Whether a node's settings fit its data."""
+
+    timelines: int | None  # an estimate; None while the database is small
+    shortages: list[str]  # what is too small, and what to set
+
+
 class VersionCacheStatus(TypedDict):
     """The cache of the timelines' versions."""
 

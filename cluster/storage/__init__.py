@@ -9,5 +9,6 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 - Background work: `anti_entropy.py` with `catch_up.py`, `rejoin.py`, `bucket_placement.py` with `bucket_copies.py`,
   `file_purger.py` with `compactions.py`.
 - A rejoin by files: `file_copy.py` and `file_donor.py`, with `engine_files.py`; afterwards `copy_check.py`.
+- Whether its settings still fit its data: `capacity.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.
 """

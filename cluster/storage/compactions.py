@@ -24,7 +24,7 @@ from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
 from .rocksdb.engine import EngineDamaged, RocksEngine
-from .rocksdb.engine_space import EngineSpace
+from .rocksdb.engine_space import FEW_TABLES, EngineSpace
 from .rocksdb.garbage import KeyRange, SstLayout
 
 logger = logging.getLogger(__name__)
@@ -46,6 +46,7 @@ COLLECT_AFTER_POLLS = 100
 CALL_S = 2.0  # a peer that has not answered a request for a turn by then is ignored
 TURN_RETRY_S = 0.1
 LONGEST_WAIT_S = 300.0  # for a turn: a peer's disk may hang
+LEAST_BYTES_PER_S = 10 << 20  # of a peer's compaction: the wait is longer by the time for two pieces
 
 
 @dataclass
@@ -153,11 +154,12 @@ class Compactions:
             await self._do_job(space)
         elif self._is_asked.is_set() or self._is_overdue(space):
             await self._sweep(space)
-        elif ledger.pending()[0] < LEAST_BYTES:
+        elif ledger.pending()[0] < LEAST_BYTES and not space.has_deleted_ranges:
             seen.spare_since = seen.weighed_at = now()
         elif is_full or seen.weighed_at < seen.deleted_at + QUIET_S <= now() or seen.weighed_at + BUSY_S <= now():
-            spare_bytes = math.inf if is_full else SPARE_BYTES_PER_S * (now() - seen.spare_since)
-            seen.weighed_at = now()
+            at_any_cost = is_full or space.has_deleted_ranges  # buckets are moved away to make room
+            spare_bytes = math.inf if at_any_cost else SPARE_BYTES_PER_S * (now() - seen.spare_since)
+            seen.weighed_at, space.has_deleted_ranges = now(), False
             if cells := space.layout().worth_compacting(ledger.spans(), space.compression(), spare_bytes):
                 ledger.begin_job(cells)
                 await self._do_job(space)
@@ -252,7 +254,7 @@ class Compactions:
     async def _take_turn(self, turn: contextlib.AsyncExitStack) -> None:
         if not self._disk.compaction_needs:  # else the lack of space stays what it waits for
             self.waits_for = "its turn to compact"
-        await turn.enter_async_context(self.turns.taken())
+        await turn.enter_async_context(self.turns.taken(self._disk.data_bytes // MOST_PIECES))
 
     async def _compact(self, space: EngineSpace, piece: KeyRange, turn: contextlib.AsyncExitStack) -> None:
         """Compact in a thread, and end this replica's turn. The pause after it is the turn of the others."""
@@ -266,9 +268,10 @@ class Compactions:
 
     async def _wait_for_old_files(self, space: EngineSpace) -> None:
         old, polls = space.old_files(), 0
+        slower = max(1.0, space.table_count() / FEW_TABLES)  # each poll lists all files
         while old:
             self.waits_for = f"the end of scans that still read {len(old)} old files"
-            await asyncio.sleep(OLD_FILES_S if polls < COLLECT_AFTER_POLLS else LOOK_S)
+            await asyncio.sleep(max(slower * OLD_FILES_S, 0.0 if polls < COLLECT_AFTER_POLLS else LOOK_S))
             polls += 1
             if polls % COLLECT_AFTER_POLLS == 0:
                 gc.collect()  # an abandoned scan may be reachable only by the collector, which runs rarely
@@ -301,9 +304,9 @@ class _CompactionTurns:
         return CompactionTurn(not (self._has_turn or self._is_asking))
 
     @asynccontextmanager
-    async def taken(self) -> AsyncIterator[None]:
+    async def taken(self, piece_bytes: int) -> AsyncIterator[None]:
         """Wait for a turn, and hold it during the block."""
-        deadline = self._node.now() + LONGEST_WAIT_S
+        deadline = self._node.now() + LONGEST_WAIT_S + 2 * piece_bytes / LEAST_BYTES_PER_S
         try:
             while not await drive(self._ask(), self._node.carrier):
                 if self._node.now() >= deadline:

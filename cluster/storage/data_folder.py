@@ -28,10 +28,12 @@ OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
 
 
-def rocks_opener(config: StorageConfig, replica: int = 0, identity: Identity | None = None) -> OpenEngine:
+def rocks_opener(
+    config: StorageConfig, replica: int = 0, identity: Identity | None = None, other_files: int | None = None
+) -> OpenEngine:
     """Return a function that opens RocksDB with the settings in `config`, for a replica by its number.
 
-    `identity`: of the node, through whose open folder it then goes.
+    `identity`: of the node, through whose open folder it then goes. `other_files`: see `allowed_tables`.
     """
 
     def open_rocks(folder: Path, create: bool) -> DurableEngine:
@@ -43,6 +45,7 @@ def rocks_opener(config: StorageConfig, replica: int = 0, identity: Identity | N
                 write_buffer_mb=config.engine_write_buffer_mb,
                 replica=replica,
                 way=parent / folder.name,
+                other_files=other_files,
             )
 
     return open_rocks

@@ -37,6 +37,12 @@ class Engine(Protocol):
     def delete(self, key: bytes) -> None:
         """Add a deletion to the pending batch."""
 
+    def try_delete_prefix(self, prefix: bytes) -> bool:
+        """Delete all rows of a kind and bucket, and commit. Return False if they have to be deleted one by one.
+
+        It costs as much as the deletion of some dozen rows, however many there are.
+        """
+
     def commit(self) -> int:
         """Commit the pending batch atomically, but not yet durably. Return the number of the last committed batch."""
 

@@ -106,6 +106,11 @@ class LinkIndex:
         self.core = core
         self.nbytes = 0
         self._buckets: OrderedDict[int, BucketLinks] = OrderedDict()
+        self._sizes: dict[int, int] = {}  # of the buckets with links, when each was last in memory
+
+    def needed_bytes(self) -> int:
+        """Return the memory for the links of all served buckets that were read since the start."""
+        return sum(size for bucket, size in self._sizes.items() if bucket in self.core.owned)
 
     def of_bucket(self, bucket: int) -> BucketLinks:
         """Return all links of a bucket, as of what this replica has applied."""
@@ -128,6 +133,9 @@ class LinkIndex:
 
     def _keep(self, bucket: int, links: BucketLinks) -> None:
         self._forget(bucket)
+        self._sizes.pop(bucket, None)
+        if any(table.links for table in links.tables.values()):
+            self._sizes[bucket] = links.nbytes
         self.nbytes += links.nbytes
         while self._buckets and self.nbytes > self.core.settings.link_cache_bytes:
             self._forget(next(iter(self._buckets)))

@@ -72,6 +72,10 @@ class RedirectedEngine:
     def delete(self, key: bytes) -> None:
         self._engine.delete(self._place(key))
 
+    def try_delete_prefix(self, prefix: bytes) -> bool:
+        is_redirected = any(one.prefix.startswith(prefix) for one in self._redirects)
+        return not is_redirected and self._engine.try_delete_prefix(prefix)
+
     def commit(self) -> int:
         return self._engine.commit()
 

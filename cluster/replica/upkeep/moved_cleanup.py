@@ -7,19 +7,20 @@ the replica from copying its timeline, and a record in memory would be mistaken 
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from itertools import islice
 
 import numpy as np
 
 from ...keys import bucket_of
 from ...placement.bucket_set import BucketSet
 from ..state.core import Core
-from ..state.row_kinds import EXPIRY, FACT, HELD, META, RECEIPT, SINK_BOUNDS, SUMMARY, TASK, Trait, having
-from ..state.rows import VERSION_BYTES
+from ..state.row_kinds import EXPIRY, FACT, HELD, ITEM, LOG, META, RECEIPT, SINK_BOUNDS, SUMMARY, TASK, Trait, having
+from ..state.rows import VERSION_BYTES, prefix_end
 from .bucket_rows import prefixes_of, walk
 
 REMAINS_KEY = FACT + b"remains"
 ROWS_PER_SLICE = 200  # about a millisecond of work, which hot reads wait for
+RANGE_ROWS = 32  # a bucket with so many items, or log records, loses them as one range: neither has copies in memory
+_PREFIX_BYTES = 5  # kind and bucket
 # Meta rows come last: they show that there is more to delete.
 KINDS = sorted(having(Trait.OF_BUCKET), key=lambda kind: kind == META)
 
@@ -56,20 +57,36 @@ class MovedCleanup:
         core = self._core
         kind, cursor = self._deleted_to
         # Resume at the cursor: a scan from the start would pass more and more of RocksDB's tombstones.
-        rows = list(islice(walk(core.engine, KINDS[kind], self._buckets, cursor), ROWS_PER_SLICE))
-        names = [name for is_wanted, name, _ in rows if is_wanted]
+        names, following = self._next_rows(KINDS[kind], cursor)
         for name in names:
             core.engine.delete(name)
         self._forget(KINDS[kind], names)
         core.counters.add("remains_deleted", len(names))
-        if len(rows) == ROWS_PER_SLICE:
-            self._deleted_to = kind, rows[-1][1][1:]
+        if following:
+            self._deleted_to = kind, following
         elif kind + 1 < len(KINDS):
             self._deleted_to = kind + 1, b""
         else:
             self._buckets, self._deleted_to = [], (0, b"")
             core.engine.delete(REMAINS_KEY)
         return bool(self._buckets)
+
+    def _next_rows(self, kind: bytes, cursor: bytes) -> tuple[list[bytes], bytes]:
+        """Return a slice of rows to delete, and the next cursor: b"" at the end. A large bucket is deleted here."""
+        engine = self._core.engine
+        names: list[bytes] = []
+        prefix, first = b"", 0  # of the present bucket, and where it begins in `names`
+        for seen, (is_wanted, name, _) in enumerate(walk(engine, kind, self._buckets, cursor), 1):
+            if is_wanted:
+                if name[:_PREFIX_BYTES] != prefix:
+                    prefix, first = name[:_PREFIX_BYTES], len(names)
+                names.append(name)
+                if len(names) - first == RANGE_ROWS and kind in (LOG, ITEM) and engine.try_delete_prefix(prefix):
+                    self._core.counters.add("remains_deleted")
+                    return names[:first], prefix_end(prefix)[1:]
+            if seen == ROWS_PER_SLICE:
+                return names, name[1:]
+        return names, b""
 
     def _forget(self, kind: bytes, names: list[bytes]) -> None:
         """Drop the copies in memory of deleted rows."""

@@ -6,7 +6,9 @@ a second time, as a *secondary instance* that ignores the filters and shares the
 does not exist reads the very blocks of a seek to it. A block's place in the cache depends on its file alone.
 
 The secondary instance writes nothing but its own text log, and is given no write-ahead log, so it has no memtables.
-No result comes from it. It is opened for the first seek, which a node with a fast disk never asks for.
+No result comes from it. It is opened for the first seek, which a node with a fast disk never asks for. But to
+open it takes the GIL for a time of *tables x edits of the MANIFEST*, which grows to many seconds. So a large database
+opens it early: after a start, or before it has many tables.
 """
 
 from __future__ import annotations
@@ -27,17 +29,18 @@ from .engine_folder import with_real_paths
 
 SECONDARY_FOLDER = "secondary"
 RETRY_S = 10.0  # after the secondary instance has failed
+EARLY_FROM_TABLES = 128
 _FAMILY = "default"
-_TAIL_BYTES = 64 << 10  # of a table file: its footer, its properties and the top of its index
 
 
 class BlockLoader:
     """Reads of one open database. `get_many`, `seek_many` and `refresh` may run in any threads.
 
-    They raise EngineFailed, also after `stop`. `secondary_options`: returns those of the secondary instance.
+    They raise EngineFailed, also after `stop`. `secondary_options`: those of the secondary instance in a folder.
     """
 
-    def __init__(self, folder: Path, database: Rdict, secondary_options: Callable[[], Options]) -> None:
+    def __init__(self, folder: Path, database: Rdict, secondary_options: Callable[[Path], Options]) -> None:
+        self.opens_early = False
         self._folder = folder
         self._db = database
         self._secondary_options = secondary_options
@@ -68,7 +71,9 @@ class BlockLoader:
     @property
     def is_outdated(self) -> bool:
         """Whether the secondary instance may lack new files, and keep removed ones from being freed."""
-        return self._secondary is not None and self._version != self._present_version()
+        if self._secondary is None:
+            return self.opens_early and time.monotonic() >= self._retry_at
+        return self._version != self._present_version()
 
     def refresh(self) -> None:
         """Bring the secondary instance up to date."""
@@ -143,17 +148,7 @@ class BlockLoader:
     def _open_secondary(self) -> Rdict:
         own = self._folder / SECONDARY_FOLDER
         own.mkdir(mode=0o700, exist_ok=True)
-        for path in self._folder.glob("*.sst"):
-            if not self._is_stopped:
-                _read_tail(path)  # RocksDB reads that of each file while rocksdict holds the GIL
-        options = self._secondary_options()
+        options = self._secondary_options(own)
         options.set_wal_dir(str(own))
         access = AccessType.secondary(str(own))
         return Rdict(str(self._folder), options, column_families={_FAMILY: options}, access_type=access)
-
-
-def _read_tail(path: Path) -> None:
-    """Bring the end of a file into the page cache, unless the file is gone."""
-    with contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
-        file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
-        file.read(_TAIL_BYTES)

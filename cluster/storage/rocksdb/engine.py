@@ -28,19 +28,22 @@ from rocksdict import (
     WriteOptions,
 )
 
+from ...config.budget import open_tables
 from ...errors import Corrupt
 from ...identity.folder_identity import Refused
 from ...replica.state.engine import Engine, Seek
 from ...replica.state.engine import EngineFailed as EngineFailed
+from ...replica.state.rows import prefix_end
 from ...support.durable_file import make_folder_durably, sync_folder, write_durably
+from ...support.open_files import allowed_tables
 from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
-from .block_loader import BlockLoader
+from .block_loader import EARLY_FROM_TABLES, BlockLoader
 from .checkpoint import read_all_blocks
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
-from .options import block_cache, database_options, secondary_options
+from .options import PINNED_TABLES_PER_CACHE_MB, UNPINNED, block_cache, database_options, secondary_options
 from .tree_shape import MEMTABLES, TreeShape
 from .wal_recovery import cut_log, require_flushed
 
@@ -92,7 +95,7 @@ class RocksEngine:
     Raises Corrupt when its files are damaged anywhere but in the unflushed end of the log: RocksDB's default recovery
     would silently drop acknowledged records. Raises EngineFailed for errors that may be transient, Refused when a later
     version of RocksDB has written the folder. `space`: what its deleted rows still take. `loader`: its reads in other
-    threads. `way`: another path to `folder`, such as one through an anchor.
+    threads. `way`: another path to `folder`, such as one through an anchor. `other_files`: see `allowed_tables`.
     """
 
     def __init__(
@@ -104,8 +107,10 @@ class RocksEngine:
         write_buffer_mb: int,
         replica: int = 0,
         way: Path | None = None,
+        other_files: int | None = None,
     ) -> None:
         self.folder = folder
+        self.open_files = allowed_tables(open_tables(cache_mb), other_files)
         self._watermark_path = folder / WATERMARK_FILE
         self._own = _open_folder(folder, way or folder, create=create)
         try:
@@ -118,8 +123,9 @@ class RocksEngine:
     def _open(self, folder: Path, create: bool, cache_mb: int, write_buffer_mb: int, replica: int) -> None:
         with _as_transient(f"can't open the database in {folder}"):
             flushed = _prepare(folder, create=create)
+            tables = sum(1 for _ in folder.glob("*.sst"))
         shape, cache = TreeShape.usual(write_buffer_mb << 20, replica), block_cache(cache_mb)
-        options = database_options(shape, cache)
+        options = database_options(shape, cache, self.open_files, tables)
         options.create_if_missing(create)
         try:
             self._db = _open_database(folder, options)
@@ -139,9 +145,19 @@ class RocksEngine:
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
         self.space = EngineSpace(folder, self._db, self._refusal, shape)
-        self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache))
+        self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache, self.open_files))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
+        self._most_pinned: int | None = PINNED_TABLES_PER_CACHE_MB * cache_mb  # None once it pins no more
+        self.adapt_to_size()
+
+    def adapt_to_size(self) -> None:
+        """Give up what suits only a small database, if this one has grown. To be called now and then."""
+        tables = self.space.table_count()
+        self.loader.opens_early = tables >= EARLY_FROM_TABLES
+        if self._most_pinned is not None and tables > self._most_pinned:
+            self._most_pinned = None
+            self.space.set_options(UNPINNED)
 
     def is_in_place(self) -> bool:
         """Return False if the next start would not find this database. One file stands for all folders above it."""
@@ -163,6 +179,15 @@ class RocksEngine:
     def delete_range(self, low: bytes, high: bytes) -> None:
         """Delete the rows with low <= key < high. The ledger does not learn of it, so they must hold no items."""
         self._batch.delete_range(low, high)
+
+    def try_delete_prefix(self, prefix: bytes) -> bool:
+        # The compaction of a range takes all files below it in one step, for which a disk that fills up has no room.
+        if self.space.is_tight:
+            return False
+        self.delete_range(prefix, prefix_end(prefix))
+        self.commit()  # a sweep must not find it in the ledger before the database has it
+        self.space.note_prefix(prefix)
+        return True
 
     def commit(self) -> int:
         self.before_commit()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 import zlib
 from collections.abc import Callable
 from itertools import groupby
@@ -28,6 +29,9 @@ from .tree_shape import TreeShape
 LEDGER_FILE = "GARBAGE"
 SAMPLED_EVERY = 32  # of the rows that a batch deletes in a cell, one in this many is read for its size
 SAVED_EVERY_BYTES = 1 << 20  # of deleted rows: what a crash may leave for the next sweep
+FEW_TABLES = 256  # are listed in under a millisecond
+_LISTED_FOR_S = 0.01  # for each table, if there are more: how long estimates use the same list
+_RANGES_IN_MEMTABLE = 100  # RocksDB sorts all deleted ranges of a memtable anew at the first read after each
 _LEVELS = 7
 _HEAD = Struct("<II")  # length and checksum of what follows
 _decoder = msgspec.msgpack.Decoder(tuple[int, GarbageLedger])
@@ -39,12 +43,15 @@ class EngineSpace:
 
     `deletions`: number of rows deleted since it was opened. `refusal`: makes the error for a message of
     RocksDB, from a text for users and that message. `shape`: the one that the database has now.
+    `has_deleted_ranges`: the ledger has cells of which it knows only the least size.
     """
 
     def __init__(
         self, folder: Path, database: Rdict, refusal: Callable[[str, str], EngineFailed], shape: TreeShape
     ) -> None:
         self.deletions = 0
+        self.has_deleted_ranges = False
+        self._listed: tuple[float, list[SstFile]] = 0.0, []  # until when it is good, and the list
         self.shape = self._usual_shape = shape
         self._folder = folder
         self._db = database
@@ -69,6 +76,16 @@ class EngineSpace:
             self._unsaved_bytes += size
         if self._unsaved_bytes >= SAVED_EVERY_BYTES:
             self.save()
+
+    def note_prefix(self, cell: bytes) -> None:
+        """Record that all rows of a cell were deleted, as one range."""
+        assert len(cell) == CELL_BYTES
+        if not self.has_deleted_ranges:
+            self.set_options({"memtable_max_range_deletions": str(_RANGES_IN_MEMTABLE)})
+        self.has_deleted_ranges = True
+        self.deletions += 1
+        size = sum(table.bytes_of(cell) for table in self._recent_tables())
+        self.ledger.add(cell, size and int(size * self.compression()), 1)
 
     def _size_of(self, key: bytes) -> int:
         """Return the bytes of a row and of its tombstone."""
@@ -112,12 +129,31 @@ class EngineSpace:
 
     # ------------------------------------------------------------ figures
 
-    def layout(self) -> SstLayout:
-        """Return the table files."""
+    def _tables(self) -> list[SstFile]:
         tables = [
             SstFile(file["level"], file["start_key"], file["end_key"] + b"\0", file["size"], file["num_deletions"])
             for file in self._db.live_files()
         ]
+        self._listed = time.monotonic() + len(tables) * _LISTED_FOR_S, tables
+        return tables
+
+    def _recent_tables(self) -> list[SstFile]:
+        """Return the table files for an estimate. To list thousands holds up the event loop, so that is done rarely."""
+        until, tables = self._listed
+        return tables if len(tables) > FEW_TABLES and time.monotonic() < until else self._tables()
+
+    def table_count(self) -> int:
+        """Return the number of table files, without listing them."""
+        return sum(int(self._db.property_value(f"rocksdb.num-files-at-level{at}") or 0) for at in range(_LEVELS))
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether the tree has its shape for a disk that fills up."""
+        return self.shape != self._usual_shape
+
+    def layout(self) -> SstLayout:
+        """Return the table files."""
+        tables = self._tables()
         is_buffering = self._figure("num-entries-active-mem-table") or self._figure("num-entries-imm-mem-tables")
         buffered = self._figure("cur-size-all-mem-tables") if is_buffering else 0
         return SstLayout(tables, buffered, self._figure("base-level"), self.shape.step_bytes)
@@ -133,7 +169,7 @@ class EngineSpace:
     def share_on_disk(self) -> float:
         """Estimate the bytes on disk for each byte of the ledger: RocksDB compresses, and also compacts by itself."""
         rows = self.ledger.pending()[1]
-        tombstones = sum(file["num_deletions"] for file in self._db.live_files()) if rows else 0
+        tombstones = sum(table.tombstones for table in self._recent_tables()) if rows else 0
         tombstones += self._figure("num-deletes-active-mem-table") + self._figure("num-deletes-imm-mem-tables")
         return float(min(1.0, tombstones / max(1, rows))) / self.compression()
 
@@ -165,7 +201,7 @@ class EngineSpace:
         """Set whether RocksDB begins compactions by itself, which it does without looking for room."""
         if is_automatic != self._is_automatic and not self._is_stopped:
             self._is_automatic = is_automatic
-            self._set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
+            self.set_options({"disable_auto_compactions": "false" if is_automatic else "true"})
 
     def remove_unused_files(self) -> None:
         """Make RocksDB remove the old files that nobody reads any more.
@@ -175,7 +211,7 @@ class EngineSpace:
         setting an option to the value that it has.
         """
         scan = self._db.iter()
-        self._set_options({"disable_auto_compactions": "false" if self._is_automatic else "true"})
+        self.set_options({"disable_auto_compactions": "false" if self._is_automatic else "true"})
         del scan
 
     def fit_steps_into(self, reserve_bytes: int | None) -> None:
@@ -183,11 +219,11 @@ class EngineSpace:
         shape = self._usual_shape if reserve_bytes is None else self._usual_shape.tight(reserve_bytes)
         if shape != self.shape and not self._is_stopped:
             self.shape = shape
-            self._set_options(shape.options())
+            self.set_options(shape.options())
 
-    def _set_options(self, options: dict[str, str]) -> None:
-        # They take effect even if the file of options can't be written. rocksdict raises plain Exception.
-        with contextlib.suppress(Exception):
+    def set_options(self, options: dict[str, str]) -> None:
+        """Change options of the open database. They take effect even if the file of options can't be written."""
+        with contextlib.suppress(Exception):  # rocksdict raises plain Exception
             self._db.set_options(options)
 
     def flush(self) -> int:

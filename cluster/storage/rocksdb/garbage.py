@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -29,6 +30,11 @@ class SstFile(NamedTuple):
     high: bytes
     size: int
     tombstones: int = 0
+
+    def bytes_of(self, cell: bytes) -> int:
+        """Estimate its bytes in a cell, rather too low: as if all possible cells in its range had the same share."""
+        first, last = self.low[:CELL_BYTES], self.high[:CELL_BYTES]
+        return self.size // (_number_of(last) - _number_of(first) + 1) if first <= cell <= last else 0
 
 
 class KeyRange(NamedTuple):
@@ -61,7 +67,7 @@ class GarbageLedger(msgspec.Struct):
 
     def add(self, key: bytes, size: int, rows: int) -> None:
         """Record the deletion of rows in the cell of `key`."""
-        self._add(int.from_bytes(key[:CELL_BYTES].ljust(CELL_BYTES, b"\0"), "big") >> self.shift, size, rows)
+        self._add(_number_of(key) >> self.shift, size, rows)
         while len(self.cells) > MAX_CELLS:
             cells, self.cells = self.cells, {}
             self.shift += 1
@@ -153,7 +159,6 @@ class SstLayout:
         """`top_level`: the one that level 0 is merged into. `step_bytes`: see `TreeShape`."""
         self._top_level = top_level
         self._step_bytes = step_bytes
-        self._tables = tables
         self.buffered = buffered
         self._levels: dict[int, list[SstFile]] = {}
         for table in sorted(tables):
@@ -161,10 +166,22 @@ class SstLayout:
         self.size = sum(table.size for table in tables) + buffered
         largest = max((level for number, level in self._levels.items() if number), key=_size, default=[])
         self._starts = [b"", *(table.high for table in largest[:-1])]
-        self._sizes = [table.size * self.size // _size(largest) for table in largest] or [self.size]
+        level_bytes = _size(largest)
+        self._sizes = [table.size * self.size // level_bytes for table in largest] or [self.size]
 
     def _parts(self, span: KeyRange) -> range:
         return range(bisect_right(self._starts, span.low) - 1, bisect_left(self._starts, span.high))
+
+    def _within(self, number: int, span: KeyRange) -> list[SstFile]:
+        """Return the tables of a level that overlap a span. By bisection: a job may ask once for each table."""
+        level = self._levels.get(number, [])
+        if not number:
+            return [table for table in level if _overlap(table, span)]
+        first = bisect_right(level, span.low, key=attrgetter("high"))
+        return level[first : bisect_left(level, span.high, key=attrgetter("low"))]
+
+    def _overlapping(self, span: KeyRange) -> list[SstFile]:
+        return [table for number in self._levels for table in self._within(number, span)]
 
     def worth_compacting(self, spans: dict[int, KeyRange], compression: float, spare_bytes: float) -> list[int]:
         """Return the cells whose compaction frees enough for what it writes; all if it writes at most `spare_bytes`."""
@@ -208,14 +225,14 @@ class SstLayout:
     def is_clean(self, span: KeyRange) -> bool:
         """Return whether the tables have no deleted row in a span: the last level has each key only once."""
         last = max(self._levels, default=0)
-        return all(last == table.level > 0 and not table.tombstones for table in self._tables if _overlap(table, span))
+        return all(last == table.level > 0 and not table.tombstones for table in self._overlapping(span))
 
     def read_by(self, span: KeyRange) -> int:
         """Return the bytes that a compaction of a span reads: its tables, and what they overlap in the next level."""
         size, reach = self.buffered, KeyRange(b"", END) if self.buffered else span
         for number, level in self._levels.items():
-            size += _size(table for table in level if not number or _overlap(table, reach))
-            moved: list[KeyRange | SstFile] = [span, *(table for table in level if not number or _overlap(table, span))]
+            size += _size(self._within(number, reach) if number else level)
+            moved: list[KeyRange | SstFile] = [span, *(self._within(number, span) if number else level)]
             if not number:
                 moved.append(reach)
             reach = KeyRange(min(one.low for one in moved), max(one.high for one in moved))
@@ -230,12 +247,15 @@ class SstLayout:
         upper = self.buffered + _size(self._levels.get(0, ()))
         first = upper + _size(self._levels.get(self._top_level, ())) if upper else 0
         of_one_file = 0
-        for table in self._tables:
-            if table.level and _overlap(table, span):
-                reach = KeyRange(table.low, table.high)
-                below = [one for one in self._levels.get(table.level + 1, ()) if _overlap(one, reach)]
+        for table in self._overlapping(span):
+            if table.level:
+                below = self._within(table.level + 1, KeyRange(table.low, table.high))
                 of_one_file = max(of_one_file, table.size + _size(below))
         return max(first, self._step_bytes + max(of_one_file, self._step_bytes))
+
+
+def _number_of(key: bytes) -> int:
+    return int.from_bytes(key[:CELL_BYTES].ljust(CELL_BYTES, b"\0"), "big")
 
 
 def _overlap(one: KeyRange | SstFile, other: KeyRange) -> bool:

@@ -2,12 +2,32 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from rocksdict import BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options
 
+from ...support.open_files import LEAST_TABLES
 from .tree_shape import MEMTABLES, TreeShape
 
 _SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cache has enough slots for these
 _RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
+_MANIFEST_BYTES_PER_TABLE = 512  # about three times its entry
+_TABLE_SHARD_BITS = 1  # with the usual 64 shards, some close files long before the limit is reached
+
+# The top levels of a table's index and filter take 30 to 100 kB. Pinned in the cache, they save a tenth of a read. But
+# those of a large database would displace all else, and then exceed the cache.
+PINNED_TABLES_PER_CACHE_MB = 2
+UNPINNED = {"block_based_table_factory": "{pin_top_level_index_and_filter=false}"}
+
+# Else RocksDB opens every table of a MANIFEST that is new to it, while rocksdict holds the GIL. The primary instance
+# checks these ids. rocksdict can set this option only from a file.
+_SECONDARY_OPTIONS = """[Version]
+rocksdb_version=9.8.4
+options_file_version=1.1
+[DBOptions]
+verify_sst_unique_id_in_manifest=false
+[CFOptions "default"]
+"""
 
 
 def block_cache(cache_mb: int) -> Cache:
@@ -17,8 +37,8 @@ def block_cache(cache_mb: int) -> Cache:
     return Cache.new_hyper_clock_cache(cache_mb << 20, _SMALL_BLOCK_BYTES)
 
 
-def database_options(shape: TreeShape, cache: Cache) -> Options:
-    """Return the options of a replica's database."""
+def database_options(shape: TreeShape, cache: Cache, open_files: int = LEAST_TABLES, tables: int = 0) -> Options:
+    """Return the options of a replica's database. `tables`: how many files it has now."""
     options = Options(raw_mode=True)
     options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_paranoid_checks(True)
@@ -38,9 +58,13 @@ def database_options(shape: TreeShape, cache: Cache) -> Options:
     options.set_level_zero_stop_writes_trigger(shape.files_that_stop)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
-    options.set_max_manifest_file_size(_RECORD_FILE_BYTES)
+    # A new MANIFEST begins with a list of all tables. If that alone reached the limit, each flush would begin another.
+    options.set_max_manifest_file_size(
+        max(_RECORD_FILE_BYTES, max(tables, open_files // 2) * _MANIFEST_BYTES_PER_TABLE)
+    )
     options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
-    options.set_max_open_files(512)
+    options.set_max_open_files(open_files)  # to open a table is to read its whole index and filter, about a megabyte
+    options.set_table_cache_num_shard_bits(_TABLE_SHARD_BITS)
     # Sinks, rejoins and backups pass through the files in order, but with a scan for each timeline, so RocksDB does
     # not read ahead for them. The kernel does, unless it is told that all reads are random.
     options.set_advise_random_on_open(False)
@@ -53,6 +77,7 @@ def database_options(shape: TreeShape, cache: Cache) -> Options:
     # In pieces: the whole filter of a large file does not fit into a shard of the cache, and would be read anew for
     # each key, which takes a hundred times as long.
     table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)  # until `UNPINNED`
     options.set_block_based_table_factory(table)
     return options
 
@@ -65,14 +90,16 @@ def _table_options(cache: Cache) -> BlockBasedOptions:
     table.set_block_size(8 << 10)
     table.set_cache_index_and_filter_blocks(True)
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
-    table.set_pin_top_level_index_and_filter(True)
+    table.set_pin_top_level_index_and_filter(False)
     return table
 
 
-def secondary_options(cache: Cache) -> Options:
-    """Return the options of the secondary instance of `block_loader.py`."""
-    options = Options(raw_mode=True)
-    options.set_max_open_files(256)
+def secondary_options(cache: Cache, open_files: int, folder: Path) -> Options:
+    """Return the options of the secondary instance of `block_loader.py`, given its own folder. Raises OSError."""
+    (folder / "OPTIONS-000001").write_text(_SECONDARY_OPTIONS)
+    options = Options.load_latest(str(folder))[0]
+    options.set_max_open_files(open_files)
+    options.set_table_cache_num_shard_bits(_TABLE_SHARD_BITS)
     options.set_advise_random_on_open(False)
     options.set_skip_stats_update_on_db_open(True)
     options.set_stats_dump_period_sec(0)

@@ -25,6 +25,15 @@ class BatchingEngine:
     def delete(self, key: bytes) -> None:
         self._pending.append((key, None))
 
+    def try_delete_prefix(self, prefix: bytes) -> bool:
+        names = [*self._names, *(name for name, _ in self._pending)]
+        self._pending += [(name, None) for name in names if name.startswith(prefix)]
+        self.commit()
+        return True
+
+    def commit(self) -> int:
+        raise NotImplementedError
+
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         raise NotImplementedError
 

@@ -63,3 +63,12 @@ def test_the_engine_behaves_like_a_dictionary(seed):
     while staging.run():
         assert staging.has_any_up_to(staging.last)
     assert core.engine is engine and dict(engine.scan(b"", b"\xff")) == model
+
+
+def test_rows_that_lie_in_an_area_are_not_taken_for_deleted_with_their_range():
+    core, staging = start(MemoryEngine())
+    area = staging.begin()
+    core.engine.put_all([area + b"1", b"Rb1"], [b"x", b"y"])
+    staging.swap(area, b"Rax")
+    assert (core.engine.try_delete_prefix(b"Ra"), core.engine.try_delete_prefix(b"Rb")) == (False, True)
+    assert list(core.engine.scan(b"R", b"S")) == [(b"Rax1", b"x")]
