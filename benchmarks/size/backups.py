@@ -28,7 +28,7 @@ from ..harness.rejoins import until
 from .move import start_service
 from .phases import TABLE, Posts
 
-_CONFIG = Config.model_validate({"buckets": 16})
+_CONFIG = Config.model_validate({"buckets": 64, "default_table": {}})
 
 
 class _Group(NamedTuple):
@@ -56,6 +56,8 @@ async def _running(folder: Path) -> AsyncIterator[_Group]:
         group = _Group(await stack.enter_async_context(open_store(folder, _CONFIG)), services)
         await until(group.has_caught_up)
         yield group
+    for service in services:
+        service._node.identity.close()
 
 
 async def _cpu_s(work: Awaitable[object]) -> float:

@@ -75,7 +75,7 @@ def test_only_what_has_changed_is_read_again(tmp_path: Path, settings: BackupSet
         assert not has_bytes(tmp_path / "backups", b"secret")
         await cluster.stop_nodes("storage-0-0")
         third = await back_up(cluster, "3", settings)
-        assert third.timelines_reused == third.timelines - 1, "of another replica, all but the one with a head"
+        assert third.timelines_reused == third.timelines - 2, "of another replica, all but the large value"
         await cluster.start()
         await cluster.add_group()
         assert (await back_up(cluster, "4", settings)).timelines_reused
@@ -83,7 +83,7 @@ def test_only_what_has_changed_is_read_again(tmp_path: Path, settings: BackupSet
         await back_up(cluster, "5", settings)
         assert not has_bytes(tmp_path / "backups", b"value")
 
-    play(tmp_path / "cluster", steps, buckets=8)
+    play(tmp_path / "cluster", steps, buckets=128)
 
 
 def test_rows_that_sink_or_expire_leave_the_backup_though_versions_stay(tmp_path: Path) -> None:

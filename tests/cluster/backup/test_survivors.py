@@ -23,6 +23,7 @@ from timetier.cluster.backup.reader import find_backup, read_part
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.blocks.block import read_index
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import is_system, item_key, parts_timeline
 from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor
@@ -180,11 +181,15 @@ def test_a_large_value_without_its_parts_is_named_and_left_out(tmp_path: Path, s
 
     async def before(cluster: ClockedCluster) -> None:
         owner = owner_of(cluster)
-        await cluster.table.put(owner, 1, IN_PARTS)
+        await cluster.table.put(owner, 2, IN_PARTS)
+        await cluster.sink(before=3)
+        for path in cluster.folder.glob("cold-*/**/*.arrow"):
+            if read_index(str(path)).table == b"t+":
+                path.unlink()
+        await cluster.table.put(owner, 3, IN_PARTS)
         await asyncio.sleep(1.0)
         cluster.withhold(SURVIVOR, parts_timeline(timeline_of(cluster, owner)).__eq__)
-        await cluster.table.put_many([(owner, 2, IN_PARTS), (owner, 3, b"small"), (owner, 4, IN_PARTS)])
-        await cluster.sink(before=3)
+        await cluster.table.put_many([(owner, 4, IN_PARTS), (owner, 5, b"small")])
         await asyncio.sleep(15.0)  # it fetches the heads
 
     async def after(cluster: ClockedCluster) -> None:
