@@ -17,7 +17,8 @@ class Scan(Message):
     A bucket without eligible rows is returned too if some of its data has expired since its horizon was moved (rows or
     links older than `expire_before`, and a horizon that is older by at least `expire_step`; table's unit), if a
     timeline was wiped that its blocks still contain, and with `all_links` whenever it has links. `with_links`: False if
-    the caller has the bucket's links from an earlier response.
+    the caller has the bucket's links from an earlier response. If both cut-offs are `MIN_TIMESTAMP`, the replica need
+    not look at rows, even for expired ones.
     """
 
     bucket: int

@@ -123,6 +123,8 @@ class _Reads:
         self._entry_bytes = meta.log_bytes // counted + 1 if meta.log_bytes > 0 < counted else _ENTRY_BYTES
         if self._part is Part.NEWEST or self._part is Part.OLDEST:
             self._sample_log()
+            if need.stop and meta.log_low <= meta.chosen:  # an eviction deletes the first records too
+                self.seeks.append(log_key(need.timeline, meta.log_low))
         elif self._part is Part.ITEM:
             self._find_item()
         elif self._part is Part.CHANGES:

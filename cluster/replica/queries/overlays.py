@@ -29,7 +29,16 @@ from ...timelines.erasures import Erasures
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.row_kinds import META
-from ..state.rows import VERSION_BYTES, TimelineMeta, decode_row, log_key, prefix_end, rows_prefix, version_of
+from ..state.rows import (
+    TIMESTAMP_BYTES,
+    VERSION_BYTES,
+    TimelineMeta,
+    decode_row,
+    log_key,
+    prefix_end,
+    rows_prefix,
+    version_of,
+)
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, read_pinned
 
@@ -226,6 +235,7 @@ class _Windows:
     def __init__(self, links: Sequence[Link]) -> None:
         self._links = links
         self._starts = [link.window_start for link in links]
+        self._ends: dict[int, int] = {}  # by the start of a window, an instant after all rows of its blocks
         self._rules: tuple[bytes, dict[int, list[EvictionRule] | None]] = b"", {}  # of the timeline looked up last
 
     def holds(self, key: bytes) -> bool:
@@ -233,8 +243,15 @@ class _Windows:
         return next(_naming(key, reversed(self._links)), None) is not None
 
     def span(self, key: bytes) -> tuple[int, int]:
-        """Return (low, high): low <= timestamp < high for all windows that hold rows of a timeline."""
-        return next(_naming(key, self._links)).window_start, next(_naming(key, reversed(self._links))).window_end
+        """Return (low, high): low <= timestamp < high for all rows of a timeline in blocks.
+
+        The last window has usually sunk only in part, and its younger items hide nothing.
+        """
+        last = next(_naming(key, reversed(self._links)))
+        if (start := last.window_start) not in self._ends:
+            ends = [split_item_key(block.high[:TIMESTAMP_BYTES])[0] + 1 for block in last.blocks]
+            self._ends[start] = min(last.window_end, max(ends, default=last.window_end))
+        return next(_naming(key, self._links)).window_start, self._ends[start]
 
     def hidden_by(self, key: bytes, wiped: int, erasures: Erasures) -> _Deleted:
         """Return these deletions of a timeline, without the spans of which blocks hold no rows.

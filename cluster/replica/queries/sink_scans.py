@@ -28,8 +28,9 @@ from ..state.core import Core
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
 from ..state.needs import ScanNeeds
+from ..state.oldest_rows import OldRows, oldest_rows
 from ..state.row_kinds import ITEM, META
-from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix
+from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, prefix_end, row_head_of, rows_prefix, version_of
 from ..state.sink_bounds import table_prefix
 from .slices import PinnedTimeline, Slices, read_pinned
 
@@ -235,6 +236,7 @@ class SinkScans:
         limit_bytes = min(message.limit_bytes, MAX_ANSWER_BYTES)
         walk = _Walk(self, bucket, message, cursor, answer.summary)
         while True:
+            yield from walk.take_short(answer, limit_bytes, work)
             key = yield from walk.next(work)
             if key is None:
                 if not answer.timelines:
@@ -300,7 +302,7 @@ class _Walk:
     """
 
     def __init__(self, scans: SinkScans, bucket: int, message: Scan, cursor: bytes, summary: TableSummary) -> None:
-        self._core = scans.core
+        self._core, self._links = scans.core, scans.links
         self._message = message
         place = self._place = table_prefix(bucket_prefix(bucket), message.table)
         self._at = max(ITEM + cursor, ITEM + place)
@@ -313,7 +315,58 @@ class _Walk:
         may_step = summary.horizon <= message.expire_before - message.expire_step
         is_old = may_step and sink_bounds.may_be_below(place, timestamp_floor(message.expire_before))
         self._covered = sink_bounds.covers(place, message.event_before, message.written_before) and not is_old
+        self._covered |= message.event_before == message.written_before == MIN_TIMESTAMP
         self._scan = 0 if cursor or self._covered else sink_bounds.begin(place)
+
+    def take_short(self, answer: _Answer, limit_bytes: int, work: _Work) -> Slices[None]:
+        """Add timelines with few old rows to the answer, many in a slice. Stop before anything that `next` must see."""
+        core, stop = self._core, timestamp_floor(self._message.event_before)
+        low = timestamp_floor(max(answer.summary.horizon, MIN_TIMESTAMP + 1))
+        while not self._covered and self._at < self._end:
+            if answer.timelines and (answer.size >= limit_bytes or work.is_enough):
+                return
+            yield from self._ahead.before(self._at[1:])
+            system = core.timeline(system_timeline(answer.bucket))
+            if self._place in core.wipes.held or system.chosen != answer.system_version:
+                return
+            some = oldest_rows(core, self._place, self._at, stop, self._ahead.until, load=True)
+            if some.young:
+                young = split_item_key(some.young[:-VERSION_BYTES])[0]
+                self._event, self.oldest = min(self._event, young), min(self.oldest, young)
+            following, is_stuck = some.following or self._end, some.is_stuck
+            for old in some.found:
+                if answer.size + sum([len(name) + len(row) for name, row in old.rows]) >= limit_bytes:
+                    following, is_stuck = max(self._at, rows_prefix(old.timeline.key)), True
+                    break
+                core.subject = old.timeline.key
+                rows = self._eligible(old, low)
+                core.subject = b""
+                if rows:
+                    if answer.links is None:
+                        answer.links = self._links.of_table(answer.bucket, self._message.table)
+                    answer.add(PinnedTimeline(core, old.timeline, system, old.timeline.chosen), rows)
+                    self._held_at = old.timeline.key + b"\x00"
+            self._at = following
+            if work.done(some.cost):
+                yield
+            if is_stuck:
+                return
+
+    def _eligible(self, old: OldRows, low: bytes) -> list[_Row]:
+        """Return what `_Timeline.read` would, from the item key `low` on."""
+        start, chosen = len(old.timeline.key) + 1, old.timeline.chosen
+        newest: dict[bytes, _Row] = {}
+        for name, row in old.rows:
+            item, version, (written, kind) = name[start:-VERSION_BYTES], version_of(name), row_head_of(row)
+            if item >= low and version <= chosen:
+                newest[item] = item, version, written, kind, row[ROW_HEAD_BYTES:]
+            elif item >= low:
+                self._written = min(self._written, written)
+        eligible = [row for row in newest.values() if row[2] < self._message.written_before]
+        if not eligible:  # else the scan gives no bound
+            self._written = min([self._written, *map(_WRITTEN, newest.values())])
+            self.oldest = min(self.oldest, timestamp_in(old.rows[0][0], old.timeline.key))
+        return eligible
 
     def next(self, work: _Work) -> Slices[bytes | None]:
         """Return the next timeline, None at the end. It stays the same until `passed` is called."""

@@ -87,6 +87,11 @@ class ScanNeeds:
         self._stop = stop
         self._until = b""  # the meta rows below this one were announced
 
+    @property
+    def until(self) -> bytes:
+        """The key below which timelines can be read before `before` has to be called again."""
+        return (self._until if self._upcoming.is_wanted else self._end)[1:]
+
     def before(self, timeline: bytes) -> Iterator[None]:
         """Announce the next timelines from this key on, unless that was done. May end the slice."""
         start = meta_key(timeline)

@@ -3,7 +3,7 @@
 * trim: deletes log records beyond the kept tail, and with them the rows that newer versions have superseded (short
   logs go by age: `old_entries.py`);
 * clear: deletes rows that a WIPE or an ERASE hides;
-* evict: deletes exactly the rows that a committed cold link holds, by the rule in `Link`;
+* evict: deletes exactly the rows that a committed cold link holds, by the rule in `Link` (most: `plain_evictions.py`);
 * expire: deletes rows below a retention horizon; see `state/expiry.py`, which has its own records on disk.
 
 Evictions and clearings are *tasks*, recorded on disk when their entry is accepted (`C` rows), so a crash does not lose
@@ -43,6 +43,7 @@ from ..state.core import Core
 from ..state.engine import Engine
 from ..state.link_index import LinkIndex
 from ..state.needs import ScanNeeds
+from ..state.oldest_rows import oldest_rows
 from ..state.row_kinds import EXPIRY, ITEM, TASK, end_of
 from ..state.rows import (
     ROW_HEAD_BYTES,
@@ -65,6 +66,7 @@ from ..state.rows import (
 from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import SliceBudget
 from ..state.timeline import Timeline
+from .plain_evictions import PlainEvictions
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +75,6 @@ MAX_IN_MEMORY = 10_000  # number of tasks; the others stay on disk until there i
 TRIM_ITEMS = 1_000  # items in the entries that one call trims: about 6 ms
 TRIM_SLICES = 4  # one call reads this many times `slice_bytes`, or the bytes of the last entry
 _FEW_LINKS = 2
-_SEEK_ROWS = 16  # share of a slice that is set aside for a timeline, in rows
 _LEAST_ITEM_BYTES = MIN_ITEM_KEY_BYTES + 3  # in a log record
 
 _Row = tuple[bytes, bytes]  # name, value
@@ -328,52 +329,33 @@ class Maintenance:
             self._evicted = {task_key(system, at) for at in later}
 
     def _evict_table(self, links: list[Link], now: float) -> Generator[bool, None, bool]:
-        """Delete the rows that the blocks of one table's links hold. False if this replica lacks entries of a timeline.
-
-        A scan finds the next timeline with rows and reads them directly: opening a scan costs as much as many rows.
-        """
-        place = ITEM + table_prefix(bucket_prefix(links[0].bucket), links[0].table)
-        at, stop = place, timestamp_floor(max(map(_evicts_before, links)))
-        complete = True
-        ahead = ScanNeeds(self.core.upcoming, self.core.engine, place[1:], stop)
-        while True:
+        """Delete the rows that the blocks of a table's links hold. False if this replica lacks entries for that."""
+        core, bucket, table = self.core, links[0].bucket, links[0].table
+        place, stop = table_prefix(bucket_prefix(bucket), table), timestamp_floor(max(map(_evicts_before, links)))
+        plain = PlainEvictions(core, links, self.links.of_table(bucket, table).needed)
+        ahead = ScanNeeds(core.upcoming, core.engine, place, stop)
+        at, is_stuck, complete = ITEM + place, False, True
+        others: list[tuple[bytes, _Row, Iterable[_Row]]]
+        while at:
             for _ in ahead.before(at[1:]):
                 yield True
-            found = self._next_timelines(place, at, stop)
-            if not found:
-                return complete
-            self.core.load([key for key, first, _ in found if first[0] < rows_prefix(key) + stop])
-            for key, first, rows in found:
+            if is_stuck:
+                scan = core.engine.scan(at, prefix_end(ITEM + place))
+                if (first := next(scan, None)) is None:
+                    break
+                key = first[0][1 : len(place) + 2 + first[0][len(place) + 1]]
+                others, at, is_stuck = [(key, first, scan)], prefix_end(rows_prefix(key)), False
+            else:  # each of these fits into the slice: after a pause the rows of the next ones would be outdated
+                found, _, at, is_stuck, _ = oldest_rows(core, place, at, stop, ahead.until, load=False)
+                others = [(old.timeline.key, old.rows[0], old.rows[1:]) for old in plain.evict(found)]
+            core.load([key for key, _, _ in others])
+            for key, first, rows in others:
                 try:
                     complete &= yield from self._evict_timeline(key, links, first, rows, now)
                 except Exception as error:
-                    self.core.isolate(key, error)
-                at = prefix_end(rows_prefix(key))
+                    core.isolate(key, error)
             yield True
-
-    def _next_timelines(self, place: bytes, at: bytes, stop: bytes) -> list[tuple[bytes, _Row, Iterable[_Row]]]:
-        """Return key, first row and further rows of the next timelines of a table in a bucket, for one slice.
-
-        Each has all its rows below the item key `stop`. They are read before any is evicted, since each read makes the
-        engine commit. Only the last one can need a further slice: after a pause the rows of others would be outdated.
-        """
-        found: list[tuple[bytes, _Row, Iterable[_Row]]] = []
-        budget, end = SliceBudget(self.core.settings), prefix_end(place)
-        while _SEEK_ROWS * len(found) < self.core.settings.slice_rows:
-            scan = self.core.engine.scan(at, end)
-            if (first := next(scan, None)) is None:
-                break
-            key = first[0][1 : len(place) + 1 + first[0][len(place)]]
-            rows, high = [], rows_prefix(key) + stop
-            for row in itertools.chain([first], scan):
-                rows.append(row)
-                if budget.ends_with(row[1]):
-                    return [*found, (key, first, itertools.chain(rows[1:], scan))]
-                if row[0] >= high:
-                    break
-            found.append((key, first, rows[1:]))
-            at = prefix_end(rows_prefix(key))
-        return found
+        return complete
 
     def _evict_timeline(
         self, key: bytes, links: list[Link], first: _Row, rows: Iterable[_Row], now: float

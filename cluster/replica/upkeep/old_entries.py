@@ -129,6 +129,7 @@ class OldEntries:
                 for first in range(0, len(keys), together):
                     yield from self._visit_together(keys[first : first + together])
             self._queue.done(due)
+        self._queue.visiting = b""
         self._visited.clear()
 
     def _visit_together(self, keys: list[bytes]) -> Iterator[None]:
@@ -432,15 +433,20 @@ class OldEntries:
         doomed = [log_key(timeline.key, entry) for entry in range(timeline.log_low, old.last + 1)]
         if not doomed:
             return
-        timeline.log_low = old.last + 1
-        timeline.forgotten = max(timeline.forgotten, old.forgotten)
-        timeline.written = max(timeline.written, old.written)
-        if timeline.log_low > timeline.chosen:
-            timeline.log_bytes = 0
-        timeline.log_split = max(timeline.log_split, timeline.log_low)
-        self._core.ids.forget(timeline)
+        forget_records(self._core, timeline, old.last, old.forgotten, old.written)
         self._write(timeline, doomed)
         self._core.counters.add("old_entries_deleted", len(doomed))
+
+
+def forget_records(core: Core, timeline: Timeline, last: int, stamp: int, written: int) -> None:
+    """Update a timeline whose records up to entry `last` are being deleted, given their greatest stamp and time."""
+    timeline.log_low = last + 1
+    timeline.forgotten = max(timeline.forgotten, stamp)
+    timeline.written = max(timeline.written, written)
+    if timeline.log_low > timeline.chosen:
+        timeline.log_bytes = 0
+    timeline.log_split = max(timeline.log_split, timeline.log_low)
+    core.ids.forget(timeline)
 
 
 def _items_of(records: list[tuple[int, Record]]) -> list[bytes]:

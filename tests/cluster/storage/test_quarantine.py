@@ -67,12 +67,14 @@ from timetier.cluster.replica.queries.reads import Reads
 from timetier.cluster.replica.state.expiry import Expiry
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.replica.state.link_index import LinkIndex
+from timetier.cluster.replica.state.oldest_rows import OldRows
 from timetier.cluster.replica.state.replica_state import ReplicaState
 from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.replica.state.wipes import Wipes
 from timetier.cluster.replica.upkeep import restores
 from timetier.cluster.replica.upkeep.handover import Handover
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
+from timetier.cluster.replica.upkeep.plain_evictions import PlainEvictions
 from timetier.cluster.storage.rocksdb.engine import EngineFailed
 
 pytestmark = pytest.mark.long
@@ -132,6 +134,8 @@ def plant(
     real = getattr(owner, name)
 
     def is_about(value: Any) -> bool:
+        if isinstance(value, OldRows):
+            return value.timeline.key == key
         if isinstance(value, list) and value and isinstance(value[0], tuple):
             return any(key == row[0] for row in value)
         if name == "_read" and isinstance(value, list):
@@ -245,11 +249,14 @@ def test_a_purge_that_fails_everywhere_takes_out_its_timeline_until_a_restart(
     run(tmp_path, body)
 
 
+@pytest.mark.parametrize("step", ["_records", "_delete", "_evict"])
 def test_an_eviction_goes_on_without_a_timeline_and_is_completed_after_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     async def body(tiers: OpenTiers) -> None:
-        plant(monkeypatch, Maintenance, "_evict")
+        if step == "_evict":
+            monkeypatch.setattr(PlainEvictions, "evict", lambda _, found: found)
+        plant(monkeypatch, Maintenance if step == "_evict" else PlainEvictions, step)
         assert (await tiers.sink()).rows == 3
         await expect_quarantine(tiers, THE_TIMELINE, [0, 1, 2])
         await wait_for(lambda: total(tiers, "rows_evicted") == [2] * 3, "the others to be evicted")
@@ -514,7 +521,7 @@ def test_links_that_cannot_be_read_take_out_their_bucket(
 
 
 QUESTIONS: dict[str, tuple[Any, str, Callable[[OpenTiers], Message]]] = {
-    "scan": (sink_scans._Timeline, "read", lambda _: SCAN),
+    "scan": (sink_scans._Walk, "_eligible", lambda _: SCAN),
     "overlay": (overlays._Windows, "span", lambda _: AskOverlay(b"t", pack_u32([BUCKET]), b"", 1 << 20)),
     "items": (table_items.TableItems, "_read", lambda _: AskItems([BAD], {}, b"", b"\xff", 1 << 20)),
     "digests": (digests._Digest, "read", lambda _: AskDigests(0, b"")),

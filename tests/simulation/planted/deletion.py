@@ -162,7 +162,7 @@ BUGS = [
     Bug(
         "stamps of removed ids lost",
         "the meta row keeps the greatest stamp of the ids that were removed",
-        [Edit("OldEntries._delete_records", "max(timeline.forgotten, old.forgotten)", "0")],
+        [Edit("forget_records", "max(timeline.forgotten, stamp)", "0")],
         plans="old entries",
         schedule="test_a_retry_of_a_removed_entry_is_refused",
     ),

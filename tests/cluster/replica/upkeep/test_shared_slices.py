@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 from unittest import mock
 
 import msgspec
@@ -11,9 +12,12 @@ from groups.cold_links import BUCKET, commit, link_of, rid
 from groups.replica_group import ReplicaGroup, key_of
 from timetier.cluster.blocks.link import Carried, Link
 from timetier.cluster.keys import bucket_of, split_timeline, timeline_hash
-from timetier.cluster.messages import OK, pack_i64
-from timetier.cluster.replica.state.rows import TimelineMeta, meta_key, prefix_end, rows_prefix
+from timetier.cluster.messages import DELETE, OK, PUT, STALE, pack_i64
+from timetier.cluster.replica.state.row_kinds import ITEM, LOG, META
+from timetier.cluster.replica.state.rows import TimelineMeta, log_entry, meta_key, prefix_end, rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.replica.upkeep.plain_evictions import PlainEvictions
+from timetier.cluster.timelines.request_stamps import stamp_at
 
 KEEP_S = 2.0
 SETTINGS = ReplicaSettings(log_keep_s=KEEP_S)
@@ -49,6 +53,21 @@ class Lone(ReplicaGroup):
 
     def evict(self) -> bool:
         return self.replica(0).maintenance.run(self.now)
+
+    def entries(self, key: bytes) -> list[int]:
+        return [log_entry(name) for name, _ in self.core.engine.scan(LOG + key, prefix_end(LOG + key))]
+
+    def visit_all(self) -> None:
+        self.core.engine.commit()
+        self.run(2 * KEEP_S)
+        while self.visit():
+            pass
+
+    def evict_by(self, *links: Link) -> None:
+        for version, one in enumerate(links):
+            commit(self, 0, one, 2_000 + version, version)
+        while self.evict():
+            pass
 
 
 def columns(versions: dict[bytes, int]) -> tuple[bytes, bytes]:
@@ -135,3 +154,62 @@ def test_an_entry_that_arrives_during_an_eviction_is_evicted_too() -> None:
             pass
         group.run(1.0)
     assert (group.rows(behind), group.replica(0).maintenance.pending) == (0, 0)
+
+
+def written_long_ago() -> Lone:
+    """Return a group whose timelines have three old, visited entries, with items at 0, 1 and 2."""
+    group = Lone()
+    for key, at in itertools.product(TIMELINES[:4], range(3)):
+        assert group.put(0, key, stamp_at(100 + at) + bytes(10), [(at, b"", b"x")], seen=at) == (OK, at + 1)
+    group.visit_all()
+    group.empty_memory()
+    return group
+
+
+def test_old_log_records_go_with_their_rows_and_a_late_retry_is_refused() -> None:
+    group, key = written_long_ago(), TIMELINES[0]
+    with mock.patch.object(group.core.trim_queue, "note") as visit:
+        group.evict_by(link({key: 3}, event_before=2))
+    assert (group.rows(key), group.entries(key), group.meta(key).floor) == (1, [3], 2)
+    assert not visit.called and not group.core.holds(key)
+    assert group.put(0, key, stamp_at(101) + bytes(10), [(1, b"", b"x")]) == (STALE, 3)
+    assert group.put(0, key, stamp_at(102) + bytes(10), [(2, b"", b"x")], seen=2) == (OK, 3)
+
+
+def test_young_log_records_outlast_their_rows() -> None:
+    group, key = Lone(), TIMELINES[0]
+    group.write(key, range(1))
+    group.replica(0).old_entries.hurry()  # a purge checks young entries too
+    while group.visit():
+        pass
+    group.evict_by(link({key: 1}))
+    assert (group.rows(key), group.entries(key)) == (0, [1])
+    assert group.put(0, key, rid(1), [(0, b"", b"x")]) == (OK, 1)
+    group.visit_all()
+    assert group.entries(key) == []
+
+
+def test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would() -> None:
+    def outcome(seed: int) -> list[tuple[bytes, bytes]]:
+        group, choose, keys = Lone(), random.Random(seed), TIMELINES[:24]
+        for turn in range(4):
+            for key in keys:
+                kinds = bytes((DELETE if choose.random() < 0.1 else PUT,))
+                items = [(choose.randrange(200), b"", b"")]
+                assert group.put(0, key, stamp_at(100 + turn) + bytes(10), items, kinds=kinds, seen=turn)[0] == OK
+            if turn < 3 or seed % 2:
+                group.visit_all()
+        group.empty_memory()
+        first = link({key: choose.choice([2, 4, 4]) for key in keys}, choose.choice([60, 100]))
+        if seed == 2:
+            first = msgspec.structs.replace(first, written_before=group.core.wall_us() - int(KEEP_S * 1e6))
+        group.evict_by(first, msgspec.structs.replace(first, window_start=100, window_end=200, event_before=150))
+        group.visit_all()
+        group.empty_memory()
+        prefixes = [kind + key for kind in (ITEM, LOG, META) for key in keys]
+        return [row for prefix in prefixes for row in group.core.engine.scan(prefix, prefix_end(prefix))]
+
+    for seed in range(4):
+        with mock.patch.object(PlainEvictions, "evict", lambda _, found: found):
+            expected = outcome(seed)
+        assert outcome(seed) == expected
