@@ -34,6 +34,7 @@ spec:
                 - -m
                 - timetier.jobs.sink
                 - --namespace=timetier    # <- the cluster's `namespace`
+                - --every=24h             # <- the longest time between two runs of `schedule`
               env:              # <- token of a RayCluster with authOptions; without them remove `env`
                 - {name: RAY_AUTH_MODE, value: token}
                 - name: RAY_AUTH_TOKEN

@@ -18,6 +18,7 @@ from ..actors.client.connection import ClusterStore, connect_async
 from ..actors.client.sink_run import sink_once
 from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.carriers.reserved_places import use_reserved_places
+from ..cluster.config.fields import parse_duration
 from ..cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.sink.script import SinkReport
@@ -65,6 +66,7 @@ async def _run(
     take_over: bool,
     check_files: bool,
     purge: bool,
+    every_s: float | None,
 ) -> bool:
     async with await connect_async(namespace=namespace) as store:
         if reason := why_too_old(store.view.routing.topology.cluster_version):  # a user may submit an old release
@@ -73,7 +75,15 @@ async def _run(
             return _give_way(run, other, purge)
         start_log(Path(store.config.data_dir), "sink")
         report = await sink_once(
-            store, run, tables, before, by_event_time=by_event_time, check_files=check_files, purge=purge, warn=_warn
+            store,
+            run,
+            tables,
+            before,
+            by_event_time=by_event_time,
+            check_files=check_files,
+            purge=purge,
+            warn=_warn,
+            every_s=every_s,
         )
         print(report.to_json(), flush=True)
         for error in report.errors:
@@ -94,6 +104,13 @@ def _warn(text: str) -> None:
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which then stops.")
 @click.option("--check-files", is_flag=True, help="Check that all cold files in use exist, and remove the others.")
 @click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
+@click.option(
+    "--every",
+    "every_s",
+    type=parse_duration,
+    metavar="DURATION",
+    help="Longest time between the runs of your own scheduler, such as 24h. They then take the buckets in turns.",
+)
 def main(
     namespace: str,
     tables: tuple[str, ...],
@@ -103,11 +120,14 @@ def main(
     take_over: bool,
     check_files: bool,
     purge: bool,
+    every_s: float | None,
 ) -> None:
     """Move old items to the cold tier."""
+    if every_s and (tables or before is not None or by_event_time or purge):
+        raise click.UsageError("--every can't be combined with --table, --before, --by-event-time or --purge")
     try:
         run = run or run_name()
-        ok = asyncio.run(_run(namespace, tables, before, by_event_time, run, take_over, check_files, purge))
+        ok = asyncio.run(_run(namespace, tables, before, by_event_time, run, take_over, check_files, purge, every_s))
     except TimeTierError as error:
         print(f"timetier sink: {error}", file=sys.stderr)
         ok = False

@@ -113,6 +113,9 @@ def outlook_of(status: RouterStatus, config: SinkConfig) -> SinkOutlook:
             f"a window sinks when it has {config.min_block_kb} KiB of rows that may sink, or when its oldest row has "
             f"waited for {formatting.duration(config.max_wait)}"
         )
+    if sink.get("schedule") and config.max_wait:
+        turns = f"scheduled runs take each bucket within {formatting.duration(config.max_wait)}"
+        waits = f"{waits}; {turns}" if waits else turns
     return SinkOutlook(
         schedule=sink.get("schedule") or "by hand only: `timetier sink`",
         next_at_us=_us(sink.get("next_at")),

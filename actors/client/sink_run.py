@@ -27,6 +27,7 @@ from ...cluster.sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
 from ...cluster.sink.script import SinkProgress, SinkReport, TableSink, sink
 from ...cluster.sink.settings import SinkSettings, settings_of
 from ...cluster.sink.storage_calls import strong_links, tables_in_use
+from ...cluster.sink.turns import Cadence
 from ...cluster.status.job_states import FAILED, RUNNING, SUCCEEDED
 from ...cluster.status.sink_runs import SinkRun
 from ...cluster.support import formatting
@@ -50,8 +51,14 @@ async def sink_once(
     check_files: bool,
     purge: bool,
     warn: Callable[[str], None],
+    every_s: float | None = None,
 ) -> SinkReport:
-    """Make a run that the Router has admitted, and report its end. `tables`: () for all with data."""
+    """Make a run that the Router has admitted, and report its end.
+
+    `tables`: () for all with data. `every_s`: the interval of a scheduler other than the Router.
+    """
+    next_in_s = every_s or await _time_to_next_run(store, run)
+    cadence = None if next_in_s is None else Cadence(next_in_s, store.config.sink.max_wait)
     now_us = await time_of_run(store)
     tables = tables or await _tables_with_data(store, warn)
     topology = store.view.routing.topology
@@ -59,7 +66,7 @@ async def sink_once(
         warn(warning)
     tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
-    report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge)
+    report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence)
     _log_end(run, report)
     errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
     waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
@@ -71,6 +78,18 @@ async def sink_once(
     }
     await _report(store, {**report.to_dict(), **fields})
     return report
+
+
+async def _time_to_next_run(store: ClusterStore, run: str) -> float | None:
+    """Return the seconds from the start of a run to that of the next; None unless the Router has scheduled it."""
+    if (schedule := store.config.sink.schedule()) is None:
+        return None
+    try:
+        runs: list[SinkRun] = await store.router_call("runs")
+    except Unavailable:  # then no next run can be counted on
+        return None
+    began = next((one["started_at"] for one in runs if one["run"] == run and one.get("by") == "schedule"), None)
+    return None if began is None else schedule.next_after(began, began) - began
 
 
 def name_for_files(run: str) -> str:
@@ -139,6 +158,7 @@ async def run_sink(
     *,
     check_files: bool = False,
     purge: bool = False,
+    cadence: Cadence | None = None,
 ) -> SinkReport:
     """Run the sink with a connected store, and report its progress to the Router if that responds."""
     config = store.config
@@ -155,6 +175,7 @@ async def run_sink(
         check_files=check_files,
         erase_within_s=store.config.erase_within,
         purge=purge,
+        cadence=cadence,
         progress=lambda p: last.append(p),
     )
     reporter = asyncio.create_task(_report_periodically(store, run, last))

@@ -75,20 +75,21 @@ class ScannedBucket:
 
 
 def scan_bucket(
-    run: SinkRun, task: TableSink, group: int, position: ScanPosition, *, all_links: bool = False
+    run: SinkRun, task: TableSink, group: int, position: ScanPosition, end: int | None, *, all_links: bool
 ) -> Script[ScannedBucket]:
     """Return the first bucket of a storage group from `position` on that has work for the sink.
 
+    `end`: if there is none before this bucket, the result has bucket -1, and continues there.
     `all_links`: also accept a bucket that only has links. Raises TimeTierError, BucketMoved about `run.scanning`.
     """
     for _ in range(_MAX_SCANS):
-        if (found := (yield from _scan_once(run, task, group, position, all_links=all_links))) is not None:
+        if (found := (yield from _scan_once(run, task, group, position, end, all_links=all_links))) is not None:
             return found
     raise Unavailable("its links keep changing during the scan: another run is active")
 
 
 def _scan_once(
-    run: SinkRun, task: TableSink, group: int, position: ScanPosition, *, all_links: bool
+    run: SinkRun, task: TableSink, group: int, position: ScanPosition, end: int | None, *, all_links: bool
 ) -> Script[ScannedBucket | None]:
     """Return None if the bucket's system timeline changes between two pages, as by the drop of any table."""
     found: ScannedBucket | None = None
@@ -98,8 +99,11 @@ def _scan_once(
     while True:
         bucket, cursor = position.bucket, position.cursor
         page, timelines = yield from _scan_page(
-            run, task, group, bucket, cursor, all_links=all_links, with_links=found is None
+            run, task, group, bucket, cursor, end, all_links=all_links, with_links=found is None
         )
+        if end is not None and not 0 <= page.scanned_bucket < end:
+            now_us = _agreed_now_us(run, task.policy, run.confirmed(page.now_us))
+            return ScannedBucket(-1, end, [], [], 0, MIN_TIMESTAMP, now_us)
         if 0 <= page.next_bucket == page.scanned_bucket and not page.next_cursor:
             # The replica stopped before this bucket, after many buckets with nothing to sink.
             if timelines or found is not None or page.next_bucket <= bucket:
@@ -213,7 +217,15 @@ def _scan_order(view: View, group: int) -> list[str]:
 
 
 def _scan_page(
-    run: SinkRun, task: TableSink, group: int, bucket: int, cursor: bytes, *, all_links: bool, with_links: bool
+    run: SinkRun,
+    task: TableSink,
+    group: int,
+    bucket: int,
+    cursor: bytes,
+    end: int | None,
+    *,
+    all_links: bool,
+    with_links: bool,
 ) -> Script[tuple[Scanned, list[ScannedTimeline]]]:
     """Return a page of rows, and those of its timelines whose snapshot is strong. Raises TimeTierError, BucketMoved."""
     view, settings, policy = run.view, run.settings, task.policy
@@ -238,6 +250,8 @@ def _scan_page(
         _, page = yield from ask_first(view, order, message, Scanned, settings)
         if cursor and page.scanned_bucket != bucket:
             raise BucketMoved
+        if end is not None and page.scanned_bucket >= end:
+            return page, []
         run.scanning = max(bucket, page.scanned_bucket)
         timelines = timelines_of(page, task.table, task.cut_offs)
         unknown = [timeline.key for timeline in timelines if timeline.key not in floors]

@@ -36,6 +36,7 @@ class SinkReport:
     deleted_parts: int = 0  # parts of large values that no item refers to, or whose upload never finished
     converted_values: int = 0  # large values that an earlier release stored in chunks, and that are now one item
     removed_chunked_values: int = 0  # such values that had been replaced, deleted or abandoned
+    waiting_buckets: int = 0  # buckets whose turn comes in a later scheduled run, counted over all tables
     waiting_windows: int = 0  # windows with too few rows to sink yet
     waiting_rows: int = 0  # the rows in these windows
     orphans_removed: int = 0  # files of crashed runs that no link ever named

@@ -5,7 +5,7 @@
 3. Delete what the tables' policies don't keep (`auto_delete.py`). For each table, storage group and bucket with work to
    do: scan the eligible rows on one replica and make sure that the snapshot is strong (`bucket_scan.py`), plan
    (`plan.py`), merge with the blocks that get a next generation, and add blocks to the file of the bucket's cold group;
-   `file_writer.py` copies and links files.
+   `file_writer.py` copies and links files. A scheduled run moves the rows of only some buckets (`turns.py`).
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
 5. Convert values in the old format of chunks (`chunk_migration.py`). Delete the parts of large values that no item
    needs, and sink the others as in step 3 (`large_values.py`).
@@ -29,7 +29,7 @@ from dataclasses import replace
 from ..blocks.block import decode_block
 from ..blocks.link import Link, horizon_key
 from ..errors import InvalidRequest, TimeTierError
-from ..keys import is_internal, main_table, timeline_key
+from ..keys import MIN_TIMESTAMP, is_internal, main_table, timeline_key
 from ..messages import DELETE, PUT
 from ..scripting.clocks import unconfirmed_time
 from ..scripting.effects import Script
@@ -47,16 +47,27 @@ from .hidden_rows import after_deletions
 from .horizons import spread_horizon
 from .large_values import collect_parts
 from .merge import OldBlock, merge_window, split_blocks
-from .plan import WindowPlan, expired_links, next_horizon, split_waiting, windows_of, with_rewritten, with_wiped
+from .plan import (
+    CutOffs,
+    WindowPlan,
+    expired_links,
+    next_horizon,
+    split_waiting,
+    windows_of,
+    with_rewritten,
+    with_wiped,
+)
 from .report import SinkProgress, SinkReport
 from .run import ObjectStores, SinkRun, TableSink
 from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
 from .settings import SinkSettings
 from .storage_calls import deletions
+from .turns import Cadence, Turns
 
 __all__ = ["SinkProgress", "SinkReport", "TableSink", "sink"]
 
 _FAILED_BUCKETS = 3  # in a row, until a storage group is skipped
+_NO_ROWS = CutOffs(MIN_TIMESTAMP, MIN_TIMESTAMP)
 
 
 def sink(
@@ -69,6 +80,7 @@ def sink(
     check_files: bool = False,
     erase_within_s: float = 0.0,
     purge: bool = False,
+    cadence: Cadence | None = None,
     progress: Callable[[SinkProgress], None] = lambda _: None,
 ) -> Script[SinkReport]:
     """Run the sink once.
@@ -76,8 +88,8 @@ def sink(
     `run`: its name in files and links, 1 to 40 of a-z 0-9 -, beginning with a letter or digit. `now_us`: microseconds
     since 1970, for the horizon of retention. `check_files`: compare all files with all links, whatever the record of
     the runs contains. `erase_within_s`: how long cold files may keep deleted values, of any table; 0: no limit.
-    `purge`: erase them now, on storage nodes too. Errors that affect part of the data are in the report's `errors`; the
-    rest is done.
+    `purge`: erase them now, on storage nodes too. `cadence`: only for a scheduled run, of all tables by their policies.
+    Errors that affect part of the data are in the report's `errors`; the rest is done.
     """
     if not run or len(run) > 40 or not set(run) <= set("abcdefghijklmnopqrstuvwxyz0123456789-") or run[0] == "-":
         raise InvalidRequest(f"run={run!r}: pass 1 to 40 of a-z 0-9 -, beginning with a letter or digit")
@@ -94,9 +106,8 @@ def sink(
     began_s = view.now()
     epoch = Epoch(view, settings, run, now_us)
     shared = SinkRun(view, settings, run, tables, now_us, began_s, epoch, report, ObjectStores(late_s=grace_s))
-    yield from rate_limited(
-        _Sinker(shared, progress).execute(check_files, erase_within_s, purge), settings.limits, view.now, traffic
-    )
+    steps = _Sinker(shared, progress).execute(check_files, erase_within_s, purge, cadence)
+    yield from rate_limited(steps, settings.limits, view.now, traffic)
     report.seconds = view.now() - began_s
     report.calls, report.waited_s = traffic.calls, traffic.waited_s
     return report
@@ -110,12 +121,13 @@ class _Sinker:
         self.progress = progress
         self.garbage = GarbageCollector(run)
         self.writer = FileWriter(run, self.garbage)
+        self.turns = Turns(run)
         self.buckets_done = 0
         self.now_us: int | None = None  # the earliest `ScannedBucket.now_us` so far
         self.scanned_from: dict[int, int] = {}  # storage group by bucket, for the current table
         self.failed: dict[int, int] = {}  # storage group -> buckets that could not be scanned; the group may be skipped
 
-    def execute(self, check_files: bool, erase_within_s: float, purge: bool) -> Script[None]:
+    def execute(self, check_files: bool, erase_within_s: float, purge: bool, cadence: Cadence | None) -> Script[None]:
         run = self.run
         try:
             yield from run.timed("epoch", run.epoch.take())
@@ -125,6 +137,8 @@ class _Sinker:
         run.report.epoch = run.epoch.number
         if any(task.policy.retention or task.policy.idle_after for task in run.tables):
             run.unconfirmed_us = yield from unconfirmed_time(run.view)
+        if cadence is not None:
+            yield from self.turns.choose(cadence)
         self.garbage.recall()
         try:
             yield from run.timed("garbage", take_dropped_files(run, self.garbage))
@@ -152,9 +166,14 @@ class _Sinker:
     def _sink_table(self, task: TableSink) -> Script[None]:
         self.run.unlinked.clear()
         self.scanned_from.clear()
-        for group in range(self.run.view.routing.topology.storage_groups):
+        topology = self.run.view.routing.topology
+        for group in range(topology.storage_groups):
             yield from self._sink_group(task, group)
         yield from self._rewrite_rest(task)
+        self.turns.leave(task, self.run.unlinked)
+        growth = self.run.view.routing.topology.growth
+        if growth != topology.growth or (growth is not None and growth.sealed):
+            self.turns.leave(task, range(topology.buckets))  # any may have gone to a group that was scanned before
 
     def _apply_keep_last(self, task: TableSink) -> Script[None]:
         """Delete the items beyond the table's `keep_last`, before they would sink."""
@@ -173,8 +192,9 @@ class _Sinker:
         """Record how the run has ended."""
         run = self.run
         state = UNCLEAN if run.unclean else CLEAN
+        changes = self.garbage.changes() | self.turns.changes()
         try:
-            yield from run.epoch.write(state=state, ended_us=run.time_us(), **self.garbage.changes())
+            yield from run.epoch.write(state=state, ended_us=run.time_us(), **changes)
         except TimeTierError as error:
             run.report.add_error(error.message)
 
@@ -185,12 +205,13 @@ class _Sinker:
         if group >= run.view.routing.topology.storage_groups:
             return  # it was removed since the run began
         buckets: list[int] = run.view.routing.buckets_of_storage_group(group).tolist()
+        run.report.waiting_buckets += sum(not self.turns.takes(task, group, bucket) for bucket in buckets)
         done_before = self.buckets_done
         failed = 0
         position = ScanPosition(buckets[0] if buckets else -1)
         while position.bucket >= 0:
             try:
-                scanned = yield from run.timed("scan", scan_bucket(run, task, group, position))
+                scanned = yield from run.timed("scan", self._scan(task, group, position))
                 failed = 0 if scanned.timelines else failed
             except BucketMoved:
                 position = _position_after(buckets, run.scanning)
@@ -202,6 +223,7 @@ class _Sinker:
                 failed += 1
                 if failed == _FAILED_BUCKETS:
                     self.failed[group] = failed
+                    self.turns.leave(task, buckets[bisect_left(buckets, run.scanning) :])
                     run.report.add_error(f"storage group {group} is skipped after {failed} failed buckets in a row")
                     break
                 position = _position_after(buckets, run.scanning)
@@ -232,7 +254,7 @@ class _Sinker:
             position, group = ScanPosition(visit), run.view.routing.storage_group_of(visit)
             while position.bucket == visit and self.failed.get(group, 0) < _FAILED_BUCKETS:
                 try:
-                    scanned = yield from run.timed("scan", scan_bucket(run, task, group, position, all_links=True))
+                    scanned = yield from run.timed("scan", self._scan(task, group, position, all_links=True))
                 except BucketMoved:
                     break  # the next run finds its files again
                 except TimeTierError as error:
@@ -245,6 +267,28 @@ class _Sinker:
         yield from self.writer.flush_all(task)
 
     # ------------------------------------------------------------ one bucket
+
+    def _scan(
+        self, task: TableSink, group: int, position: ScanPosition, *, all_links: bool = False
+    ) -> Script[ScannedBucket]:
+        """Do `scan_bucket`. Out of its turn, a bucket's rows are read only if its blocks have wiped ones."""
+        run, skipped = self.run, self.run.report.skipped_timelines
+        end = self.turns.end_of_range(task, group, position.bucket)
+        try:
+            if not position.cursor and not self.turns.takes(task, group, position.bucket):
+                without_rows = replace(task, cut_offs=_NO_ROWS)
+                scanned = yield from scan_bucket(run, without_rows, group, position, end, all_links=all_links)
+                if not scanned.timelines:
+                    return scanned
+                # Their next links will state that these timelines were read with the run's cut-offs.
+                position, end = ScanPosition(scanned.bucket), scanned.bucket + 1
+            scanned = yield from scan_bucket(run, task, group, position, end, all_links=all_links)
+        except (BucketMoved, TimeTierError):
+            self.turns.leave(task, [run.scanning])
+            raise
+        if run.report.skipped_timelines > skipped:
+            self.turns.leave(task, [run.scanning])
+        return scanned
 
     def _sink_bucket(self, task: TableSink, scanned: ScannedBucket) -> Script[ScanPosition]:
         """Add a bucket's windows to the file of its cold group. Return where the scan resumes."""
@@ -305,8 +349,11 @@ class _Sinker:
         windows = windows_of(timelines, links, task.policy.window, horizon)
         windows = with_wiped(windows, timelines, links, horizon)
         windows = with_rewritten(windows, links, self.garbage.rewrite, horizon)
-        if task.wait_limit is not None and scanned.whole:
-            windows, waiting = split_waiting(windows, task.wait_limit, self.run.settings.min_block_bytes)
+        group = self.run.view.routing.storage_group_of(scanned.bucket)
+        if scanned.whole and not self.turns.takes(task, group, scanned.bucket):
+            return [window for window in windows if window.due]
+        if scanned.whole and (wait_limit := self.turns.wait_limit(task, group)) is not None:
+            windows, waiting = split_waiting(windows, wait_limit, self.run.settings.min_block_bytes)
             self.run.report.waiting_windows += waiting.windows
             self.run.report.waiting_rows += waiting.rows
         return windows

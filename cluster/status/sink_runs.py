@@ -37,6 +37,7 @@ class SinkFigures(TypedDict, total=False):
     deleted_parts: int
     converted_values: int
     removed_chunked_values: int
+    waiting_buckets: int  # since 0.6
     waiting_windows: int
     waiting_rows: int
     orphans_removed: int

@@ -23,6 +23,7 @@ STARTED_BY = {"schedule": "the schedule", "hand": "an operator", "job": "a Ray j
 # Counts of a run's report that are shown unless they are 0. Figures for tuning, such as the time of each step, are
 # only in the JSON.
 _COUNT_LABELS = {
+    "waiting_buckets": "buckets whose turn comes in a later run",
     "waiting_rows": "rows left for a later run, too few to fill a block",
     "skipped_timelines": "timelines skipped for lack of a consistent snapshot",
     "fenced_buckets": "buckets skipped because another run changed them",

@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from support.markers import files_with, marker
 from support.old_chunks import MARKER, OldUpload, put_in_chunks, reserve
@@ -193,7 +195,44 @@ def test_chunks_that_are_loaded_or_restored_later_are_converted(api: Upgraded) -
     assert api.run().converted_values == 2 and api.stored("o") == api.stored("loaded") == [SHORT]
 
 
-def test_a_restored_cluster_is_searched_again(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.medium
+def test_a_cluster_that_never_had_chunks_is_not_searched_nor_after_a_restore(api: Upgraded) -> None:
+    begin_without_chunks(api)
+    api.table.put("o", 1, b"cold")
+    api.run()
+    assert api.sent[AskChunks] == 0
+    api.sink("plain", GREATEST)
+    api.backup()
+    api.restore()
+    api.run(purge=True)
+    assert (api.sent[AskChunks], api.sent[BlockRead], api.stored("o")) == (0, 0, [b"cold"])
+
+
+@pytest.mark.parametrize("is_cut_short", [False, True])
+@pytest.mark.medium
+def test_chunks_of_an_old_backup_are_found_in_a_new_cluster(
+    api: Upgraded, monkeypatch: pytest.MonkeyPatch, is_cut_short: bool
+) -> None:
+    with earlier_release():
+        put_in_chunks(api.table, "cold", 1, SHORT)
+        api.sink("plain", GREATEST)
+        api.wait(SWEPT_S)
+        reserve(api.table, "reserved", 1)
+    api.backup()
+    if is_cut_short:
+        monkeypatch.setattr("timetier.cluster.backup.restore._RestoreRun._request_file_check", AsyncMock())
+    api.restore()
+    begin_without_chunks(api)
+    api.run(purge=True)
+    assert (bool(api.sent[AskChunks]), api.stored("cold"), api.stored("reserved")) == (is_cut_short, [SHORT], [])
+
+
+def begin_without_chunks(api: Upgraded) -> None:
+    topology = api.client.view.routing.topology
+    api.client.view.update(msgspec.structs.replace(topology, epoch=topology.epoch + 1, began_without_chunks=True))
+
+
+def test_a_restore_notes_the_chunks_in_its_rows(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
     put_in_chunks(api.table, "o", 1, SHORT)
     api.backup()
     begin = api._begin

@@ -388,4 +388,5 @@ def test_the_manifest_runs_the_sink_in_an_existing_ray_cluster_on_a_schedule_and
     assert not submitted["no_wait"], "the next run must not begin before this one has ended"
     python, option, module, *arguments = submitted["entrypoint"]
     assert (python, option, module) == ("python", "-m", "timetier.jobs.sink")
-    assert main.make_context("sink", arguments).params["namespace"] == "timetier"
+    options = main.make_context("sink", arguments).params
+    assert (options["namespace"], options["every_s"]) == ("timetier", 86_400)

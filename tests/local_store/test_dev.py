@@ -16,6 +16,7 @@ import pytest
 import timetier
 from support.page_examples import guide_blocks
 from support.waiting import TIMEOUT_S, until
+from timetier.actors.router.state.file import read_state, state_path
 from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.runtime.local_stores import find_local_store
 from timetier.actors.temporary import temporary_cluster
@@ -142,6 +143,9 @@ def test_the_sink_runs_by_its_schedule(shell: Shell, tmp_path: Path) -> None:
     with shell.dev("--config", "dev.yaml") as dev, timetier.connect(dev["url"], token=dev["token"]) as store:
         store.table("t").append_many([("a", b"1"), ("a", b"2")])
         until(lambda: store.table("t").count("a") == 1, "a run has shortened the timeline")
+        path = state_path(Path(dev["data_dir"]))
+        until(lambda: any(run.get("waiting_buckets") for run in read_state(path).runs), "buckets wait for their turns")
+        assert read_state(path).began_without_chunks
 
 
 def test_the_tests_of_the_guide_pass_with_the_fixtures(shell: Shell, tmp_path: Path) -> None:

@@ -22,14 +22,66 @@ BUGS = [
     Bug(
         "floor not raised by an eviction",
         "the log is not asked for rows that were evicted",
-        [Edit("Maintenance._delete", "timeline.floor = max(timeline.floor, *map(version_of, names))", "")],
+        [
+            Edit("Maintenance._delete", "timeline.floor = max(timeline.floor, *map(version_of, names))", ""),
+            Edit("PlainEvictions.evict", "max(old.timeline.floor, newest)", "old.timeline.floor"),
+        ],
         plans="sunk deletions",
     ),
     Bug(
         "rows of an earlier slice evicted",
         "an eviction reads a timeline's rows in the slice in which it finds the timeline current",
-        [Edit("Maintenance._evict_timeline", "if not is_last:", "if True:")],
+        [Edit("Maintenance._evict_table", "core.load(", "(yield True) or core.load(")],
         schedule="test_an_entry_that_arrives_during_an_eviction_is_evicted_too",
+    ),
+    Bug(
+        "eviction forgets request ids",
+        "records that go with their rows leave their greatest stamp",
+        [Edit("PlainEvictions._delete", "floor, stamp,", "floor, 0,")],
+        schedule="test_old_log_records_go_with_their_rows_and_a_late_retry_is_refused",
+    ),
+    Bug(
+        "eviction deletes young records",
+        "a record stays for retries until it is old",
+        [Edit("PlainEvictions._records", "record.written <= old_us", "record.written")],
+        schedule="test_young_log_records_outlast_their_rows",
+    ),
+    Bug(
+        "rows newer than the link evicted together",
+        "a link covers no row above the version that was read",
+        [Edit("PlainEvictions._covered_version", "newest <= link.version_of", "0 < link.version_of")],
+        schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
+    ),
+    Bug(
+        "rows written late evicted together",
+        "a link covers no row that was written after its cut-off",
+        [Edit("PlainEvictions._covered_version", "written >= link.written_before", "False")],
+        schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
+    ),
+    # ---- turns
+    Bug(
+        "link for rows that were not read",
+        "out of its turn, a wiped timeline is read again with the run's cut-offs",
+        [Edit("_Sinker._scan", "if not scanned.timelines:", "if True:")],
+        schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
+    ),
+    Bug(
+        "wiped rows wait for their turn",
+        "the next run takes wiped rows out of the blocks of any bucket",
+        [Edit("_Sinker._windows", "if window.due", "if False")],
+        schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
+    ),
+    Bug(
+        "failed turn recorded",
+        "a turn of which anything was left stays due",
+        [Edit("Turns.changes", "(period, turn) in self._left", "False")],
+        schedule="test_a_turn_that_fails_is_repeated_by_the_next_run",
+    ),
+    Bug(
+        "small window misses its turn",
+        "a window waits for more rows only if its next turn is within max_wait",
+        [Edit("Turns.choose", "max(period_s, cadence.next_in_s)", "0")],
+        schedule="test_a_daily_run_takes_a_seventh_of_the_buckets_and_a_run_by_hand_all",
     ),
     # ---- runs of the sink
     Bug(

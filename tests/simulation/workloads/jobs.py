@@ -37,6 +37,7 @@ from timetier.cluster.sink.block_moves import move_blocks
 from timetier.cluster.sink.ownership import check_prefix, claim_prefix, follow_folders
 from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.sink.turns import Cadence
 
 from ..checks.datasets import Shown
 from ..checks.large_values import OWNER
@@ -50,6 +51,8 @@ Work = Callable[[Any, Any, Callable[[], None]], Coroutine[Any, Any, None]]
 
 SINK_TIMEOUT_S = 1.0
 ERASE_WITHIN_S = 60.0  # shortens no grace; later runs continue the round of a purge that they have fenced
+SCHEDULED_SHARE = 0.25  # of the seeds: their runs take the buckets in turns
+CADENCE = Cadence(next_in_s=0.1, max_wait_s=7.0)
 POLL_S = 0.02
 MOVER_RUNS = 5  # after an order to change the store
 
@@ -110,9 +113,21 @@ class Jobs:
         cut_offs = chosen_cut_offs(policy, now_us, before=None, by_event_time=False)
         settings = self._sink_settings(random)
         longest_wait = CutOffs(cut_offs.event_before - 1_000_000, cut_offs.written_before - 1_000_000)
+        cadence = None
+        if not (purge or days_on) and stream(world.plan.seed, "scheduled").random() < SCHEDULED_SHARE:
+            # The cut-offs stay, but so short a `cold_after` would leave no time for turns.
+            cadence = CADENCE
+            policy = msgspec.structs.replace(policy, cold_after=int(CADENCE.max_wait_s * policy.per_second))
         task = sink_script.TableSink(TABLE.encode(), policy, cut_offs, longest_wait)
         script = sink_script.sink(
-            store.view, [task], run=name, now_us=now_us, settings=settings, erase_within_s=within_s, purge=purge
+            store.view,
+            [task],
+            run=name,
+            now_us=now_us,
+            settings=settings,
+            erase_within_s=within_s,
+            purge=purge,
+            cadence=cadence,
         )
         report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
