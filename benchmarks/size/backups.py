@@ -21,6 +21,7 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 from timetier.cluster.placement.topology import Restoring
+from timetier.cluster.support.garbage_collector import collect_rarely
 
 from ..harness.nodes import open_store, topology_in
 from ..harness.prefill import fill
@@ -61,6 +62,7 @@ async def _running(folder: Path) -> AsyncIterator[_Group]:
 
 
 async def _cpu_s(work: Awaitable[object]) -> float:
+    collect_rarely()  # as nodes do
     began = time.process_time()
     await work
     return time.process_time() - began
@@ -87,5 +89,5 @@ def measure(folder: Path, owners: int) -> dict[str, float]:
     fill(folder, topology_in(folder, _CONFIG), _CONFIG, TABLE, data, replicas=_CONFIG.storage.replicas)
     gb = sum(path.stat().st_size for path in (folder / "storage-0-0").rglob("*.sst")) / 1e9
     (folder / "new").mkdir()
-    pa.array([0]).take([0])  # Arrow's late imports don't grow with the data
+    pa.array([0])  # Arrow's late imports don't grow with the data
     return {name: cpu_s / gb for name, cpu_s in asyncio.run(_measure(folder, data)).items()}

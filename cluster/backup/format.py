@@ -245,16 +245,20 @@ class PartTables:
         """Decode the files of a part that has fingerprints. Raises Corrupt."""
         return cls(read_timelines(timelines, name), _read_table(items, ITEMS, name), read_fingerprints(timelines))
 
+    @property
+    def nbytes(self) -> int:
+        return int(self.timelines.get_total_buffer_size() + self.items.get_total_buffer_size())
+
     def item_counts(self) -> npt.NDArray[np.int64]:
         return np.asarray(self.timelines["items"].to_numpy())
 
     def take(self, rows: list[int]) -> PartTables:
         """Return a copy of some states, at least one. A slice would carry bytes of other rows into a file."""
-        all_counts, wanted = self.item_counts(), np.array(rows)
-        ends, counts = np.cumsum(all_counts)[wanted], all_counts[wanted]
-        items = np.repeat(ends - np.cumsum(counts), counts) + np.arange(counts.sum())
-        fingerprints = [self.fingerprints[row] for row in rows]
-        return PartTables(_take(self.timelines, wanted), _take(self.items, items), fingerprints)
+        breaks = [at for at in range(1, len(rows)) if rows[at] != rows[at - 1] + 1]
+        spans = [(rows[start], rows[end - 1] + 1) for start, end in itertools.pairwise([0, *breaks, len(rows)])]
+        starts = np.concatenate([[0], np.cumsum(self.item_counts())])
+        items = _copy(self.items, starts[np.array(spans)].tolist())
+        return PartTables(_copy(self.timelines, spans), items, [self.fingerprints[row] for row in rows])
 
 
 class StoredState(NamedTuple):
@@ -409,16 +413,17 @@ def _table(columns: dict[str, list[Any]], schema: Any) -> Any:
     return pa.Table.from_arrays([pa.array(columns[field.name], field.type) for field in schema], schema=schema)
 
 
-def _take(table: Any, rows: npt.NDArray[np.int64]) -> Any:
-    """Copy rows. Arrow joins all chunks of a table first, so it gets only the span that has them."""
-    if not len(rows):
+def _copy(table: Any, spans: Iterable[Sequence[int]]) -> Any:
+    """Return a table of its own with the rows from each start to each end."""
+    slices = [table.slice(start, end - start) for start, end in spans if start < end]
+    if not slices:
         return table.schema.empty_table()
-    low = int(rows.min())
-    return table.slice(low, int(rows.max()) + 1 - low).take(rows - low)
+    columns = [pa.concat_arrays(column.chunks) for column in pa.concat_tables(slices).columns]
+    return pa.Table.from_arrays(columns, schema=table.schema)
 
 
 def _encode(table: Any, footer: dict[bytes, bytes] | None = None) -> bytes:
-    sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4")
+    sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
     with pa.ipc.new_file(sink, table.schema, options=options, metadata=footer) as writer:
         writer.write_table(table, max_chunksize=_BATCH_ROWS)
     data: bytes = sink.getvalue().to_pybytes()
@@ -434,7 +439,7 @@ def _records(data: bytes, schema: Any, name: str) -> Iterator[dict[str, Any]]:
 def _read_table(data: bytes, schema: Any, name: str) -> Any:
     """Return the content of an Arrow file. Raises Corrupt if it is not one, or has other columns."""
     try:
-        with pa.ipc.open_file(pa.BufferReader(data)) as reader:
+        with pa.ipc.open_file(pa.BufferReader(data), options=pa.ipc.IpcReadOptions(use_threads=False)) as reader:
             if not (reader.schema.equals(schema) or (schema is TIMELINES and reader.schema.equals(_TIMELINES_1))):
                 raise Corrupt(f"{name} of the backup has other columns than format {FORMAT}")
             return reader.read_all()

@@ -25,6 +25,7 @@ from .format import BackupPart, PartTables, StoredState, key_at, read_fingerprin
 from .target import Target
 
 _PARTS_IN_MEMORY = 2  # a page may begin in one, and end in the next
+_LEAST_SHARE = 0.2  # of a part; less is copied at once, or it would keep all of the part in memory
 
 
 class _Run(NamedTuple):
@@ -78,8 +79,10 @@ class EarlierBackup:
             if place := self._offered.get(state.fingerprint):
                 wanted.setdefault(place[0], {})[index] = place[1]
         for part, rows in wanted.items():
-            tables = self._loaded[part].take(list(rows.values()))  # else a few rows would keep a part in memory
-            for row, (index, items) in enumerate(zip(rows, tables.item_counts().tolist(), strict=True)):
+            tables, found = self._loaded[part], list(rows.values())
+            if sum(tables.fingerprints[row][1] for row in found) < _LEAST_SHARE * tables.nbytes:
+                tables, found = tables.take(found), list(range(len(found)))
+            for index, row, items in zip(rows, found, tables.item_counts()[found].tolist(), strict=True):
                 filled[index] = StoredState(states[index].timeline, tables, row, items, tables.fingerprints[row][1])
         return filled
 

@@ -3,7 +3,7 @@
 It reads bucket by bucket, group by group. Everything that the parts hold of a bucket was read at one version of its
 links. If a sink chooses a link or collects large values in between, or a cold file that the links name is already gone,
 the bucket is read again. A bucket counts only when all files that its links name are in the backup. The manifest, which
-makes the backup complete, is written last. Memory holds one part, and two of the backup before (`reuse.py`), whatever
+makes the backup complete, is written last. Memory holds one part, and a few of the one before (`reuse.py`), whatever
 the size of a bucket or of a timeline.
 
 Buckets may move between storage groups meanwhile. A bucket counts only if the group that was read has served it all the

@@ -102,7 +102,10 @@ class Dumps:
         at = META + cursor
         while True:
             names = [name for name, _ in islice(self._core.engine.scan(at, end_of(META)), _NAMES_AT_ONCE)]
-            yield from (name[1:] for name in names)
+            keys = [name[1:] for name in names]
+            if not self._core.upcoming.is_wanted:  # else the disk may be slow, and threads read ahead
+                self._core.load(keys)
+            yield from keys
             if len(names) < _NAMES_AT_ONCE:
                 return
             at = names[-1] + b"\x00"
