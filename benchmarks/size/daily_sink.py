@@ -118,7 +118,7 @@ class _Week:
         await asyncio.sleep(_POLL_S)
         nodes = (await self._store.status())["nodes"]
         counters = [node.get("counters", {}) for name, node in nodes.items() if name.startswith("storage")]
-        return min(one.get(name, 0) for one in counters for name in ("rows_evicted", "old_entries_deleted"))
+        return min(float(one.get(name, 0)) for one in counters for name in ("rows_evicted", "old_entries_deleted"))
 
     async def _pause(self) -> float:
         """Poll until the last visits are due. Return the CPU that all processes took for each second."""

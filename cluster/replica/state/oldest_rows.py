@@ -56,7 +56,7 @@ def oldest_rows(core: ReplicaState, place: bytes, at: bytes, stop: bytes, until:
             at = b""
             break
         prefix = row[0][: owner_at + 1 + row[0][owner_at]]
-        high, rows = prefix + stop, []
+        high, rows = prefix + stop, list[Row]()
         while row is not None and (room := room - len(row[1])) > 0 and row[0] < high and cost + len(rows) < most:
             rows.append(row)
             row = next(scan, None)
