@@ -7,6 +7,7 @@ the block cache. So the figure is that of a node whose `engine_cache_mb` fits it
 from __future__ import annotations
 
 import random
+import resource
 import statistics
 from contextlib import closing
 from itertools import cycle
@@ -14,7 +15,6 @@ from pathlib import Path
 
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.garbage import KeyRange
-from timetier.cluster.support.open_files import allowed_connections
 
 _FILES_A_GIB = 16
 _ROWS, _ROW_BYTES = 570_000, 90  # of a file of 64 MiB
@@ -23,7 +23,8 @@ _GETS = 30
 
 def bytes_for_a_get(folder: Path, gib: float) -> float:
     """Return the mean bytes that a get reads among the files of `gib` GiB. The database is created in `folder`."""
-    allowed_connections(16_000)  # a node raises its limit of open files, too
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a node raises its limit, too
     files, choose = max(3, round(gib * _FILES_A_GIB)), random.Random(1)
     real = files // 2  # RocksDB never closes the first few that it opens
     _fill(folder, files, real)

@@ -23,7 +23,8 @@ from ..state.rows import VERSION_BYTES, TimelineMeta, prefix_end
 META_ROWS_PER_SLICE = 250
 WHOLE_PER_ANSWER = 40  # meta rows scanned for one answer of `whole_timelines`
 ROWS_PER_ANSWER = 200  # of each kind
-ROWS_OF_ONE = 16 << 10  # most bytes of a timeline that is copied row by row, so that an answer fits in a frame
+ROWS_OF_ONE = 512  # of a timeline that is copied as rows, in one step; as log entries it costs five times as much
+_ROW_BYTES = 512  # a larger row counts as several, so that an answer fits in a frame
 OTHER_ROWS = 16  # rows of other buckets that are passed before seeking instead; a seek costs as much
 # Items first: there are usually more of them, so they decide where an answer ends.
 _COPIED = sorted(having(Trait.COPIED), key=lambda kind: kind != ITEM)
@@ -105,7 +106,7 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, ha
 
 
 class _Found(msgspec.Struct):
-    """Rows of one timeline."""
+    """Rows of one timeline. `size`: as how many they count."""
 
     names: list[bytes] = []
     rows: list[bytes] = []
@@ -132,7 +133,6 @@ def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[by
         else:
             scan = rows = engine.scan(low, kind + prefix_end(keys[-1]))
         names, values, size = its.names, its.rows, its.size
-        before = len(names)
         for name, row in scan:
             if name >= high or size >= ROWS_OF_ONE:
                 ahead = name, row
@@ -140,8 +140,8 @@ def _gather(engine: Engine, kind: bytes, whole: dict[bytes, int], found: dict[by
             if name[-VERSION_BYTES:] <= last:
                 names.append(name)
                 values.append(row)
-                size += len(name) + len(row)
-        count += len(names) - before
+                size += 1 + len(row) // _ROW_BYTES
+        count += size - its.size
         its.size = size
     return end
 

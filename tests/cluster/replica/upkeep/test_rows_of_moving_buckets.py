@@ -24,7 +24,9 @@ def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_on
     keys = sorted(moving_key(number) for number in range(3 * WHOLE_PER_ANSWER))
     for key in keys:
         groups.write((0, 0), key, b"a" * 16)
-    assert 3 * ROWS_PER_ANSWER * 2 * 32 > ROWS_OF_ONE
+    for key, size in ((keys[-2], 100_000), (keys[-1], 300_000)):
+        groups.write((0, 0), key, bytes(size), seen=1, request_id=bytes(16))
+    assert 3 * ROWS_PER_ANSWER > ROWS_OF_ONE
     for version in range(1, 3 * ROWS_PER_ANSWER):
         groups.write((0, 0), keys[LARGE], b"%032d" % version, seen=version, request_id=b"%016d" % version)
     replica = groups.replica((0, 0))
@@ -47,7 +49,7 @@ def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_on
         found.update(name[1:] for name in answer.names if name.startswith(b"M"))
         assert answer.next_cursor == b"" or answer.next_cursor > cursor
         cursor, answers = answer.next_cursor, answers + 1
-    assert found == Counter(key for key in keys if key != keys[LARGE])
+    assert found == Counter(key for key in keys[:-1] if key != keys[LARGE])
 
 
 def test_a_slice_ends_also_among_meta_rows_of_buckets_that_stay() -> None:
