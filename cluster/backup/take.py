@@ -244,7 +244,9 @@ class _BackupRun:
         await self._inspect_target()
         groups = self.view.routing.topology.all_cold_groups
         await self._take_all()
-        expected_us = min(self.survey.expected_us, default=0) or await drive(time_for_manifest(self.view), self.carrier)
+        expected_us = await drive(time_for_manifest(self.view), self.carrier)
+        if self.survey.expected_us:  # only a replica that votes answers the usual question
+            expected_us = min(self.survey.expected_us)
         topology = self.view.routing.topology
         # Links that were read early may name groups that are gone by now.
         has_all = {*groups, *(file.group for file in self.files.values())} <= set(topology.all_cold_groups)
@@ -307,7 +309,7 @@ class _BackupRun:
     async def _warn_of_damage(self) -> None:
         """Report damage of the backup before, unless that has just been pruned."""
         last, damage = self.last, self.earlier.damage
-        if last and damage and await asyncio.to_thread(self.target.size, f"{last.name}/{MANIFEST}"):
+        if last and damage and await asyncio.to_thread(self.target.size, f"{last.name}/{MANIFEST}") is not None:
             self.report.warnings.append(f"the earlier backup {last.name} can't be restored: {damage}")
 
     def _require_latest(self) -> None:

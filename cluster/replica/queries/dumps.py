@@ -157,9 +157,9 @@ class _Piece:
         at: int,
         row_cursor: bytes,
         limit: int,
-        known: Set[bytes] | None,
+        known: Set[bytes] | None = None,
         *,
-        is_alone: bool,
+        is_alone: bool = False,
     ) -> None:
         self._known = None if row_cursor or at >= 0 or is_system(key) else known  # the backup has to see all links
         self._is_alone = is_alone
