@@ -64,7 +64,7 @@ class FileCopy:
         self._disk = disk
         self._wall_us = wall_us
         self._progress = RejoinProgress()
-        self._is_donor_busy = False
+        self.is_donor_busy = False  # whether it had clients at the last piece
         self._table_bytes = 0  # of all whole tables that have come from the present donor
 
     async def run(self, progress: RejoinProgress) -> CopyRecord | None:
@@ -87,6 +87,7 @@ class FileCopy:
                     )
         await asyncio.to_thread(self.files.discard)
         progress.bytes = progress.files_bytes = 0
+        self.is_donor_busy = False
         return None
 
     # ------------------------------------------------------------ copying
@@ -147,7 +148,7 @@ class FileCopy:
             offset += len(data)
             progress.bytes += len(data)
             node.counters.add("rejoin_file_bytes", len(data))
-            self._is_donor_busy, took_s = piece.share < 1, node.now() - began
+            self.is_donor_busy, took_s = piece.share < 1, node.now() - began
             await asyncio.sleep(max(_pause_s(took_s, piece.share), len(data) / rate - took_s if rate else 0))
         return True
 
@@ -196,7 +197,7 @@ class FileCopy:
         """
         node = self._node
         own, other = map(node.topology.addresses.get, (node.name, node.peers()[donor]))
-        share = BUSY_SHARE if self._is_donor_busy and own and other and own.host == other.host else 1.0
+        share = BUSY_SHARE if self.is_donor_busy and own and other and own.host == other.host else 1.0
         self._progress.begin(phase, donor)
         await asyncio.sleep(0)
         began = node.now()

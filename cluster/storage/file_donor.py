@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 TASK = "checkpoint"
 LEASE_S = 60.0  # without a request, until the checkpoint is dropped
 LOOK_S = 0.1
-BUSY_PIECE_BYTES = 512 << 10  # a client's request may wait while the event loop sends one
+BUSY_PIECE_BYTES = 1 << 20  # a client's request may wait while the event loop sends one
 
 
 class FileDonor:

@@ -315,7 +315,8 @@ class LifeCycle:
             # again.
             lives = await drive(ask_lives(peers, progress), self._node.carrier)
             step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
-            rejoin = Rejoin(step, self._node.now, peers, rate, progress)
+            is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
+            rejoin = Rejoin(step, self._node.now, peers, rate, progress, is_busy=is_busy)
             await drive(rejoin.fence(), self._node.carrier)
             if not await drive(rejoin.agree(self.apply_rebalancing), self._node.carrier):
                 self._declare_data_lost("buckets have moved since it copied the files of a peer")

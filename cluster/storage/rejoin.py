@@ -46,6 +46,7 @@ RETRY_S = 0.5
 POLL_S = 0.02
 FETCH_S = 0.001  # replaces POLL_S while entries arrive
 TURN_BYTES = 64 << 10  # fetched between two pauses
+BUSY_PAUSE_S = 0.01  # between two lists; else each round trip of a write would wait for one
 STUCK_S = 5.0
 SETTLE_ROUNDS = 100
 VERIFY_ATTEMPTS = 10  # failed requests to a peer, after which the comparison begins anew with another
@@ -138,7 +139,10 @@ def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[Lives], str]]:
 
 
 class Rejoin:
-    """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying, 0 for none."""
+    """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying, 0 for none.
+
+    `is_busy`: the peers have clients, and there is little to fetch between two of their lists.
+    """
 
     def __init__(
         self,
@@ -147,7 +151,10 @@ class Rejoin:
         nodes: dict[int, str],
         bytes_per_s: float,
         progress: RejoinProgress,
+        *,
+        is_busy: bool = False,
     ) -> None:
+        self._pause_s = BUSY_PAUSE_S * is_busy
         self._step = step
         self._clock = clock
         self._nodes = nodes
@@ -225,7 +232,7 @@ class Rejoin:
             self.progress.timelines += len(answer.timelines)
             copied = self._received() - before
             self.progress.bytes += copied
-            yield Sleep(copied / self._bytes_per_s if self._bytes_per_s else 0.0)
+            yield Sleep(max(self._pause_s, copied / self._bytes_per_s if self._bytes_per_s else 0.0))
         self.progress.buckets_done = self.progress.buckets
 
     def _advance(self, peer: int) -> Script[bool]:
