@@ -23,6 +23,7 @@ from timetier.cluster.messages import (
     AskCheckpoint,
     AskCheckpointPiece,
     AskDigests,
+    AskLives,
     CheckpointFiles,
     CheckpointPiece,
     Value,
@@ -511,5 +512,17 @@ def test_a_copy_that_a_move_overtakes_is_discarded_and_later_ones_are_used(tmp_p
         await group.finish()
         await group.stop_nodes(A, "storage-1-0")
         assert await group.pages(keys) == expected
+
+    play(MovingGroups(tmp_path), scenario)
+
+
+def test_a_move_that_begins_right_after_the_adoption_leads_to_rows(tmp_path: Path) -> None:
+    async def scenario(group: MovingGroups) -> None:
+        await group.fill(range(1))
+        goes_on = await group.wipe_until(lambda one: isinstance(one, AskLives) and group.count("rejoins_by_files") > 0)
+        await group.move(2, batches=0)
+        goes_on.set()
+        await group.finish()
+        assert (group.count("rejoins"), group.count("rejoins_by_files"), group.count("copy_checks")) == (2, 1, 0)
 
     play(MovingGroups(tmp_path), scenario)

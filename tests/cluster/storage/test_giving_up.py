@@ -222,11 +222,11 @@ def test_an_unexpected_error_ends_neither_a_rejoin_nor_the_comparisons(
     failed = []
 
     def failing_once(work: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
+        def call(*arguments: Any, **named: Any) -> Any:
             if work not in failed:
                 failed.append(work)
                 raise IndexError("list index out of range")
-            return work(*arguments)
+            return work(*arguments, **named)
 
         return call
 

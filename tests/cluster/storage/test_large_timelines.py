@@ -12,7 +12,9 @@ from timetier.cluster.config.hot_tiers import StorageConfig
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline
 
 PARTS = 40
-CONFIG = StorageConfig(engine_cache_mb=8, max_queued_mb=32, log_keep_entries=16, request_id_entries=16)
+CONFIG = StorageConfig(
+    engine_cache_mb=8, max_queued_mb=32, log_keep_entries=16, request_id_entries=16, rejoin_files_from_mb=None
+)
 PART, LATER_PART = large("part", MIB), large("later", 1_000)
 LATE = "storage-0-2"
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from support import fast_forward
+from support.markers import files_with, marker
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskCheckpointPiece, Purge
@@ -20,7 +21,7 @@ from clusters.in_process import small_config
 from clusters.scripted_cluster import ScriptedCluster
 
 A, B, C = NODES = [f"storage-0-{number}" for number in range(3)]
-MARKER = random.Random(1).randbytes(64)
+MARKER = marker(1)
 
 
 class RejoiningGroup(ScriptedCluster):
@@ -102,7 +103,7 @@ class RejoiningGroup(ScriptedCluster):
         await wait_for(is_done, "the purge ends")
 
     def has_marker(self, name: str) -> bool:
-        return any(MARKER[8:-8] in path.read_bytes() for path in (self.folder / name).rglob("*") if path.is_file())
+        return bool(files_with(self.folder / name, MARKER))
 
     async def finish(self) -> None:
         """Wait until the copy is compared and nothing is left of it, and check that all replicas are equal."""
