@@ -409,7 +409,7 @@ class _BackupRun:
             except Unavailable as error:
                 if group >= self.view.routing.topology.storage_groups:
                     break  # it was removed, after all its buckets had left
-                if self.settings.from_survivors or self.view.routing.topology.storage_replicas == 1:
+                if self.lone is not None or self.view.routing.topology.storage_replicas == 1:
                     raise
                 raise Unavailable(
                     f"{error.message}; if two replicas of storage group {group} are lost for good, run "

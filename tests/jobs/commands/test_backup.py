@@ -6,7 +6,6 @@ import contextlib
 import io
 import json
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ from support.permissions import readable_by_others
 from support.waiting import until
 from timetier import Store, Table, VersionConflict, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
-from timetier.actors.lifecycle.actor_calls import kill_actors
+from timetier.actors.lifecycle.actor_calls import stop_actors
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import BackupConfig, Config, load_config
 from timetier.jobs.command_line import commands
@@ -160,7 +159,7 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
 
 def lose_two_replicas(shell: Commands) -> None:
     whole = shell.run(NEW, "backup", "backups", "--name", "whole")
-    kill_actors(NEW, ["storage-0-0", "storage-0-1"], time.monotonic() + 120)
+    stop_actors(NEW, ["storage-0-0", "storage-0-1"])  # after a mere kill they still answer for a moment
     command = ["backup", "backups", "--from-survivors"]
     assert "takes no" in shell.run(NEW, *command, "--keep", "1", status=2)["error"]
     rest = shell.run(NEW, *command)
