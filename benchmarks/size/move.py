@@ -74,11 +74,12 @@ async def _measure(folder: Path, data: History, stack: contextlib.AsyncExitStack
     publish(topology.growth)
     await drive(change(view, to_groups(view.routing, 2)), store.carrier)
     began, growth = time.process_time(), await drive(mover.read(), store.carrier)
-    while not growth.done:
+    while growth is not None and not growth.done:
         await drive(mover.announce(growth), store.carrier)
         if not growth.sealed:
             publish(growth)
         growth = await drive(mover.advance(growth), store.carrier)
+    assert growth is not None, "nobody pauses the move"
     moved = time.process_time()
     await drive(mover.announce(growth), store.carrier)
     publish(growth)

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 from groups.rebalancing_groups import MOVING, RebalancingGroups, moving_key
-from timetier.cluster.keys import bucket_prefix
-from timetier.cluster.messages import AskMoving, AskRows, Message, pack_u32, unpack_i64
+from timetier.cluster.keys import bucket_prefix, item_key
+from timetier.cluster.messages import PUT, AskMoving, AskRows, Message, pack_u32, unpack_i64
+from timetier.cluster.replica.state.rows import encode_row, row_key
 from timetier.cluster.replica.upkeep.bucket_rows import ROWS_OF_ONE, ROWS_PER_ANSWER, WHOLE_PER_ANSWER, all_meta_rows
 from timetier.cluster.scripting.effects import CallFailed
 
@@ -25,7 +26,7 @@ def test_each_answer_takes_few_rows_and_all_together_every_timeline_but_large_on
     for key in keys:
         groups.write((0, 0), key, b"a" * 16)
     for key, size in ((keys[-2], 100_000), (keys[-1], 300_000)):
-        groups.write((0, 0), key, bytes(size), seen=1, request_id=bytes(16))
+        groups.replica((0, 0)).core.engine.put(row_key(key, item_key(7), 1), encode_row(7, PUT, bytes(size)))
     assert 3 * ROWS_PER_ANSWER > ROWS_OF_ONE
     for version in range(1, 3 * ROWS_PER_ANSWER):
         groups.write((0, 0), keys[LARGE], b"%032d" % version, seen=version, request_id=b"%016d" % version)
