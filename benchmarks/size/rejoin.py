@@ -28,7 +28,7 @@ from ..harness.rejoins import node_statuses, until
 from ..harness.sink_runs import until_it_answers
 
 _WIPED = "storage-0-2"
-_OWNERS_A_GB = 43_000
+_OWNERS_A_GB = 40_000
 _LOG_ENTRIES = 48
 _USUAL_ROUNDS, _PAUSE_S = 1_000, 0.01
 

@@ -39,7 +39,7 @@ _COSTS = {
     "sink": _Part("daily_sink", "measure", 8_750, 100),
     "move": _Part("move", "measure", 4_000, 100),
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
-    "backups": _Part("backups", "measure", 2_000, 200),
+    "backups": _Part("backups", "measure", 8_000, 200),
 }
 _PARTS = (*_COSTS, "large", "phases")
 
