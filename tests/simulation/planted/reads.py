@@ -201,6 +201,7 @@ BUGS = [
         "record of another timeline taken",
         "a record has its key",
         [Edit("DiskCache._take", "found[0] == timeline", "True")],
+        schedule="test_a_record_is_taken_only_for_its_own_timeline",
         plans="disk caches",
     ),
     Bug(
