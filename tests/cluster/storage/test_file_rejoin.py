@@ -445,6 +445,8 @@ def test_a_wrong_timeline_of_the_donor_is_an_alarm_and_no_majority(tmp_path: Pat
         await wait_for(lambda: group.storage[C].status()["alarms"], "there is an alarm")
         await group.restart(C)
         await group.ready()
+        # It may have stopped before it had saved that page, and then compares it again.
+        await wait_for(lambda: group.storage[C].status()["alarms"], "the alarm is back")
         (alarm,) = group.storage[C].status()["alarms"]
         assert f"from {A} differs from {B} in 1 timeline" in alarm
         (difference,) = (await repair(None)).differences
