@@ -114,7 +114,8 @@ class Jobs:
         settings = self._sink_settings(random)
         longest_wait = CutOffs(cut_offs.event_before - 1_000_000, cut_offs.written_before - 1_000_000)
         cadence = None
-        if not (purge or days_on) and stream(world.plan.seed, "scheduled").random() < SCHEDULED_SHARE:
+        takes_all = purge or days_on or world.plan.shape.has_consumers  # whose backlogs shall reach the cold tier
+        if not takes_all and stream(world.plan.seed, "scheduled").random() < SCHEDULED_SHARE:
             # The cut-offs stay, but so short a `cold_after` would leave no time for turns.
             cadence = CADENCE
             policy = msgspec.structs.replace(policy, cold_after=int(CADENCE.max_wait_s * policy.per_second))
