@@ -5,8 +5,8 @@ from __future__ import annotations
 from .planting import Bug, Edit
 
 
-def _bug(name: str, rule: str, *edits: Edit) -> Bug:
-    return Bug(name, rule, list(edits), plans="consumers")
+def _bug(name: str, rule: str, *edits: Edit, schedule: str = "") -> Bug:
+    return Bug(name, rule, list(edits), plans="consumers", schedule=schedule)
 
 
 BUGS = [
@@ -20,6 +20,7 @@ BUGS = [
         "an owner that is behind has a note before the cursor passes it",
         Edit("OwnersBehind.checkpoint", "return notes,", "return [],"),
         Edit("Worker.end", "wanted=portion.version", "wanted=0"),
+        schedule="test_the_cursor_passes_an_owner_only_with_its_note",
     ),
     _bug(
         "a new worker ignores notes",
@@ -35,6 +36,7 @@ BUGS = [
         "taken shares get the taker's cursor",
         "a lot's cursor is the earliest of those of its shares",
         Edit("Roster._resize", "earliest([own.cursor, free.cursor])", "own.cursor"),
+        schedule="test_a_worker_that_takes_shares_goes_back_to_their_cursor",
     ),
     _bug(
         "failed work counts as done",
