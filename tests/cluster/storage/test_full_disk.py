@@ -64,9 +64,9 @@ def blind(_folder: Path) -> int:
 class Writer:
     """A client that remembers what was acknowledged, and what may have been applied."""
 
-    def __init__(self, cluster: StorageCluster) -> None:
+    def __init__(self, cluster: StorageCluster, attempt_timeout_s: float = 1.0) -> None:
         self.cluster = cluster
-        settings = client_settings(attempt_timeout_s=1.0)
+        settings = client_settings(attempt_timeout_s=attempt_timeout_s)
         self.view = View(topology(), now=time.monotonic, random=Random(1), settings=settings)
         self.acknowledged: dict[bytes, bytes] = {}
         self.unknown: dict[bytes, bytes] = {}
@@ -166,7 +166,7 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
     async def body() -> None:
         with disks(tmp_path, 0, 1, 2) as found:
             async with cluster_on(tmp_path, found) as cluster:
-                writer = Writer(cluster)
+                writer = Writer(cluster, attempt_timeout_s=5.0)  # an attempt that times out has an unknown outcome
                 for _ in range(10):
                     assert await writer.write() == 1
                 for disk in found.values():
@@ -175,7 +175,7 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
 
                 async def keep_writing() -> None:  # from many sides, so that some are on their way when it is full
                     while True:
-                        result = await writer.write(timeout_s=2.0)
+                        result = await writer.write(timeout_s=5.0)
                         if isinstance(result, TimeTierError):
                             refusals.append(result)
                             return
