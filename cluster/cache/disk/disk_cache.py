@@ -32,6 +32,7 @@ MAX_READING_BYTES = 32 << 20
 PATIENCE_S = 0.1  # after which a read of the disk is a miss
 TICK_S = 0.1
 _WRITE_BYTES = 256 << 10  # that are written without waiting for the next tick
+_ANSWER_S = 0.002  # before they are, so that the reads which have brought them are answered first
 _MAX_UNWRITTEN_BYTES = 8 << 20
 _MAX_READS = 2_048
 _JOBS = 32  # among which the reads of a message are divided
@@ -185,10 +186,12 @@ class DiskCache:
             return
         before = self._unwritten.get(timeline)
         self._unwritten[timeline] = page, current_at
+        was_due = self._unwritten_bytes >= _WRITE_BYTES
         self._unwritten_bytes += page.nbytes - (0 if before is None else before[0].nbytes)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        self._write_if_due()
+        if self._unwritten_bytes >= _WRITE_BYTES and not was_due:
+            asyncio.get_running_loop().call_later(_ANSWER_S, self._write_if_due)
 
     def _write_if_due(self) -> None:
         if self._dropped or (self._unwritten_bytes >= _WRITE_BYTES and self._paid_until <= self._now()):

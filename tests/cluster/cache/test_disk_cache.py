@@ -127,6 +127,22 @@ def test_all_kinds_of_reads_do_without_the_storage_tier_and_see_each_write(
     play(tmp_path, steps)
 
 
+def test_a_long_page_is_stored_as_it_was_read_and_a_short_one_is_filled_up(tmp_path: Path) -> None:
+    async def steps(world: World) -> None:
+        await world.table.put_many([(owner, NOW_US + at, b"v") for owner in ("long", "short") for at in range(40)])
+        await world.warm()
+        for owner, limit, stored in ("long", 20, 20), ("short", 15, 32):
+            await world.read_all()  # fills the memory
+            assert len((await world.table.timeline(owner, limit=limit)).items) == limit
+            timeline = timeline_key(b"t", owner.encode(), world.tiers.store.view.routing.topology.buckets)
+            await wait_for(lambda: not (world.disk._unwritten or world.disk._round_began), "the write")
+            loaded = asyncio.get_running_loop().create_future()
+            world.disk.load([timeline], loaded.set_result)
+            assert len((await loaded)[timeline]) == stored
+
+    play(tmp_path, steps, memory=40_000)
+
+
 def test_a_gateway_reads_from_it_too(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         token = await create_token(world.tiers.store, Rights(name="reader", tables=("t",), verbs=("read",)))
