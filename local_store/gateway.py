@@ -14,7 +14,7 @@ from ..cluster.http.gateway.server import Gateway
 from ..cluster.http.gateway.tokens import create_token, digest_of, read_tokens, revoke_token
 from ..cluster.support.durable_file import write_durably
 from ..cluster.support.own_folder import OwnFolder
-from ..cluster.timelines.shares import CONSUMERS
+from ..cluster.timelines.partitions import CONSUMERS
 
 TOKEN_NAME = "dev"
 TOKEN_FILE = "gateway-token"

@@ -15,7 +15,7 @@ from ..carriers.base import Carrier
 from ..messages import AwaitTableChanges, Message, Pong, Position
 from ..scripting.view import View
 from ..support.backoff import Backoff
-from ..timelines.shares import CONSUMERS
+from ..timelines.partitions import CONSUMERS
 from .catalog.table_changes import ChangesPage, positions_in
 
 LONGEST_WAIT_S = 20.0  # of one request: proxies close connections that are idle for longer
@@ -57,9 +57,9 @@ class ChangeWaits:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._requests: dict[tuple[str, bytes, int], _Request] = {}  # by node, table and shares
+        self._requests: dict[tuple[str, bytes, int], _Request] = {}  # by node, table and partitions
 
-    async def wait(self, carrier: Carrier, table: bytes, shares: int, cursor: str, wait_s: float) -> None:
+    async def wait(self, carrier: Carrier, table: bytes, partitions: int, cursor: str, wait_s: float) -> None:
         """Return when something may have changed after a cursor, and after `wait_s` at the latest."""
         view, now = self._view, asyncio.get_running_loop().time
         if not CONSUMERS.is_open(view.routing.topology.cluster_version):
@@ -67,7 +67,7 @@ class ChangeWaits:
             return
         positions, deadline = positions_in(view, table, cursor), now() + wait_s
         nodes = [node for node in positions if not view.is_suspect(node)]
-        waiting = [self._request(carrier, (node, table, shares), positions[node]) for node in nodes]
+        waiting = [self._request(carrier, (node, table, partitions), positions[node]) for node in nodes]
         # With fewer, a write could be accepted by none of those that wait.
         needed = len(positions) - view.routing.topology.storage_replicas // 2
         while waiting and now() < deadline:
@@ -82,9 +82,9 @@ class ChangeWaits:
         request = self._requests.get(key)
         if request is None or request.since > since:
             request = self._requests[key] = _Request(since, asyncio.get_running_loop().create_future())
-            node, table, shares = key
+            node, table, partitions = key
             then = partial(self._answered, key, request)
-            message = AwaitTableChanges(table, since, shares, int(LONGEST_WAIT_S * 1_000))
+            message = AwaitTableChanges(table, since, partitions, int(LONGEST_WAIT_S * 1_000))
             try:
                 carrier.begin(node, message, LONGEST_WAIT_S + _RESPONSE_S, then)
             except Exception as error:

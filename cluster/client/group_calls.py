@@ -1,7 +1,8 @@
 """`GroupCalls`: what a worker of a consumer group asks of its store (`consumers/`), directly or through a gateway.
 
 No call depends on state in a gateway, and each can be repeated. Write the docstrings of the structures for users: they
-appear in the OpenAPI document.
+appear in the OpenAPI document. There a partition is a *share*, a batch a *portion*, a pending entry a *note*, and the
+rebalance notification the *bell*.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from msgspec import Meta, Struct, field
 from ..errors import InvalidRequest
 from ..gates import Gate
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
-from ..timelines.shares import CONSUMERS, SHARES
+from ..timelines.partitions import CONSUMERS, PARTITIONS
 from .catalog.table_changes import ChangesPage
 from .changes import Change
 
@@ -27,7 +28,7 @@ Start = Literal["all", "now"]
 Number = Annotated[int, Meta(ge=0, le=MAX_TIMESTAMP >> 1)]
 Name = Annotated[str, Meta(max_length=64)]
 Owner = Annotated[bytes, Meta(min_length=1, max_length=MAX_OWNER_BYTES)]
-Share = Annotated[int, Meta(ge=0, lt=SHARES)]
+Partition = Annotated[int, Meta(ge=0, lt=PARTITIONS)]
 FEW = Meta(max_length=MOST_AT_ONCE)
 
 _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -57,7 +58,7 @@ class Renewal(Struct, forbid_unknown_fields=True):
     start: Start = "all"
     takeover_s: Annotated[float, Meta(ge=LEAST_TAKEOVER_S, le=MOST_TAKEOVER_S)] = 30.0
     cursor: str | None = None
-    in_hand: Annotated[list[Owner], FEW] = field(default_factory=list, name="in_hand_base64")
+    in_flight: Annotated[list[Owner], FEW] = field(default_factory=list, name="in_hand_base64")
     dead: Annotated[list[Heartbeat], FEW] = field(default_factory=list)
     is_busy: bool = False
     leaves: bool = False
@@ -74,12 +75,12 @@ class Lease(Struct):
     generation: str
     is_ready: bool
     claim: int = 0
-    shares: list[int] = field(default_factory=list)
+    partitions: list[int] = field(default_factory=list, name="shares")
     cursor: str | None = None
     others: list[Heartbeat] = field(default_factory=list)
     held: list[bytes] = field(default_factory=list, name="held_base64")
     away: list[bytes] = field(default_factory=list, name="away_base64")
-    bell: int = 0
+    rebalance: int = field(default=0, name="bell")
 
 
 class Progress(Struct, forbid_unknown_fields=True):
@@ -106,7 +107,7 @@ class NotesPlace(Struct, forbid_unknown_fields=True):
     """Where the notes of a `share` continue: at first, without `before`."""
 
     gate: ClassVar[Gate] = CONSUMERS
-    share: Share
+    partition: Partition = field(name="share")
     before: Annotated[bytes, Meta(max_length=64)] = field(default=b"", name="before_base64")
 
 
@@ -126,7 +127,7 @@ class Wanted(Struct, forbid_unknown_fields=True):
     version: Number
 
 
-class Portion(NamedTuple):
+class Batch(NamedTuple):
     """The `changes` of an `owner` after its `position`, up to `version`. The two are equal if it is not behind.
 
     `missed_deletions`: the log does not reach back to the position, so these are the items that still exist.
@@ -156,23 +157,23 @@ class GroupCalls(Protocol):
     async def renew(self, renewal: Renewal) -> Lease:
         """Return the worker's lease. The first call creates the group."""
 
-    async def await_bell(self, bell: int, wait_s: float) -> int:
-        """Return the next `Lease.bell` when shares or workers have changed; the same one after `wait_s`."""
+    async def await_rebalance(self, rebalance: int, wait_s: float) -> int:
+        """Return the next `Lease.rebalance` when partitions or workers have changed; the same one after `wait_s`."""
 
-    async def changes(self, shares: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
-        """Return the next page of `Table.changes` for some shares, with owners as bytes."""
+    async def changes(self, partitions: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
+        """Return the next page of `Table.changes` for some partitions, with owners as bytes."""
 
-    async def notes(self, generation: str, places: list[NotesPlace]) -> NotesPage:
-        """Return a page of the notes of some shares."""
+    async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
+        """Return a page of the pending entries of some partitions."""
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Portion]:
-        """Return the next portion of as many of these owners as fit, and of one at least."""
+    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
+        """Return the next batch of as many of these owners as fit, and of one at least."""
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         """Return first and last timestamps, between which lie all items after a position and up to a version."""
 
     async def save(self, generation: str, progress: list[Progress]) -> None:
-        """Raise positions, and write notes. A note is removed when the position has reached it."""
+        """Raise positions, and write pending entries. One is removed when the position has reached it."""
 
 
 def checked_group(name: object) -> str:

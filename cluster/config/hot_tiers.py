@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
 from ..gates import Gate
-from ..timelines.shares import CONSUMERS
+from ..timelines.partitions import CONSUMERS
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .yaml_file import TAG

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
-from ..timelines.shares import CONSUMERS
+from ..timelines.partitions import CONSUMERS
 from .base import Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched

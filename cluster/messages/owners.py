@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, ClassVar
 
 from ..gates import Gate
-from ..timelines.shares import CONSUMERS
+from ..timelines.partitions import CONSUMERS
 from .base import Message
 from .comparison import Position
 
@@ -67,15 +67,15 @@ class AskTableChanges(Message):
     """Request for about `limit` timelines of a table that the replica's journal names after the position `since`.
 
     `scan`: unless it is b"", also for a brief list of as many timelines, from this cursor on (see `AskOwners`).
-    `shares`: only timelines of these (`timelines/shares.py`). Clients of cluster version 2 send 0: they get all, and
-    the journal is not kept for them any longer than the log.
+    `partitions`: only timelines of these (`timelines/partitions.py`). Clients of cluster version 2 send 0: they get
+    all, and the journal is not kept for them any longer than the log.
     """
 
     table: bytes
     since: Position
     scan: bytes
     limit: int
-    shares: Annotated[int, CONSUMERS] = 0
+    partitions: Annotated[int, CONSUMERS] = 0
 
 
 class AwaitTableChanges(Message):
@@ -85,7 +85,7 @@ class AwaitTableChanges(Message):
 
     table: bytes
     since: Position
-    shares: int
+    partitions: int
     timeout_ms: int
 
 

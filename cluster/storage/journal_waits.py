@@ -8,7 +8,7 @@ from ..messages import AwaitTableChanges, Pong
 from ..replica.replica import Replica
 from ..replica.state.sink_bounds import table_prefix
 from ..support.admission import overloaded
-from ..timelines.shares import share_of
+from ..timelines.partitions import partition_of
 from .rejoin import ReplicaStep
 
 MAX_WAITING = 10_000
@@ -20,7 +20,7 @@ class JournalWaits:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._waiting: dict[bytes, dict[asyncio.Future[None], int]] = {}  # by table: the shares of each request
+        self._waiting: dict[bytes, dict[asyncio.Future[None], int]] = {}  # by table: the partitions of each request
         self._count = 0
 
     async def answer(self, replica: Replica, step: ReplicaStep, message: AwaitTableChanges) -> Pong:
@@ -31,11 +31,11 @@ class JournalWaits:
         if not journal.reaches(message.since):
             return Pong()
         # This also ends the journal's generation, so the next change of any timeline is listed.
-        names, _, more = step(lambda _: journal.read(message.since, head, 1, message.shares))
+        names, _, more = step(lambda _: journal.read(message.since, head, 1, message.partitions))
         if names or more:
             return Pong()
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(head, {})[woken] = message.shares
+        self._waiting.setdefault(head, {})[woken] = message.partitions
         self._count += 1
         journal.on_row = self._wake
         try:
@@ -50,11 +50,11 @@ class JournalWaits:
         return Pong()
 
     def _wake(self, timelines: list[bytes]) -> None:
-        changed: dict[bytes, int] = {}  # by table: shares
+        changed: dict[bytes, int] = {}  # by table: partitions
         for timeline in timelines:
             if (head := timeline[4 : 5 + timeline[4]]) in self._waiting:
-                changed[head] = changed.get(head, 0) | 1 << share_of(timeline)
-        for head, shares in changed.items():
+                changed[head] = changed.get(head, 0) | 1 << partition_of(timeline)
+        for head, partitions in changed.items():
             for woken, wanted in self._waiting[head].items():
-                if shares & wanted and not woken.done():
+                if partitions & wanted and not woken.done():
                     woken.set_result(None)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from timetier.cluster.errors import InvalidRequest
-from timetier.cluster.timelines.shares import CONSUMERS
+from timetier.cluster.timelines.partitions import CONSUMERS
 
 from .cluster import Shape
 from .model import raw
@@ -48,7 +48,7 @@ class Consumers(Session):
 
     def _check_work(self, table: str, work: Any) -> None:
         owner = raw(work.owner)
-        done, version = self._done.get((table, owner), 0), work._turn.portion.version
+        done, version = self._done.get((table, owner), 0), work._delivery.batch.version
         assert done < version <= self.model.timeline(table, owner).version
         versions = [change.version for change in work.changes]
         assert versions == sorted(versions) and all(done < one <= version for one in versions)

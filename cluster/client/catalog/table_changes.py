@@ -40,7 +40,7 @@ from ...messages import (
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
-from ...timelines.shares import ALL_SHARES, CONSUMERS
+from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS
 from .timeline_listing import patient_call
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
@@ -91,10 +91,10 @@ class _Cursor(msgspec.Struct, array_like=True):
     places: dict[str, _Place]
 
 
-def changes_page(view: View, table: bytes, text: str | None, shares: int = ALL_SHARES) -> Script[ChangesPage]:
+def changes_page(view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS) -> Script[ChangesPage]:
     """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable.
 
-    `shares`: only owners of these. The cursor must be from a page of the same shares, or of more.
+    `partitions`: only owners of these. The cursor must be from a page of the same partitions, or of more.
     """
     cursor = _Cursor(table, "", 0, {}) if text is None else _decoded(text, table, view)
     restart, failures = False, 0
@@ -107,7 +107,7 @@ def changes_page(view: View, table: bytes, text: str | None, shares: int = ALL_S
         placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
         is_first = not cursor.places
         try:
-            told, places, more = yield from _round(view, cursor, shares, placed, failures)
+            told, places, more = yield from _round(view, cursor, partitions, placed, failures)
             if places is None:
                 cursor.cluster = ""  # the next attempt restarts
                 raise Unavailable("the journals are too short to be followed: raise storage.journal_mb")
@@ -129,7 +129,7 @@ def positions_in(view: View, table: bytes, text: str) -> dict[str, Position]:
 
 
 def earliest_of(view: View, table: bytes, texts: Sequence[str | None]) -> str | None:
-    """Return a cursor that is nowhere ahead of any of these, and so serves the shares of all. Raises InvalidRequest."""
+    """Return a cursor that is nowhere ahead of any of these, for the partitions of all. Raises InvalidRequest."""
     if len(set(texts)) == 1:
         return texts[0]
     cursors = [_decoded(text, table, view) for text in texts if text is not None]
@@ -145,7 +145,7 @@ def earliest_of(view: View, table: bytes, texts: Sequence[str | None]) -> str | 
 
 
 def _round(
-    view: View, cursor: _Cursor, shares: int, placed: int | None, failures: int
+    view: View, cursor: _Cursor, partitions: int, placed: int | None, failures: int
 ) -> Script[tuple[dict[bytes, int], dict[str, _Place] | None, bool]]:
     """Ask each replica once. Return versions to tell, the new places (None for a restart), and whether there is more.
 
@@ -157,8 +157,10 @@ def _round(
     places = {node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes}
     limit = max(1, PAGE_TIMELINES // len(groups))
     asked = [node for node in places if failures or not view.is_suspect(node)]
-    shares *= CONSUMERS.is_open(topology.cluster_version)
-    queries = [AskTableChanges(cursor.table, places[node].position, places[node].scan, limit, shares) for node in asked]
+    partitions *= CONSUMERS.is_open(topology.cluster_version)
+    queries = [
+        AskTableChanges(cursor.table, places[node].position, places[node].scan, limit, partitions) for node in asked
+    ]
     found = yield [patient_call(view, node, query) for node, query in zip(asked, queries, strict=True)]
     replies = dict(zip(asked, found, strict=True))
     seen: dict[str, list[_Seen]] = {}

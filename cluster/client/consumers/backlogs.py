@@ -16,11 +16,11 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, item_key, timestamp_floor
-from ..group_calls import GroupCalls, Portion
+from ..group_calls import Batch, GroupCalls
 from ..spans import TimelineSpan
 from ..store_interface import TableStore
 from ..transport.read_requests import ReadQueries
-from .portions import PORTION_BYTES, PORTION_CHANGES, as_changes
+from .batches import BATCH_BYTES, BATCH_CHANGES, as_changes
 
 PAGE_ITEMS = 1_000
 KEYS_IN_MEMORY = 25_000  # and up to twice as many while they are collected
@@ -44,9 +44,9 @@ class _Segment(NamedTuple):
 
 
 class Backlog:
-    """The items of one owner after a position, up to the version of a portion that `is_long`."""
+    """The items of one owner after a position, up to the version of a batch that `is_long`."""
 
-    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: Portion) -> None:
+    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: Batch) -> None:
         self.position = long.position
         self._store = store
         self._calls = calls
@@ -58,23 +58,23 @@ class Backlog:
 
     @property
     def is_over(self) -> bool:
-        """Whether all portions were returned."""
+        """Whether all batches were returned."""
         return self.position >= self._version
 
-    async def next_portion(self) -> Portion:
-        """Return the portion after the last one. After an error the backlog must not be used again."""
+    async def next_batch(self) -> Batch:
+        """Return the batch after the last one. After an error the backlog must not be used again."""
         if not self._keys:
             await self._collect_keys()
         taken: list[_Key] = []
         size, keys = 0, self._keys
-        while keys and ((len(taken) < PORTION_CHANGES and size < PORTION_BYTES) or keys[0][0] == taken[-1].version):
+        while keys and ((len(taken) < BATCH_CHANGES and size < BATCH_BYTES) or keys[0][0] == taken[-1].version):
             taken.append(keys.popleft())
             size += taken[-1].size
         queries = ReadQueries([self._timeline] * len(taken), [one.key for one in taken])
         found = (await self._store.read_all_items(queries)).items if taken else []
         items = [item for item, one in zip(found, taken, strict=True) if item and item.version == one.version]
         position, self.position = self.position, taken[-1].version if keys else self._known
-        return Portion(self._owner, position, self.position, as_changes(self._owner, items), missed_deletions=True)
+        return Batch(self._owner, position, self.position, as_changes(self._owner, items), missed_deletions=True)
 
     async def _collect_keys(self) -> None:
         """Find the keys of the next items."""

@@ -1,7 +1,7 @@
-"""The owners of some shares that are behind: finding them, and reading their next portions.
+"""The owners of some partitions that are behind: finding them, and reading their next batches.
 
-A worker makes a new `OwnersBehind` whenever its shares change. An owner is in one place at a time: queued, being read,
-ready, pausing after a failure, or parked while somebody has it in hand.
+A worker makes a new `OwnersBehind` whenever its partitions change. An owner is in one place at a time: queued, being
+read, ready, pausing after a failure, or parked while somebody has it in flight.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Any, Protocol, TypeVar
 from ...errors import Corrupt, OutcomeUnknown, Unavailable
 from ...keys import owner_bytes, owner_text, timeline_key
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import GroupCalls, Lease, NotesPlace, Portion, Progress, Wanted, retry_pause_s
+from ..group_calls import Batch, GroupCalls, Lease, NotesPlace, Progress, Wanted, retry_pause_s
 from ..store_interface import TableStore
 from .backlogs import Backlog
-from .portions import PORTION_BYTES
+from .batches import BATCH_BYTES
 
 T = TypeVar("T")
 
 OWNERS_A_READ = 250
-READY_OWNERS, READY_BYTES = 500, 2 * PORTION_BYTES  # no more is read while so much waits for the application
+READY_OWNERS, READY_BYTES = 500, 2 * BATCH_BYTES  # no more is read while so much waits for the application
 UNTRIED_OWNERS = 1_000  # no further page of changes is read while so many wait for their first turn
 MOST_OWNERS = 100_000  # the same while so many are behind, which takes as many failing ones
 BACKLOGS_AT_ONCE = 16
@@ -45,7 +45,7 @@ class Host(Protocol):
     title: str
     random: Random
 
-    def is_in_hand(self, owner: bytes) -> bool:
+    def is_in_flight(self, owner: bytes) -> bool:
         """Return whether this worker or another one has handed out work of an owner that is not saved yet."""
 
     def notify(self) -> None:
@@ -54,14 +54,14 @@ class Host(Protocol):
     async def until(self, condition: Callable[[], object]) -> None:
         """Wait until a condition holds, which is checked after each `notify`."""
 
-    async def persistently(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call through outages."""
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task whose error ends the worker."""
 
-    def pass_over(self, portion: Portion) -> None:
-        """Save the position after a portion that has nothing to hand out, as if it had been."""
+    def skip(self, batch: Batch) -> None:
+        """Save the position after a batch that has nothing to hand out, as if it had been."""
 
 
 @dataclass(slots=True, eq=False)
@@ -90,11 +90,11 @@ class _Owner:
 
 
 class OwnersBehind:
-    """The owners that are behind in the shares of one lease."""
+    """The owners that are behind in the partitions of one lease."""
 
     def __init__(self, host: Host, lease: Lease) -> None:
         self._host = host
-        self._generation, self._shares, self._cursor = lease.generation, lease.shares, lease.cursor
+        self._generation, self._partitions, self._cursor = lease.generation, lease.partitions, lease.cursor
         self._owners: dict[bytes, _Owner] = {}
         self._pages: deque[_Page] = deque()
         self._untried = 0
@@ -102,10 +102,10 @@ class OwnersBehind:
         self._parked: dict[bytes, _Owner] = {}
         self._long: deque[_Owner] = deque()  # those that wait for their turn to have a backlog
         self._backlogs = 0
-        self._ready: deque[Portion] = deque()
+        self._ready: deque[Batch] = deque()
         self._ready_bytes = 0
         self._tasks: dict[asyncio.Task[None], None] = {}
-        if self._shares:
+        if self._partitions:
             self._spawn(self._follow())
             self._spawn(self._read())
 
@@ -128,17 +128,17 @@ class OwnersBehind:
     def has_ready(self) -> bool:
         return bool(self._ready)
 
-    def take(self) -> tuple[Portion, int]:
-        """Remove and return the next ready portion, and its owner's failures. Call `ended` once it is saved."""
-        portion = self._ready.popleft()
-        self._ready_bytes -= _bytes_of(portion)
-        owner = self._owners[portion.owner]
+    def take(self) -> tuple[Batch, int]:
+        """Remove and return the next ready batch, and its owner's failures. Call `ended` once it is saved."""
+        batch = self._ready.popleft()
+        self._ready_bytes -= _bytes_of(batch)
+        owner = self._owners[batch.owner]
         self._park(owner)
         self._host.notify()
-        return portion, owner.failures
+        return batch, owner.failures
 
     def ended(self, progress: Progress) -> None:
-        """Record what was saved of a portion. It may have been handed out under an earlier lease."""
+        """Record what was saved of a batch. It may have been handed out under an earlier lease."""
         owner = self._parked.pop(progress.owner, None)
         if owner is None:
             return
@@ -151,8 +151,8 @@ class OwnersBehind:
             self._queue(owner)
 
     def unpark(self) -> None:
-        """Queue the owners that nobody has in hand any more."""
-        for name in [name for name in self._parked if not self._host.is_in_hand(name)]:
+        """Queue the owners that nobody has in flight any more."""
+        for name in [name for name in self._parked if not self._host.is_in_flight(name)]:
             self._queue(self._parked.pop(name))
 
     def checkpoint(self) -> tuple[list[Progress], str | None]:
@@ -168,10 +168,10 @@ class OwnersBehind:
     # ------------------------------------------------------------ finding owners
 
     async def _follow(self) -> None:
-        host, places = self._host, [NotesPlace(share) for share in self._shares]
+        host, places = self._host, [NotesPlace(partition) for partition in self._partitions]
         while places:
             await host.until(lambda: len(self._owners) < MOST_OWNERS)
-            found = await host.persistently(partial(host.calls.notes, self._generation, places))
+            found = await host.retry(partial(host.calls.pending, self._generation, places))
             for note in found.notes:
                 owner = _Owner(note.owner, note.wanted, noted=note.wanted, failures=note.failures)
                 self._owners[owner.name] = owner
@@ -179,7 +179,7 @@ class OwnersBehind:
             places = found.rest
         while True:
             await host.until(lambda: self._untried < UNTRIED_OWNERS and len(self._owners) < MOST_OWNERS)
-            told = await host.persistently(partial(host.calls.changes, self._shares, self._cursor, LONGEST_WAIT_S))
+            told = await host.retry(partial(host.calls.changes, self._partitions, self._cursor, LONGEST_WAIT_S))
             page, changed = _Page(self._cursor), list(told.changed)
             host.random.shuffle(changed)  # else an owner that crashes its workers would keep the same ones waiting
             for name, version in changed:
@@ -197,7 +197,7 @@ class OwnersBehind:
         self._untried += 1
         self._queue(owner)
 
-    # ------------------------------------------------------------ reading their portions
+    # ------------------------------------------------------------ reading their batches
 
     def _has_room(self) -> bool:
         return len(self._ready) < READY_OWNERS and self._ready_bytes < READY_BYTES
@@ -209,41 +209,41 @@ class OwnersBehind:
             asked = {}
             for name in list(islice(self._queued, OWNERS_A_READ)):
                 owner = self._queued.pop(name)
-                if host.is_in_hand(name):
+                if host.is_in_flight(name):
                     self._park(owner)
                 else:
                     asked[name] = owner
             if not asked:
                 continue
             wanted = [Wanted(name, owner.wanted) for name, owner in asked.items()]
-            for portion in await host.persistently(partial(host.calls.read, self._generation, wanted)):
-                self._arrived(asked.pop(portion.owner), portion)
+            for batch in await host.retry(partial(host.calls.read, self._generation, wanted)):
+                self._arrived(asked.pop(batch.owner), batch)
             if asked:  # the answer had no room for them
                 self._queued = asked | self._queued
 
-    def _arrived(self, owner: _Owner, portion: Portion) -> None:
-        if not (portion.is_long and owner.backlog and owner.backlog.position == portion.position):
+    def _arrived(self, owner: _Owner, batch: Batch) -> None:
+        if not (batch.is_long and owner.backlog and owner.backlog.position == batch.position):
             self._drop_backlog(owner)
-        if portion.problem:
-            self._report(owner, portion.problem)
-        elif portion.is_long:
-            self._begin_backlog(owner, portion)
-        elif portion.version > portion.position:
-            self._offer(owner, portion)
-        elif portion.position >= owner.wanted:
+        if batch.problem:
+            self._report(owner, batch.problem)
+        elif batch.is_long:
+            self._begin_backlog(owner, batch)
+        elif batch.version > batch.position:
+            self._offer(owner, batch)
+        elif batch.position >= owner.wanted:
             self._forget(owner)
         else:
             self._queue(owner)  # it has changed again during the read
 
-    def _offer(self, owner: _Owner, portion: Portion) -> None:
+    def _offer(self, owner: _Owner, batch: Batch) -> None:
         owner.problems = 0
-        if portion.is_work:
-            self._ready.append(portion)
-            self._ready_bytes += _bytes_of(portion)
+        if batch.is_work:
+            self._ready.append(batch)
+            self._ready_bytes += _bytes_of(batch)
             self._host.notify()
         else:
             self._park(owner)
-            self._host.pass_over(portion)
+            self._host.skip(batch)
 
     def _report(self, owner: _Owner, problem: str) -> None:
         pause_s = min(_FIRST_PROBLEM_S * 2 ** min(owner.problems, 32), _LONGEST_PROBLEM_S)
@@ -252,7 +252,7 @@ class OwnersBehind:
             logger.warning("%s can't read owner %s yet: %s", self._host.title, owner_text(owner.name), problem)
         self._pause(owner, pause_s)
 
-    def _begin_backlog(self, owner: _Owner, long: Portion) -> None:
+    def _begin_backlog(self, owner: _Owner, long: Batch) -> None:
         host = self._host
         if owner.backlog is None:
             if self._backlogs >= BACKLOGS_AT_ONCE:
@@ -267,13 +267,13 @@ class OwnersBehind:
     async def _continue_backlog(self, owner: _Owner, backlog: Backlog) -> None:
         await self._host.until(self._has_room)
         try:
-            portion = await backlog.next_portion()
+            batch = await backlog.next_batch()
         except (Unavailable, OutcomeUnknown, Corrupt) as error:
             self._report(owner, error.message)
             return
         if backlog.is_over:
             self._drop_backlog(owner)
-        self._offer(owner, portion)
+        self._offer(owner, batch)
 
     def _drop_backlog(self, owner: _Owner) -> None:
         if owner.backlog is not None:
@@ -313,5 +313,5 @@ class OwnersBehind:
             self._host.notify()
 
 
-def _bytes_of(portion: Portion) -> int:
-    return sum([len(change.value) + 100 for change in portion.changes])
+def _bytes_of(batch: Batch) -> int:
+    return sum([len(change.value) + 100 for change in batch.changes])

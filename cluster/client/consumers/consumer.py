@@ -19,7 +19,7 @@ from ..catalog.table_changes import as_text
 from ..changes import Change, checked_timeout
 from ..group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ..keyed_writes import OnceKey
-from .worker import Options, Turn, Worker
+from .worker import Delivery, Options, Worker
 
 T = TypeVar("T")
 
@@ -41,16 +41,16 @@ def checked_options(group: str, start: Any, concurrency: int, takeover_s: float,
 class BaseWork(Generic[V]):
     """What `Work` and `AsyncWork` share."""
 
-    def __init__(self, worker: Worker, turn: Turn, decode: Decode | None) -> None:
+    def __init__(self, worker: Worker, delivery: Delivery, decode: Decode | None) -> None:
         self._worker = worker
-        self._turn = turn
+        self._delivery = delivery
         self._decode = decode
         self._ended_by = ""
 
     @property
     def owner(self) -> str | bytes:
         """The owner whose timeline has changed: a `str` if it is UTF-8."""
-        return as_text(self._turn.portion.owner)
+        return as_text(self._delivery.batch.owner)
 
     @cached_property
     def changes(self) -> list[Change[V]]:
@@ -59,7 +59,7 @@ class BaseWork(Generic[V]):
         None is of the kind "restart". A value that does not decode raises `BadValue` here.
         """
         owner, decode = self.owner, self._decode
-        changes: list[Change[Any]] = [Change(owner, *change[1:]) for change in self._turn.portion.changes]
+        changes: list[Change[Any]] = [Change(owner, *change[1:]) for change in self._delivery.batch.changes]
         return changes if decode is None else [decode(owner, one) if one.kind == "put" else one for one in changes]
 
     @property
@@ -69,12 +69,12 @@ class BaseWork(Generic[V]):
         Then `changes` has the items that were written since and still exist, maybe none. Any earlier item may have been
         deleted meanwhile: if you keep a copy, compare it with the timeline.
         """
-        return self._turn.portion.missed_deletions
+        return self._delivery.batch.missed_deletions
 
     @property
     def failures(self) -> int:
         """How often in a row the owner's work has failed before."""
-        return self._turn.failures
+        return self._delivery.failures
 
     def key(self, change: Change[Any], part: str = "") -> OnceKey:
         """Return an `idempotency_key` for the effect of a `change`: the same one whenever the group hands it out.
@@ -82,7 +82,13 @@ class BaseWork(Generic[V]):
         `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new.
         """
         place = change.version, change.kind, change.timestamp, change.id, change.end
-        meant = self._worker.table, self._worker.options.group, self._turn.generation, self._turn.portion.owner, place
+        meant = (
+            self._worker.table,
+            self._worker.options.group,
+            self._delivery.generation,
+            self._delivery.batch.owner,
+            place,
+        )
         return OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
 
     def retry(self) -> None:
@@ -100,20 +106,20 @@ class BaseWork(Generic[V]):
 
     def _send(self, *, is_done: bool) -> None:
         if asyncio._get_running_loop() is self._worker.loop:
-            self._worker.end(self._turn, is_done=is_done)
+            self._worker.end(self._delivery, is_done=is_done)
         else:
             self._send_later(is_done=is_done)
 
     def _send_later(self, *, is_done: bool) -> None:
         with suppress(RuntimeError):  # the loop has ended, and the work comes again
-            self._worker.loop.call_soon_threadsafe(partial(self._worker.end, self._turn, is_done=is_done))
+            self._worker.loop.call_soon_threadsafe(partial(self._worker.end, self._delivery, is_done=is_done))
 
     async def _save(self) -> None:
-        self._worker.end(self._turn, is_done=True)
+        self._worker.end(self._delivery, is_done=True)
         await self._worker.flush()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__}: {len(self._turn.portion.changes)} changes of {self.owner!r}>"
+        return f"<{type(self).__name__}: {len(self._delivery.batch.changes)} changes of {self.owner!r}>"
 
     def __del__(self) -> None:
         if not self._ended_by:  # as when its task has raised an exception
@@ -168,8 +174,8 @@ class AsyncConsumer(Generic[V]):
         if not self._is_closed:
             worker = self._worker or await self.begin()
 
-            def work_of(turn: Turn) -> AsyncWork[V]:
-                return AsyncWork(worker, turn, self.decode)
+            def work_of(delivery: Delivery) -> AsyncWork[V]:
+                return AsyncWork(worker, delivery, self.decode)
 
             if work := await _on_loop_of(worker, _take(worker, work_of)):
                 return work
@@ -200,8 +206,8 @@ class AsyncConsumer(Generic[V]):
 class Work(BaseWork[V]):
     """The next changes of one owner, from a `Consumer`. That owner's further changes wait until it has ended."""
 
-    def __init__(self, worker: Worker, turn: Turn, decode: Decode | None, run: Callable[..., Any]) -> None:
-        super().__init__(worker, turn, decode)
+    def __init__(self, worker: Worker, delivery: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:
+        super().__init__(worker, delivery, decode)
         self._run = run
 
     def done(self, *, wait: bool = True) -> None:
@@ -230,7 +236,9 @@ class Consumer(Generic[V]):
         worker, decode, run = self._worker, self._consumer.decode, self._run
         work: Work[V] | None = None
         try:
-            work = None if worker.is_closed else run(_take(worker, lambda turn: Work(worker, turn, decode, run)))
+            work = (
+                None if worker.is_closed else run(_take(worker, lambda delivery: Work(worker, delivery, decode, run)))
+            )
         except (InvalidRequest, OutcomeUnknown):
             if not worker.is_closed:
                 raise
@@ -241,7 +249,7 @@ class Consumer(Generic[V]):
     def close(self) -> None:
         """Leave the group, even while another thread waits for work. Under asyncio: `await aclose()`.
 
-        Work that has not ended counts as failed. The other workers get this one's shares at once.
+        Work that has not ended counts as failed. The other workers get this one's partitions at once.
         """
         if not self._worker.is_closed:
             self._run(self._consumer.aclose())
@@ -255,10 +263,10 @@ class Consumer(Generic[V]):
         self.close()
 
 
-async def _take(worker: Worker, make: Callable[[Turn], T]) -> T | None:
+async def _take(worker: Worker, make: Callable[[Delivery], T]) -> T | None:
     """Return the next work. It is made on the worker's loop, so that it is given up if its caller has gone."""
-    turn = await worker.take()
-    return None if turn is None else make(turn)
+    delivery = await worker.take()
+    return None if delivery is None else make(delivery)
 
 
 def _on_loop_of(worker: Worker, call: Coroutine[Any, Any, T]) -> Awaitable[T]:

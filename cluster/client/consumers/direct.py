@@ -11,15 +11,15 @@ from ...errors import Corrupt
 from ...keys import timeline_key
 from ...scripting.effects import Script
 from ...timelines.heads import is_head
-from ...timelines.shares import set_of
+from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
-from ..group_calls import Lease, NotesPage, NotesPlace, Portion, Progress, Renewal, Wanted
+from ..group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..types import Item
 from ..watch_marks import WatchMark
+from .batches import BATCH_BYTES, Place, bytes_of, later_spans, read_batches
 from .groups import Group
-from .portions import PORTION_BYTES, Place, bytes_of, later_spans, read_portions
 from .positions import STATE_TABLE, OtherGeneration
 
 T = TypeVar("T")
@@ -46,8 +46,8 @@ class DirectGroup:
     async def renew(self, renewal: Renewal) -> Lease:
         return await self._run(self._group.renew(renewal))
 
-    async def await_bell(self, bell: int, wait_s: float) -> int:
-        timeline, mark = self._group.bell_timeline, WatchMark(bell, self._store.cluster_id)
+    async def await_rebalance(self, rebalance: int, wait_s: float) -> int:
+        timeline, mark = self._group.rebalance_timeline, WatchMark(rebalance, self._store.cluster_id)
         watch = self._store.open_watch(STATE_TABLE.decode(), {timeline: b""}, {timeline: mark}, None, restart_limit=0)
         with suppress(TimeoutError, StopAsyncIteration):
             try:
@@ -55,34 +55,34 @@ class DirectGroup:
                     return (await anext(watch)).version
             finally:
                 await watch.aclose()
-        return bell
+        return rebalance
 
-    async def changes(self, shares: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
-        return await self._list_changes(self._table, cursor, wait_s, set_of(shares))
+    async def changes(self, partitions: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
+        return await self._list_changes(self._table, cursor, wait_s, set_of(partitions))
 
-    async def notes(self, generation: str, places: list[NotesPlace]) -> NotesPage:
-        return await self._run(self._group.positions.notes(generation, places))
+    async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
+        return await self._run(self._group.positions.pending(generation, places))
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Portion]:
+    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
         standings = await self._run(self._group.positions.read(generation, [one.owner for one in owners]))
         current, behind = [], []
         for wanted, standing in zip(owners, standings, strict=True):
             if standing.position >= wanted.version:
-                current.append(Portion(wanted.owner, standing.position, standing.position, []))
+                current.append(Batch(wanted.owner, standing.position, standing.position, []))
             else:
                 behind.append(self._place(wanted.owner, standing.position))
         size = 0
-        for portion in await self._run(read_portions(self._store.view, behind)) if behind else ():
-            if size < 2 * PORTION_BYTES:
-                size += bytes_of(portion)
-                has_heads = any(is_head(change.value) for change in portion.changes)
-                current.append(await self._with_whole_values(portion) if has_heads else portion)
+        for batch in await self._run(read_batches(self._store.view, behind)) if behind else ():
+            if size < 2 * BATCH_BYTES:
+                size += bytes_of(batch)
+                has_heads = any(is_head(change.value) for change in batch.changes)
+                current.append(await self._with_whole_values(batch) if has_heads else batch)
         return current
 
-    async def _with_whole_values(self, portion: Portion) -> Portion:
+    async def _with_whole_values(self, batch: Batch) -> Batch:
         """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""
-        place, changes = self._place(portion.owner, portion.position), []
-        for change in portion.changes:
+        place, changes = self._place(batch.owner, batch.position), []
+        for change in batch.changes:
             if not is_head(change.value):
                 changes.append(change)
                 continue
@@ -95,7 +95,7 @@ class DirectGroup:
                 changes.append(change._replace(value=joined[0].value))
             elif change.is_last and changes:
                 changes[-1] = changes[-1]._replace(is_last=True)
-        return portion._replace(changes=changes)
+        return batch._replace(changes=changes)
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         return await self._run(later_spans(self._store.view, self._place(owner, position), version))

@@ -12,13 +12,13 @@ from ...keys import owner_bytes, timeline_key
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...status.consumers import FailingOwner, GroupLag
-from ...timelines.shares import CONSUMERS
+from ...timelines.partitions import CONSUMERS
 from ..catalog.table_changes import changes_page, earliest_of
 from ..group_calls import MOST_AT_ONCE, NotesPlace
+from .batches import Place, read_entries
 from .groups import Group, list_groups
-from .portions import Place, read_entries
+from .membership import Membership
 from .positions import OtherGeneration, Standing
-from .roster import Roster
 
 MOST_PAGES = 5
 NAMED_FAILING = 10
@@ -32,11 +32,11 @@ def measure_groups(view: View, table: str | None = None) -> Script[list[GroupLag
     found = []
     for its_table, name in (yield from list_groups(view)):
         group = Group(view, its_table, name)
-        if table in (None, its_table) and (roster := (yield from group.read()).roster) is not None:
+        if table in (None, its_table) and (membership := (yield from group.read()).membership) is not None:
             lag: GroupLag = {
                 "table": its_table,
                 "group": name,
-                "workers": len(roster.workers),
+                "workers": len(membership.workers),
                 "owners": 0,
                 "versions": 0,
                 "lag_s": 0.0,
@@ -45,19 +45,24 @@ def measure_groups(view: View, table: str | None = None) -> Script[list[GroupLag
                 "failing_owners": [],
             }
             with suppress(OtherGeneration):  # it is being created, reset or removed
-                if roster.is_ready:
-                    yield from _measure(view, group, roster, lag)
+                if membership.is_ready:
+                    yield from _measure(view, group, membership, lag)
             found.append(lag)
     return found
 
 
-def _measure(view: View, group: Group, roster: Roster, lag: GroupLag) -> Script[None]:
+def _measure(view: View, group: Group, membership: Membership, lag: GroupLag) -> Script[None]:
     table, positions = group.table.encode(), group.positions
-    noted = yield from positions.notes(roster.generation, [NotesPlace(share) for share in range(positions.count)])
+    noted = yield from positions.pending(
+        membership.generation, [NotesPlace(partition) for partition in range(positions.count)]
+    )
     notes = sorted(noted.notes, key=lambda note: -note.failures)
     failing = [note for note in notes if note.failures]
     wanted = {note.owner: note.wanted for note in notes}
-    cursor, more = earliest_of(view, table, [lot.cursor for lot in roster.lots if lot.shares]), True
+    cursor, more = (
+        earliest_of(view, table, [assignment.cursor for assignment in membership.assignments if assignment.partitions]),
+        True,
+    )
     for _ in range(MOST_PAGES):
         page = yield from changes_page(view, table, cursor)
         for owner, version in page.changed:
@@ -68,7 +73,7 @@ def _measure(view: View, group: Group, roster: Roster, lag: GroupLag) -> Script[
     owners, behind = list(wanted), dict[bytes, Standing]()
     for start in range(0, len(owners), MOST_AT_ONCE):
         some = owners[start : start + MOST_AT_ONCE]
-        standings = yield from positions.read(roster.generation, some)
+        standings = yield from positions.read(membership.generation, some)
         behind |= {owner: one for owner, one in zip(some, standings, strict=True) if one.position < wanted[owner]}
     lag["owners"], lag["versions"] = len(behind), sum(wanted[owner] - one.position for owner, one in behind.items())
     lag["is_exact"], lag["failing"] = not (more or noted.rest), len(failing)
@@ -81,7 +86,7 @@ def _measure(view: View, group: Group, roster: Roster, lag: GroupLag) -> Script[
         names = list(behind)
         sample = dict.fromkeys(names[:_SAMPLE] + names[len(notes) :][:_SAMPLE])
         since_us = yield from _waiting_since_us(view, table, {owner: behind[owner] for owner in sample})
-        lag["lag_s"] = round(max(0.0, view.wall_s() - max(since_us, roster.created_us) / 1e6), 3)
+        lag["lag_s"] = round(max(0.0, view.wall_s() - max(since_us, membership.created_us) / 1e6), 3)
 
 
 def _waiting_since_us(view: View, table: bytes, behind: dict[bytes, Standing]) -> Script[int]:

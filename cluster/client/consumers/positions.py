@@ -1,15 +1,15 @@
-"""What a group has done: the positions and notes of its owners. *Pure* (scripts, see `effects.py`).
+"""What a group has done: the positions and pending entries of its owners. *Pure* (scripts, see `effects.py`).
 
-Each share has an internal timeline with three kinds of items:
+Each partition has an internal timeline with three kinds of items:
 
 | timestamp | id | value |
 |---|---|---|
-| 2 | | `ShareRecord`: the generation of the group to which the other items belong |
+| 2 | | `PartitionRecord`: the generation of the group to which the other items belong |
 | 1 | digest of an owner | its position: the version up to which all its changes are done |
-| 0 | digest of an owner | `Note`: the owner is behind, although the cursor of its share may have passed it |
+| 0 | digest of an owner | `PendingEntry`: the owner is behind, although the cursor may have passed it |
 
 Every write is conditional on the version at which these were read. So any worker may write at any time, also one that
-was replaced, and no position goes back. Only notes have names of owners.
+was replaced, and no position goes back. Only pending entries have names of owners.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import DELETE, PUT, WIPE
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
-from ...timelines.shares import CONSUMERS, SHARES, share_of
+from ...timelines.partitions import CONSUMERS, PARTITIONS, partition_of
 from ..group_calls import Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_pages, write
 from ..transport.single_calls import read_stored
 
 STATE_TABLE: Annotated[bytes, CONSUMERS] = b"_consumers"
-_NOTE, _POSITION, _RECORD = range(3)
+_PENDING, _POSITION, _RECORD = range(3)
 _RECORD_KEY: Annotated[bytes, CONSUMERS] = item_key(_RECORD)
-_NOTES_A_SHARE = 150  # in one page
+_PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
 
 
-class ShareRecord(msgspec.Struct, array_like=True, frozen=True):
+class PartitionRecord(msgspec.Struct, array_like=True, frozen=True):
     """`is_skipping`: the group begins "now", and its positions are still being set to the present versions."""
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -48,7 +48,7 @@ class ShareRecord(msgspec.Struct, array_like=True, frozen=True):
     is_skipping: bool = False
 
 
-class Note(msgspec.Struct, array_like=True, frozen=True):
+class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     """The `owner` has to reach the version `wanted`. It has had `failures` in a row, the last one at `failed_us`."""
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -68,19 +68,19 @@ class Standing(NamedTuple):
 
     position: int
     done_us: int
-    note: Note | None
+    pending: PendingEntry | None
 
 
-class ShareState(NamedTuple):
-    """The `record` of a share, and a `version` of its timeline that is no later than anything read with it."""
+class PartitionState(NamedTuple):
+    """The `record` of a partition, and a `version` of its timeline that is no later than anything read with it."""
 
-    record: ShareRecord | None
+    record: PartitionRecord | None
     version: int
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_record = msgspec.msgpack.Decoder(ShareRecord).decode
-_decode_note = msgspec.msgpack.Decoder(Note).decode
+_decode_record = msgspec.msgpack.Decoder(PartitionRecord).decode
+_decode_pending = msgspec.msgpack.Decoder(PendingEntry).decode
 
 
 class Positions:
@@ -90,28 +90,28 @@ class Positions:
         self._view = view
         self._table = table
         self._buckets = buckets = view.routing.topology.buckets
-        self.count = min(SHARES, buckets)
-        names = [b"%b/%b/%d" % (table, group.encode(), share) for share in range(SHARES)]
+        self.count = min(PARTITIONS, buckets)
+        names = [b"%b/%b/%d" % (table, group.encode(), partition) for partition in range(PARTITIONS)]
         self._timelines = [timeline_key(STATE_TABLE, name, buckets) for name in names]
 
-    def share_of(self, owner: bytes) -> int:
-        """Return the number of an owner's share."""
-        return share_of(timeline_key(self._table, owner, self._buckets))
+    def partition_of(self, owner: bytes) -> int:
+        """Return the number of an owner's partition."""
+        return partition_of(timeline_key(self._table, owner, self._buckets))
 
     # ------------------------------------------------------------ reading
 
     def read(self, generation: str, owners: Sequence[bytes]) -> Script[list[Standing]]:
-        """Return where some owners stand, without their notes. Raises OtherGeneration."""
-        standings, _ = yield from self._read(generation, owners, with_notes=False)
+        """Return where some owners stand, without their pending entries. Raises OtherGeneration."""
+        standings, _ = yield from self._read(generation, owners, with_pending=False)
         return standings
 
     def _read(
-        self, generation: str, owners: Sequence[bytes], *, with_notes: bool
-    ) -> Script[tuple[list[Standing], dict[int, ShareState]]]:
-        shares = list(map(self.share_of, owners))
-        digests, involved = list(map(digest_of, owners)), sorted(set(shares))
-        kinds = (_POSITION, _NOTE) if with_notes else (_POSITION,)
-        asked = shares * len(kinds) + involved
+        self, generation: str, owners: Sequence[bytes], *, with_pending: bool
+    ) -> Script[tuple[list[Standing], dict[int, PartitionState]]]:
+        partitions = list(map(self.partition_of, owners))
+        digests, involved = list(map(digest_of, owners)), sorted(set(partitions))
+        kinds = (_POSITION, _PENDING) if with_pending else (_POSITION,)
+        asked = partitions * len(kinds) + involved
         keys = [item_key(kind, digest) for kind in kinds for digest in digests] + [_RECORD_KEY] * len(involved)
         found = yield from read_stored(self._view, [self._timelines[one] for one in asked], keys, self._timeout_s)
         records = [item and _decode_record(item.value) for item in found.items[-len(involved) :]]
@@ -121,107 +121,119 @@ class Positions:
         if any(record is None or record.generation != generation for record in records):
             raise OtherGeneration
         earliest = dict(versions)
-        notes = found.items[len(owners) :] if with_notes else [None] * len(owners)
+        entries = found.items[len(owners) :] if with_pending else [None] * len(owners)
         standings = [
             Standing(
-                int.from_bytes(at.value) if at else 0, at.written_us if at else 0, note and _decode_note(note.value)
+                int.from_bytes(at.value) if at else 0,
+                at.written_us if at else 0,
+                pending and _decode_pending(pending.value),
             )
-            for at, note in zip(found.items[: len(owners)], notes, strict=False)
+            for at, pending in zip(found.items[: len(owners)], entries, strict=False)
         ]
         return standings, {
-            one: ShareState(record, earliest[one]) for one, record in zip(involved, records, strict=True)
+            one: PartitionState(record, earliest[one]) for one, record in zip(involved, records, strict=True)
         }
 
-    def states(self, shares: Iterable[int]) -> Script[list[ShareState]]:
-        """Return the records of some shares."""
-        timelines = [self._timelines[share] for share in shares]
+    def states(self, partitions: Iterable[int]) -> Script[list[PartitionState]]:
+        """Return the records of some partitions."""
+        timelines = [self._timelines[partition] for partition in partitions]
         found = yield from read_stored(self._view, timelines, [_RECORD_KEY] * len(timelines), self._timeout_s)
         pairs = zip(found.items, found.versions, strict=True)
-        return [ShareState(item and _decode_record(item.value), version) for item, version in pairs]
+        return [PartitionState(item and _decode_record(item.value), version) for item, version in pairs]
 
-    def notes(self, generation: str, places: Sequence[NotesPlace]) -> Script[NotesPage]:
-        """Return the next notes of some shares. Raises OtherGeneration."""
-        page, end = NotesPage([], []), timestamp_floor(_NOTE + 1)
-        places = [place for place in places if place.share < self.count]
+    def pending(self, generation: str, places: Sequence[NotesPlace]) -> Script[NotesPage]:
+        """Return the next pending entries of some partitions. Raises OtherGeneration."""
+        page, end = NotesPage([], []), timestamp_floor(_PENDING + 1)
+        places = [place for place in places if place.partition < self.count]
         if not places:
             return page
-        timelines = [self._timelines[place.share] for place in places]
+        timelines = [self._timelines[place.partition] for place in places]
         queries = ReadQueries(
-            timelines, [min(one.before or end, end) for one in places], [_NOTES_A_SHARE] * len(places)
+            timelines, [min(one.before or end, end) for one in places], [_PENDING_A_PARTITION] * len(places)
         )
         found = yield from read_pages(self._view, queries, self._timeout_s, own=True)
         if found.errors:
             raise found.errors[min(found.errors)]
-        states = yield from self.states([place.share for place in places])
+        states = yield from self.states([place.partition for place in places])
         if any(state.record is None or state.record.generation != generation for state in states):
             raise OtherGeneration
         for place, items, more in zip(places, found.items, found.more, strict=True):
-            page.notes += [self._noted(_decode_note(item.value)) for item in items]
+            page.notes += [self._noted(_decode_pending(item.value)) for item in items]
             if more:
-                page.rest.append(NotesPlace(place.share, item_key(_NOTE, items[-1].id)))
+                page.rest.append(NotesPlace(place.partition, item_key(_PENDING, items[-1].id)))
         return page
 
-    def _noted(self, note: Note) -> Noted:
-        paused_s = abs(self._view.wall_s() - note.failed_us / 1e6)
-        return Noted(note.owner, note.wanted, note.failures, max(0.0, retry_pause_s(note.failures) - paused_s))
+    def _noted(self, pending: PendingEntry) -> Noted:
+        paused_s = abs(self._view.wall_s() - pending.failed_us / 1e6)
+        return Noted(
+            pending.owner, pending.wanted, pending.failures, max(0.0, retry_pause_s(pending.failures) - paused_s)
+        )
 
     # ------------------------------------------------------------ writing
 
     def save(self, generation: str, progress: Sequence[Progress], *, is_skip: bool = False) -> Script[None]:
-        """Raise positions, and write or remove notes. Raises OtherGeneration.
+        """Raise positions, and write or remove pending entries. Raises OtherGeneration.
 
-        `is_skip`: it has no effect on a share that has ended its skipping, where workers may have begun.
+        `is_skip`: it has no effect on a partition that has ended its skipping, where workers may have begun.
         """
         conflicts = 0
         while progress:
             owners = list(dict.fromkeys(one.owner for one in progress))
-            found, states = yield from self._read(generation, owners, with_notes=not is_skip)
+            found, states = yield from self._read(generation, owners, with_pending=not is_skip)
             before = dict(zip(owners, found, strict=True))
             after = dict(before)
             for one in progress:
                 after[one.owner] = self._advanced(after[one.owner], one)
             mutations: dict[int, list[_Mutation]] = {}
             for owner in owners:
-                record = states[share := self.share_of(owner)].record
+                record = states[partition := self.partition_of(owner)].record
                 if after[owner] != before[owner] and (not is_skip or (record and record.is_skipping)):
-                    mutations.setdefault(share, []).extend(_mutations(owner, before[owner], after[owner]))
-            failed = yield from self._write({share: (states[share], its) for share, its in mutations.items()})
-            progress = [one for one in progress if self.share_of(one.owner) in failed] if failed else []
+                    mutations.setdefault(partition, []).extend(_mutations(owner, before[owner], after[owner]))
+            failed = yield from self._write(
+                {partition: (states[partition], its) for partition, its in mutations.items()}
+            )
+            progress = [one for one in progress if self.partition_of(one.owner) in failed] if failed else []
             if progress and (conflicts := conflicts + 1) > 1:
                 yield Sleep(self._view.back_off_s(conflicts))
 
     def _advanced(self, standing: Standing, progress: Progress) -> Standing:
-        position, note = max(standing.position, progress.done), standing.note
-        wanted = max(progress.wanted, note.wanted if note else 0)
+        position, pending = max(standing.position, progress.done), standing.pending
+        wanted = max(progress.wanted, pending.wanted if pending else 0)
         if wanted <= position:
-            return standing._replace(position=position, note=None)
-        if note is None or progress.failures > note.failures or position > standing.position:
-            note = Note(progress.owner, wanted, progress.failures, int(self._view.wall_s() * 1e6))
-        return standing._replace(position=position, note=msgspec.structs.replace(note, wanted=wanted))
+            return standing._replace(position=position, pending=None)
+        if pending is None or progress.failures > pending.failures or position > standing.position:
+            pending = PendingEntry(progress.owner, wanted, progress.failures, int(self._view.wall_s() * 1e6))
+        return standing._replace(position=position, pending=msgspec.structs.replace(pending, wanted=wanted))
 
-    def replace(self, states: dict[int, ShareState], record: ShareRecord | None) -> Script[bool]:
-        """Give shares another record, or none. Return False if one has changed since its state was read.
+    def replace(self, states: dict[int, PartitionState], record: PartitionRecord | None) -> Script[bool]:
+        """Give partitions another record, or none. Return False if one has changed since its state was read.
 
-        Positions and notes stay only if the generation does.
+        Positions and pending entries stay only if the generation does.
         """
-        writes: dict[int, tuple[ShareState, list[_Mutation]]] = {}
-        for share, state in states.items():
+        writes: dict[int, tuple[PartitionState, list[_Mutation]]] = {}
+        for partition, state in states.items():
             stays = record is not None and state.record is not None and state.record.generation == record.generation
             wipe: list[_Mutation] = [] if stays else [(WIPE, b"", b"")]
-            writes[share] = state, wipe if record is None else [*wipe, (PUT, _RECORD_KEY, _encode(record))]
+            writes[partition] = state, wipe if record is None else [*wipe, (PUT, _RECORD_KEY, _encode(record))]
         return not (yield from self._write(writes))
 
-    def _write(self, writes: dict[int, tuple[ShareState, list[_Mutation]]]) -> Script[set[int]]:
-        """Apply the mutations of each share, unless it has changed. Return the shares that have."""
+    def _write(self, writes: dict[int, tuple[PartitionState, list[_Mutation]]]) -> Script[set[int]]:
+        """Apply the mutations of each partition, unless it has changed. Return the partitions that have."""
         requests = []
-        for share, (state, mutations) in writes.items():
+        for partition, (state, mutations) in writes.items():
             kinds, keys, values = zip(*mutations, strict=True)
-            requests.append(WriteRequest(self._timelines[share], bytes(kinds), list(keys), list(values), state.version))
+            requests.append(
+                WriteRequest(self._timelines[partition], bytes(kinds), list(keys), list(values), state.version)
+            )
         outcomes = (yield from write(self._view, requests, self._timeout_s)) if requests else []
         for outcome in outcomes:
             if isinstance(outcome, TimeTierError) and not isinstance(outcome, VersionConflict):
                 raise outcome
-        return {share for share, outcome in zip(writes, outcomes, strict=True) if isinstance(outcome, VersionConflict)}
+        return {
+            partition
+            for partition, outcome in zip(writes, outcomes, strict=True)
+            if isinstance(outcome, VersionConflict)
+        }
 
     @property
     def _timeout_s(self) -> float:
@@ -232,7 +244,7 @@ def _mutations(owner: bytes, before: Standing, after: Standing) -> list[_Mutatio
     digest, mutations = digest_of(owner), []
     if after.position != before.position:
         mutations.append((PUT, item_key(_POSITION, digest), after.position.to_bytes(8)))
-    if after.note != before.note:
-        key = item_key(_NOTE, digest)
-        mutations.append((DELETE, key, b"") if after.note is None else (PUT, key, _encode(after.note)))
+    if after.pending != before.pending:
+        key = item_key(_PENDING, digest)
+        mutations.append((DELETE, key, b"") if after.pending is None else (PUT, key, _encode(after.pending)))
     return mutations

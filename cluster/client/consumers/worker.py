@@ -1,8 +1,8 @@
 """One worker of a group, on its store's event loop: it keeps a lease, hands out work, and saves what is done.
 
 All times are shares of `takeover_s`. A worker renews its lease six times in it, and another one that sees no renewal
-for half of it takes its shares. A worker whose application does not come back for more work gives its shares to those
-that wait, and keeps only the owners that it has in hand.
+for half of it takes its partitions. A worker whose application does not come back for more work gives its partitions to
+those that wait, and keeps only the owners that it has in flight.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...errors import InvalidRequest, Rejected, TimeTierError, VersionConflict
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, Heartbeat, Lease, Portion, Progress, Renewal, Start, digest_of
+from ..group_calls import MOST_AT_ONCE, Batch, Heartbeat, Lease, Progress, Renewal, Start, digest_of
 from ..store_interface import TableStore
 from .behind import OwnersBehind
 
@@ -46,21 +46,21 @@ class Options(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Turn:
-    """A portion that was handed out, after the owner has had `failures` in a row."""
+class Delivery:
+    """A batch that was handed out, after the owner has had `failures` in a row."""
 
-    portion: Portion
+    batch: Batch
     generation: str
     failures: int
 
 
 @dataclass(slots=True)
 class _Unsaved:
-    """`progress` that waits for its write. `turn`: the one that it ends, if any."""
+    """`progress` that waits for its write. `delivery`: the one that it ends, if any."""
 
     generation: str
     progress: Progress
-    turn: Turn | None
+    delivery: Delivery | None
 
 
 class Worker:
@@ -88,8 +88,8 @@ class Worker:
         self._is_due = False  # whether the lease is to be renewed at once
         self._seen: dict[Heartbeat, float] = {}  # when the last beats of others were first seen
         # The application
-        self._in_hand: dict[bytes, Turn] = {}  # until its end is saved
-        self._open: dict[Turn, None] = {}  # those that the application has not ended
+        self._in_flight: dict[bytes, Delivery] = {}  # until its end is saved
+        self._open: dict[Delivery, None] = {}  # those that the application has not ended
         self._takers = 0
         self._taken_at = self.loop.time()
         self._said_busy = False
@@ -110,12 +110,12 @@ class Worker:
         self.spawn(self._listen())
         self._note_taken()
 
-    async def take(self) -> Turn | None:
+    async def take(self) -> Delivery | None:
         """Return the next work, None once closed. Raises TimeoutError, and the error that has ended the worker."""
         await asyncio.sleep(0)  # an application that never waits must not keep the lease from being renewed
         if self.options.concurrency == 1:
-            for turn in list(self._open):
-                self.end(turn, is_done=False)
+            for delivery in list(self._open):
+                self.end(delivery, is_done=False)
         self._takers += 1
         try:
             if self._said_busy:
@@ -130,24 +130,24 @@ class Worker:
             self._note_taken()
         if self.is_closed:
             return None
-        portion, failures = self._behind.take()
-        self._in_hand[portion.owner] = turn = Turn(portion, self._lease.generation, failures)
-        self._open[turn] = None
-        return turn
+        batch, failures = self._behind.take()
+        self._in_flight[batch.owner] = delivery = Delivery(batch, self._lease.generation, failures)
+        self._open[delivery] = None
+        return delivery
 
     def _can_hand_out(self) -> bool:
         has_room = len(self._open) < self.options.concurrency and len(self._unsaved) < MOST_UNSAVED
         return self._error is None and has_room and self._behind.has_ready and self.loop.time() < self._valid_until
 
-    def end(self, turn: Turn, *, is_done: bool) -> None:
+    def end(self, delivery: Delivery, *, is_done: bool) -> None:
         """Begin to save that work is done, or has failed. Work that was given up can still be done."""
-        portion, is_open = turn.portion, turn in self._open
-        self._open.pop(turn, None)
+        batch, is_open = delivery.batch, delivery in self._open
+        self._open.pop(delivery, None)
         if is_done:
-            self._submit(turn.generation, Progress(portion.owner, done=portion.version), turn if is_open else None)
+            self._submit(delivery.generation, Progress(batch.owner, done=batch.version), delivery if is_open else None)
         elif is_open:
-            progress = Progress(portion.owner, wanted=portion.version, failures=turn.failures + 1)
-            self._submit(turn.generation, progress, turn)
+            progress = Progress(batch.owner, wanted=batch.version, failures=delivery.failures + 1)
+            self._submit(delivery.generation, progress, delivery)
         if self._said_busy and self._takers:
             self._hurry()
         self.notify()
@@ -169,8 +169,8 @@ class Worker:
         return self._closing
 
     async def _leave(self) -> None:
-        for turn in list(self._open):
-            self.end(turn, is_done=False)
+        for delivery in list(self._open):
+            self.end(delivery, is_done=False)
         await self._stop_tasks()
         with suppress(Exception):
             async with asyncio.timeout(LEAVE_S):
@@ -196,11 +196,11 @@ class Worker:
             with suppress(TimeoutError):
                 async with asyncio.timeout(shortest_s * RENEWALS):
                     await self.until(lambda: self._is_due)
-            await self.persistently(self._renew)
+            await self.retry(self._renew)
             self._is_due |= not self._lease.is_ready
 
     async def _renew(self) -> None:
-        """Store a checkpoint, and adopt the shares that the roster has for this worker now."""
+        """Store a checkpoint, and adopt the partitions that the membership has for this worker now."""
         self._valid_until, self._is_due = -math.inf, False
         lease, options, (notes, cursor) = self._lease, self.options, self._behind.checkpoint()
         for note in notes:
@@ -210,7 +210,7 @@ class Worker:
         self._said_busy = self._is_busy()
         dead = [other for other, since in seen.items() if began - since >= other.takeover_s * SILENCE]
         renewal = Renewal(self._name, lease.generation, lease.claim, options.start, options.takeover_s, cursor)
-        renewal.in_hand = [owner for owner, turn in self._in_hand.items() if turn.portion.is_work]
+        renewal.in_flight = [owner for owner, delivery in self._in_flight.items() if delivery.batch.is_work]
         renewal.dead, renewal.is_busy, renewal.leaves = dead, self._said_busy, self.is_closed
         found = await self.calls.renew(renewal)
         if self.is_closed:
@@ -227,16 +227,16 @@ class Worker:
             self._behind.close()
             self._behind = OwnersBehind(self, lease)
         self._behind.unpark()
-        self._is_due |= any(owner not in self._in_hand for owner in lease.away)
+        self._is_due |= any(owner not in self._in_flight for owner in lease.away)
 
     async def _listen(self) -> None:
-        """Renew the lease as soon as other workers have changed the roster."""
+        """Renew the lease as soon as other workers have changed the membership."""
         while True:
-            heard = self._lease.bell
-            if await self.persistently(partial(self.calls.await_bell, heard, LONGEST_WAIT_S)) == heard:
+            heard = self._lease.rebalance
+            if await self.retry(partial(self.calls.await_rebalance, heard, LONGEST_WAIT_S)) == heard:
                 continue
             lease = self._lease
-            if lease.bell == heard:
+            if lease.rebalance == heard:
                 self._hurry()
                 await self.until(partial(self._has_other_lease_than, lease))
 
@@ -264,8 +264,8 @@ class Worker:
 
     # ------------------------------------------------------------ saving
 
-    def _submit(self, generation: str, progress: Progress, turn: Turn | None) -> None:
-        self._unsaved.append(_Unsaved(generation, progress, turn))
+    def _submit(self, generation: str, progress: Progress, delivery: Delivery | None) -> None:
+        self._unsaved.append(_Unsaved(generation, progress, delivery))
         self._submitted += 1
         if self._saving is None and self._error is None:
             self._saving = self.spawn(self._save())
@@ -280,32 +280,32 @@ class Worker:
             count = next((at for at, one in enumerate(self._unsaved) if one.generation != generation), MOST_AT_ONCE)
             batch = self._unsaved[: min(count, MOST_AT_ONCE)]
             with suppress(VersionConflict):  # the group was reset, so nothing of it counts
-                await self.persistently(partial(self.calls.save, generation, [one.progress for one in batch]))
+                await self.retry(partial(self.calls.save, generation, [one.progress for one in batch]))
             del self._unsaved[: len(batch)]
             self._saved += len(batch)
             for one in batch:
-                if one.turn is not None:
-                    self._release(one.turn, one.progress)
+                if one.delivery is not None:
+                    self._release(one.delivery, one.progress)
             self.notify()
         self._saving = None
 
-    def _release(self, turn: Turn, progress: Progress) -> None:
-        """Let an owner have its next turn, here or with the worker that has its share now."""
-        del self._in_hand[progress.owner]
+    def _release(self, delivery: Delivery, progress: Progress) -> None:
+        """Let an owner have its next turn, here or with the worker that has its partition now."""
+        del self._in_flight[progress.owner]
         if self.is_closed:
             return
-        self._behind.ended(progress if turn.generation == self._lease.generation else Progress(progress.owner))
+        self._behind.ended(progress if delivery.generation == self._lease.generation else Progress(progress.owner))
         if progress.owner in self._lease.away:
             self._hurry()
 
     # ------------------------------------------------------------ `Host`
 
-    def is_in_hand(self, owner: bytes) -> bool:
-        return owner in self._in_hand or bool(self._held and digest_of(owner) in self._held)
+    def is_in_flight(self, owner: bytes) -> bool:
+        return owner in self._in_flight or bool(self._held and digest_of(owner) in self._held)
 
-    def pass_over(self, portion: Portion) -> None:
-        self._in_hand[portion.owner] = turn = Turn(portion, self._lease.generation, 0)
-        self._submit(turn.generation, Progress(portion.owner, done=portion.version), turn)
+    def skip(self, batch: Batch) -> None:
+        self._in_flight[batch.owner] = delivery = Delivery(batch, self._lease.generation, 0)
+        self._submit(delivery.generation, Progress(batch.owner, done=batch.version), delivery)
 
     def notify(self) -> None:
         if not self._is_notified and self._waiters:
@@ -328,7 +328,7 @@ class Worker:
             finally:
                 self._waiters.remove(waiter)
 
-    async def persistently(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         backoff, warn_at = Backoff(0.05, 2.0, random=self.random), self.loop.time() + _WARN_AFTER_S
         while True:
             try:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ...client.catalog.table_changes import ChangedOwner, ChangesPage
-from ...client.group_calls import Lease, NotesPage, NotesPlace, Portion, Progress, Renewal, Wanted
+from ...client.group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
 from ..schema import consumers, types
 from ..schema.names import joined
 
@@ -22,23 +22,23 @@ class RemoteGroup:
         lease: Lease = await self._call("POST", f"{self._path}/lease", Lease, renewal)
         return lease
 
-    async def await_bell(self, bell: int, wait_s: float) -> int:
-        path = f"{self._path}/bell?bell={bell}&wait_s={wait_s:.3f}"
+    async def await_rebalance(self, rebalance: int, wait_s: float) -> int:
+        path = f"{self._path}/bell?bell={rebalance}&wait_s={wait_s:.3f}"
         return int((await self._call("GET", path, consumers.Bell, waits_s=wait_s)).bell)
 
-    async def changes(self, shares: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
-        body = consumers.ShareChangesBody(shares, cursor, wait_s)
+    async def changes(self, partitions: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
+        body = consumers.ShareChangesBody(partitions, cursor, wait_s)
         return changes_page_of(
             await self._call("POST", f"{self._path}/changes", types.ChangesPage, body, waits_s=wait_s)
         )
 
-    async def notes(self, generation: str, places: list[NotesPlace]) -> NotesPage:
+    async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         page: NotesPage = await self._call(
             "POST", f"{self._path}/notes", NotesPage, consumers.NotesBody(generation, places)
         )
         return page
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Portion]:
+    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
         found = await self._call(
             "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody(generation, owners)
         )

@@ -11,11 +11,11 @@ from msgspec import UNSET
 
 from ...client.catalog.table_changes import ChangesPage
 from ...client.change_waits import first_with_news
-from ...client.consumers.portions import PORTION_BYTES
+from ...client.consumers.batches import BATCH_BYTES
 from ...client.group_calls import GroupCalls, Lease, NotesPage
 from ...client.large.whole_values import memory_from
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
-from ...timelines.shares import ALL_SHARES, set_of
+from ...timelines.partitions import ALL_PARTITIONS, set_of
 from ..schema import consumers, types
 from ..schema.names import split
 from .counted_reads import ITEM_BYTES, scan_slot
@@ -32,18 +32,18 @@ async def list_changes(request: Request) -> types.ChangesPage:
     """
     _require_all_owners(request)
     query = request.query
-    return await _changes(request, ALL_SHARES, None if query.cursor is UNSET else query.cursor, query.wait_s)
+    return await _changes(request, ALL_PARTITIONS, None if query.cursor is UNSET else query.cursor, query.wait_s)
 
 
-async def _changes(request: Request, shares: int, cursor: str | None, wait_s: float) -> types.ChangesPage:
+async def _changes(request: Request, partitions: int, cursor: str | None, wait_s: float) -> types.ChangesPage:
     store, table = request.store, request.table_name.encode()
 
     async def read(cursor: str | None) -> ChangesPage:
         async with scan_slot(request.call, _PAGE_BYTES):
-            return await store.list_changes(table, cursor, 0.0, shares)
+            return await store.list_changes(table, cursor, 0.0, partitions)
 
     async def wait(cursor: str, wait_s: float) -> None:
-        await request.call.park(partial(store.await_changes, table, shares, cursor, wait_s))
+        await request.call.park(partial(store.await_changes, table, partitions, cursor, wait_s))
         await request.token_cache.revalidate(request.rights)
 
     page = await first_with_news(read, wait, cursor, wait_s)
@@ -64,7 +64,7 @@ async def renew_lease(request: Request) -> Lease:
 
 async def await_bell(request: Request) -> consumers.Bell:
     """Wait until the workers of a group or their shares have changed."""
-    waiting = partial(_calls(request).await_bell, request.query.bell, request.query.wait_s)
+    waiting = partial(_calls(request).await_rebalance, request.query.bell, request.query.wait_s)
     return consumers.Bell(await request.call.park(waiting))
 
 
@@ -78,13 +78,13 @@ async def list_notes(request: Request) -> NotesPage:
     """List the owners of some shares that are behind, although the cursor of their lease may have passed them."""
     calls = _calls(request)
     async with scan_slot(request.call, _PAGE_BYTES):
-        return await calls.notes(request.body.generation, request.body.places)
+        return await calls.pending(request.body.generation, request.body.places)
 
 
 async def read_work(request: Request) -> consumers.Portions:
     """Read the next changes of some owners, after the positions of the group."""
     calls, call = _calls(request), request.call
-    async with scan_slot(call, 3 * PORTION_BYTES):
+    async with scan_slot(call, 3 * BATCH_BYTES):
         with memory_from(call.reserve_large_json):
             portions = await calls.read(request.body.generation, request.body.owners)
         sizes = [len(change.value) for portion in portions for change in portion.changes]

@@ -14,7 +14,7 @@ from ...errors import Forbidden, InvalidRequest
 from ...gates import Gate
 from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
-from ...timelines.shares import CONSUMERS
+from ...timelines.partitions import CONSUMERS
 
 Verb = Literal["read", "write", "append", "delete", "list", "issue"] | Annotated[Literal["consume"], CONSUMERS]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"

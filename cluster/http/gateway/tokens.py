@@ -24,7 +24,7 @@ from ...client.types import Item, Page, to_pages
 from ...errors import ConfigError, InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
-from ...timelines.shares import CONSUMERS
+from ...timelines.partitions import CONSUMERS
 from .revocations import Revocations
 from .rights import ALL_TABLES, ROTATION, Rights, check_subject
 from .subject_rates import SubjectRates

@@ -11,13 +11,13 @@ from msgspec import UNSET, Meta, Struct, field
 
 from ...client import group_calls as calls
 from ...client.changes import Change
-from ...timelines.shares import SHARES
+from ...timelines.partitions import PARTITIONS
 from . import events
 from .names import joined, split
 from .results import value_fields
 from .types import Strict, Timestamp, WaitSeconds
 
-_Shares = Meta(min_length=1, max_length=SHARES)
+_Partitions = Meta(min_length=1, max_length=PARTITIONS)
 
 
 class BellQuery(Strict):
@@ -34,7 +34,7 @@ class Bell(Struct):
 class ShareChangesBody(Strict):
     """The `shares` and the `cursor` of a lease, or the cursor of the previous page."""
 
-    shares: Annotated[list[calls.Share], _Shares]
+    shares: Annotated[list[calls.Partition], _Partitions]
     cursor: str | None = None
     wait_s: WaitSeconds = 0.0
 
@@ -43,7 +43,7 @@ class NotesBody(Strict):
     """The `generation` of a lease, and a place for each of its shares."""
 
     generation: calls.Name
-    places: Annotated[list[calls.NotesPlace], _Shares]
+    places: Annotated[list[calls.NotesPlace], _Partitions]
 
 
 class WorkBody(Strict):
@@ -107,7 +107,7 @@ class Saved(Struct):
     """All is saved."""
 
 
-def portion_as_json(portion: calls.Portion) -> Portion:
+def portion_as_json(portion: calls.Batch) -> Portion:
     """Convert a portion, for a `large_json.Document`. Its changes don't repeat the owner."""
     return Portion(*portion[:3], list(map(_change_as_json, portion.changes)), *portion[4:])
 
@@ -121,11 +121,11 @@ def _change_as_json(change: Change) -> events.Change:
     return found
 
 
-def portion_of(found: Portion) -> calls.Portion:
+def portion_of(found: Portion) -> calls.Batch:
     """Invert `portion_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
     flags = found.missed_deletions, found.is_long, found.problem
-    return calls.Portion(found.owner, found.position, found.version, changes, *flags)
+    return calls.Batch(found.owner, found.position, found.version, changes, *flags)
 
 
 def change_of(owner: str | bytes, one: events.Change) -> Change:

@@ -6,7 +6,7 @@ import numpy as np
 
 from ...keys import bucket_of
 from ...messages import NO_BALLOT, AskOwners, AskTableChanges, TableChanges
-from ...timelines.shares import ALL_SHARES, SHARES, numbers_in
+from ...timelines.partitions import ALL_PARTITIONS, PARTITIONS, numbers_in
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.sink_bounds import table_prefix
@@ -18,14 +18,14 @@ def changes_of_table(
     core: Core, links: LinkIndex, message: AskTableChanges, placed: int
 ) -> Slices[tuple[TableChanges, int]]:
     """Return the answer, and the engine batch that must be durable first. `placed`: the placement version."""
-    if message.shares:
+    if message.partitions:
         core.journal.keep_for_clients()
-    is_whole, shares = core.journal.reaches(message.since), message.shares or ALL_SHARES
+    is_whole, partitions = core.journal.reaches(message.since), message.partitions or ALL_PARTITIONS
     answer = TableChanges(core.journal.end(), False, is_whole, [], None, placed, core.incarnations())
     if not is_whole:
         return answer, 0
     head, after = table_prefix(b"", message.table), 0
-    names, answer.reached, answer.more = core.journal.read(message.since, head, message.limit, shares)
+    names, answer.reached, answer.more = core.journal.read(message.since, head, message.limit, partitions)
     for count, key in enumerate(names, 1):
         if bucket_of(key) in core.owned:
             core.set_subject(key)
@@ -37,8 +37,8 @@ def changes_of_table(
             yield
     if message.scan:
         wanted = core.owned.mask
-        if shares != ALL_SHARES:
-            wanted = wanted & np.isin(np.arange(len(wanted)) % SHARES, numbers_in(shares))
+        if partitions != ALL_PARTITIONS:
+            wanted = wanted & np.isin(np.arange(len(wanted)) % PARTITIONS, numbers_in(partitions))
         buckets = np.packbits(wanted[bucket_of(message.scan) :], bitorder="little").tobytes()
         query = AskOwners(message.table, b"", message.scan, buckets, message.limit, is_brief=True)
         answer.listed, listed_after = yield from OwnerLists(core, links).slices(query)

@@ -38,7 +38,7 @@ import msgspec
 from ...errors import InvalidRequest
 from ...keys import bucket_of
 from ...messages import AskChanged, ChangedList, Position, pack_i64
-from ...timelines.shares import ALL_SHARES, CONSUMERS, has_timeline
+from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS, has_timeline
 from .replica_state import ReplicaState
 from .row_kinds import FACT, JOURNAL, end_of
 
@@ -190,7 +190,7 @@ class Journal:
             self._engine.put(READ_KEY, now_us.to_bytes(8, signed=True))
 
     def read(
-        self, since: Position, head: bytes, limit: int, shares: int = ALL_SHARES
+        self, since: Position, head: bytes, limit: int, partitions: int = ALL_PARTITIONS
     ) -> tuple[list[bytes], Position, bool]:
         """Return about `limit` keys with `head` after their bucket, how far that is, and whether rows follow."""
         end = self.end()
@@ -199,7 +199,9 @@ class Journal:
         for count, (key, row) in enumerate(self._engine.scan(_after(since[1:]), end_of(JOURNAL)), 1):
             if head in row:
                 found = [name for name in _names_decoder.decode(row) if name.startswith(head, 4)]
-                names.update((name, None) for name in found if shares == ALL_SHARES or has_timeline(shares, name))
+                names.update(
+                    (name, None) for name in found if partitions == ALL_PARTITIONS or has_timeline(partitions, name)
+                )
             read += len(row)
             if len(names) >= limit or count == ROWS_PER_READ or read >= BYTES_AT_ONCE:
                 return list(names), self._position(_place(key)), _place(key) < self._last

@@ -14,7 +14,7 @@ from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, In
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
 from timetier.cluster.sink.run_record import run_timeline
-from timetier.cluster.timelines.shares import SHARES
+from timetier.cluster.timelines.partitions import PARTITIONS
 
 from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries
@@ -23,7 +23,7 @@ from ..trace import show_timeline
 from .large_values import RESET_TIMELINE, TIMELINE
 from .truth import Truth
 
-_OF_A_GROUP = ["groups", *(f"{TABLE}/g/{name}" for name in ("roster", "bell", *range(SHARES)))]
+_OF_A_GROUP = ["groups", *(f"{TABLE}/g/{name}" for name in ("roster", "bell", *range(PARTITIONS)))]
 EFFECTS = timeline_key(b"_effects", b"all", BUCKETS)
 OF_CONSUMERS = [EFFECTS, *(timeline_key(STATE_TABLE, name.encode(), BUCKETS) for name in _OF_A_GROUP)]
 

@@ -19,12 +19,12 @@ BUGS = [
         "the cursor passes owners without notes",
         "an owner that is behind has a note before the cursor passes it",
         Edit("OwnersBehind.checkpoint", "return notes,", "return [],"),
-        Edit("Worker.end", "wanted=portion.version", "wanted=0"),
+        Edit("Worker.end", "wanted=batch.version", "wanted=0"),
         schedule="test_the_cursor_passes_an_owner_only_with_its_note",
     ),
     _bug(
         "a new worker ignores notes",
-        "a worker begins with the notes of its shares",
+        "a worker begins with the notes of its partitions",
         Edit("OwnersBehind._follow", "for note in found.notes:", "for note in found.notes[:0]:"),
     ),
     _bug(
@@ -33,10 +33,10 @@ BUGS = [
         Edit("Positions._advanced", "if wanted <= position:", "if wanted <= position or progress.done:"),
     ),
     _bug(
-        "taken shares get the taker's cursor",
-        "a lot's cursor is the earliest of those of its shares",
-        Edit("Roster._resize", "earliest([own.cursor, free.cursor])", "own.cursor"),
-        schedule="test_a_worker_that_takes_shares_goes_back_to_their_cursor",
+        "taken partitions get the taker's cursor",
+        "an assignment's cursor is the earliest of those of its partitions",
+        Edit("Membership._resize", "earliest([own.cursor, free.cursor])", "own.cursor"),
+        schedule="test_a_worker_that_takes_partitions_goes_back_to_their_cursor",
     ),
     _bug(
         "failed work counts as done",

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 from timetier.cluster.client import change_waits, group_calls
 from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.client.consumers import backlogs, behind, portions, positions, worker
+from timetier.cluster.client.consumers import backlogs, batches, behind, positions, worker
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.replica.queries import later_changes
-from timetier.cluster.timelines.shares import share_of
+from timetier.cluster.timelines.partitions import partition_of
 
 from ..checks.truth import History
 from ..checks.version_cache import EFFECTS, OF_CONSUMERS
@@ -41,14 +41,14 @@ def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
     patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
     patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
-    patch.setattr(portions, "_SHORT_ITEMS", 2)
+    patch.setattr(batches, "_SHORT_ITEMS", 2)
     patch.setattr(behind, "OWNERS_A_READ", 2)
     patch.setattr(behind, "BACKLOGS_AT_ONCE", 1)
     patch.setattr(behind, "_LONGEST_PROBLEM_S", 1.0)
     patch.setattr(backlogs, "PAGE_ITEMS", 2)
     patch.setattr(backlogs, "KEYS_IN_MEMORY", 2)
-    for module in (portions, backlogs):
-        patch.setattr(module, "PORTION_CHANGES", 2)
+    for module in (batches, backlogs):
+        patch.setattr(module, "BATCH_CHANGES", 2)
     for module in (change_waits, behind, worker):
         patch.setattr(module, "LONGEST_WAIT_S", 2.0)
 
@@ -132,8 +132,8 @@ class SimConsumers:
         return self._world.checks.truth.of(_timeline(owner))
 
     def _stored_positions(self, owner: str) -> list[int]:
-        """Return the position of an owner at each version of its share's timeline."""
-        name = f"{TABLE}/g/{share_of(_timeline(owner))}".encode()
+        """Return the position of an owner at each version of its partition's timeline."""
+        name = f"{TABLE}/g/{partition_of(_timeline(owner))}".encode()
         states = self._world.checks.truth.of(timeline_key(positions.STATE_TABLE, name, BUCKETS)).states
         key = item_key(1, group_calls.digest_of(owner.encode()))
         return [int.from_bytes(state[key].value) if key in state else 0 for state in states]
@@ -171,15 +171,15 @@ class SimConsumers:
         if not self._is_calm and random.random() < 0.15:
             work.retry()
             return
-        owner, version, wait = work.owner, work._turn.portion.version, random.random() < 0.7
+        owner, version, wait = work.owner, work._delivery.batch.version, random.random() < 0.7
         self._done[owner] = max(self._done[owner], version)
         await work.done(wait=wait)
         if wait:
             self._saved[owner] = max(self._saved[owner], version)
 
     def _check(self, name: str, work: Any, saved_at_start: Counter[str]) -> None:
-        world, owner, portion = self._world, work.owner, work._turn.portion
-        history, position, version = self._history(owner), portion.position, portion.version
+        world, owner, batch = self._world, work.owner, work._delivery.batch
+        history, position, version = self._history(owner), batch.position, batch.version
         what = f"{name}: {owner} from {position} to {version}{', with a gap' * work.missed_deletions}"
         world.trace.note(name, f"gets {what}")
         self.changes += len(work.changes)

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from timetier.cluster.client.consumers.behind import OwnersBehind, _Page
-from timetier.cluster.client.consumers.roster import Lot, Roster
+from timetier.cluster.client.consumers.membership import Assignment, Membership
 from timetier.cluster.client.group_calls import Lease, Progress
 
 
@@ -16,7 +16,7 @@ def test_the_cursor_passes_an_owner_only_with_its_note():
     assert behind.checkpoint() == ([Progress(b"ann", wanted=5)], "after")
 
 
-def test_a_worker_that_takes_shares_goes_back_to_their_cursor():
-    own = Lot(0b01, "9", "worker")
-    Roster("g", "now", 0, [own, Lot(0b10, "3")])._resize(own, 2, lambda cursors: min(map(str, cursors)))
-    assert (own.shares, own.cursor) == (0b11, "3")
+def test_a_worker_that_takes_partitions_goes_back_to_their_cursor():
+    own = Assignment(0b01, "9", "worker")
+    Membership("g", "now", 0, [own, Assignment(0b10, "3")])._resize(own, 2, lambda cursors: min(map(str, cursors)))
+    assert (own.partitions, own.cursor) == (0b11, "3")

@@ -31,18 +31,18 @@ from ...messages import (
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
 from ...timelines.heads import length_of
-from ...timelines.shares import CONSUMERS
+from ...timelines.partitions import CONSUMERS
 from ..catalog.drop_links import read_links
 from ..catalog.timeline_listing import patient_call
 from ..changes import Change
-from ..group_calls import Portion
+from ..group_calls import Batch
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_pages
 from ..transport.single_calls import read_stored
 from ..types import Item
 from ..watch import changes_of
 
-PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
+BATCH_CHANGES, BATCH_BYTES = 1_000, 8 << 20  # a batch ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
 _PAGES_AT_ONCE = 25
 _NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
@@ -58,36 +58,36 @@ class Place(NamedTuple):
     def owner(self) -> bytes:
         return split_timeline(self.timeline)[2]
 
-    def failed(self, problem: str) -> Portion:
-        return Portion(self.owner, self.position, self.position, [], problem=problem)
+    def failed(self, problem: str) -> Batch:
+        return Batch(self.owner, self.position, self.position, [], problem=problem)
 
 
-def read_portions(view: View, places: Sequence[Place]) -> Script[list[Portion]]:
-    """Return the next portions of as many of these owners as fit, and of one at least. All must be behind.
+def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
+    """Return the next batches of as many of these owners as fit, and of one at least. All must be behind.
 
     Large values are heads. Raises the errors of reads that concern all owners.
     """
     found, problems = yield from read_entries(view, places)
     logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.entries]
     horizons = yield from _horizons(view, [one for _, one in logged])
-    portions = [_from_log(place, one, horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP)) for place, one in logged]
+    batches = [_from_log(place, one, horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP)) for place, one in logged]
     beyond = [place for place in places if (one := found.get(place.timeline)) and not one.entries]
-    size = sum(map(bytes_of, portions))
-    while beyond and size < PORTION_BYTES:
+    size = sum(map(bytes_of, batches))
+    while beyond and size < BATCH_BYTES:
         some = yield from _from_items(view, beyond[:_PAGES_AT_ONCE])
         size += sum(map(bytes_of, some))
-        portions += some
+        batches += some
         del beyond[:_PAGES_AT_ONCE]
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
         yield from read_pages(view, queries, view.settings.timeout_s, own=True)
-    return portions + [place.failed(problems[place.timeline]) for place in places if place.timeline in problems]
+    return batches + [place.failed(problems[place.timeline]) for place in places if place.timeline in problems]
 
 
-def bytes_of(portion: Portion) -> int:
-    """Return the size of the whole values of a portion."""
-    return sum([length_of(change.value) for change in portion.changes])
+def bytes_of(batch: Batch) -> int:
+    """Return the size of the whole values of a batch."""
+    return sum([length_of(change.value) for change in batch.changes])
 
 
 def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
@@ -146,30 +146,30 @@ def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, 
     return {bucket: int.from_bytes(item.value, "little", signed=True) for bucket, item in pairs if item is not None}
 
 
-def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Portion:
+def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
     owner, version, size = place.owner, place.position, 0
     changes: list[Change] = []
     for entry in found.entries:
         changes += changes_of(owner, entry, horizon)
         version, size = entry.version, size + sum(map(length_of, entry.values))
-        if len(changes) >= PORTION_CHANGES or size >= PORTION_BYTES:
+        if len(changes) >= BATCH_CHANGES or size >= BATCH_BYTES:
             break
-    return Portion(owner, place.position, version, changes)
+    return Batch(owner, place.position, version, changes)
 
 
-def _from_items(view: View, places: Sequence[Place]) -> Script[list[Portion]]:
+def _from_items(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
     queries = ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
     pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
-    portions = []
+    batches = []
     for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
         if index in pages.errors:
-            portions.append(place.failed(pages.errors[index].message))
+            batches.append(place.failed(pages.errors[index].message))
             continue
         later = sorted((item for item in reversed(items) if item.version > place.position), key=lambda one: one.version)
-        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > PORTION_BYTES
+        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > BATCH_BYTES
         changes = [] if is_long else as_changes(place.owner, later)
-        portions.append(Portion(place.owner, place.position, version, changes, missed_deletions=True, is_long=is_long))
-    return portions
+        batches.append(Batch(place.owner, place.position, version, changes, missed_deletions=True, is_long=is_long))
+    return batches
 
 
 def as_changes(owner: bytes, items: Sequence[Item]) -> list[Change]:
