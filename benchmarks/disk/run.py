@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from timetier.cluster.config.model import Config
 from timetier.cluster.support.folder_size import folder_size
 
 from ..harness.command import Output, Report, chosen_options, output_options, progress, temporary_folder
@@ -279,6 +280,10 @@ def main(output: Output, quick: bool, kept: Path | None, folder: Path | None, **
     chosen = chosen_options({**(_QUICK if quick else _DEFAULTS), **everything}, given)
     for name, known in everything.items():
         chosen[name] = [one for one in known if one in chosen[name]]
+    if given["on_ray"] and chosen["owners"] < (buckets := Config().buckets):  # their data would have fewer buckets
+        if given["owners"]:
+            raise click.UsageError(f"--on-ray needs at least {buckets} owners")
+        chosen["owners"] = buckets
     plan = Plan(**{**chosen, "prefilled": given["prefilled"] or given["on_ray"]})
 
     def measure() -> Report:
