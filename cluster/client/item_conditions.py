@@ -113,6 +113,7 @@ async def _attempt_once(
     key.applied_to([request])
     is_in_doubt = False
     try:
+        await key.join_former_attempts(store.write_all, [request])
         if key.refusal is not None:
             return await send(nothing_instead_of(request))
         for _ in range(ROUNDS):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
+from functools import partial
 from hashlib import sha256
 from typing import Annotated, Any, Self
 from uuid import UUID
@@ -37,6 +38,7 @@ from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, m
 
 Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
+WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
 _HASH_BYTES = 16 - len(KEYED)
 _USUAL_UNIT: Annotated[bytes, ALIASES] = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
@@ -48,10 +50,12 @@ class IdempotencyKey(str):
 
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
-    of the stored values of a typed table, see `typed/unordered.py`.
+    of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`. `former_scope`: where
+    an attempt is that came without the origin, or before cluster version 4.
     """
 
-    scope = ""
+    scope = former_scope = ""
+    origin = b""
     is_first = False
     refusal: TimeTierError | None = None
     digest = b""
@@ -94,6 +98,18 @@ class IdempotencyKey(str):
             if self.refusal is not None:
                 request.if_version = ONLY_REPLAY
         return each
+
+    async def join_former_attempts(self, write: WriteAll, requests: Sequence[WriteRequest]) -> None:
+        """After `applied_to`: give the ids of the former scope to those requests that were applied under them."""
+        if not self.former_scope:
+            return
+        former = self.with_(scope=self.former_scope).applied_to([replace(one) for one in requests])
+        outcomes = await write([nothing_instead_of(replace(one, if_version=ONLY_REPLAY)) for one in former])
+        for request, attempt, outcome in zip(requests, former, outcomes, strict=True):
+            if isinstance(outcome, int):
+                request.request_id, request.alias = attempt.request_id, attempt.alias
+            elif not isinstance(outcome, VersionConflict):
+                raise outcome
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self.request_id_for(_content_of(requests))
@@ -221,6 +237,8 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     (attempt,) = key.applied_to([request])
     is_in_doubt = False
     try:
+        if key.former_scope:
+            await key.join_former_attempts(partial(_write_only, write), [attempt])
         try:
             version = await write(attempt)
         except UnsureConflict:
@@ -234,14 +252,18 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     return version
 
 
-async def write_all_once(
-    write: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]],
-    requests: Sequence[WriteRequest],
-    key: IdempotencyKey,
-) -> Outcomes:
+async def _write_only(write: WriteOne, requests: Sequence[WriteRequest]) -> Outcomes:
+    try:
+        return [await write(*requests)]
+    except VersionConflict as conflict:
+        return [conflict]
+
+
+async def write_all_once(write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey) -> Outcomes:
     """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
     try:
-        outcomes = await write(attempts := key.applied_to(requests))
+        await key.join_former_attempts(write, attempts := key.applied_to(requests))
+        outcomes = await write(attempts)
     except TimeTierError as error:
         raise key.error_for(error) from None
     key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))

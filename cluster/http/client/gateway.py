@@ -37,7 +37,14 @@ from ...errors import (
     WriteManyError,
 )
 from ..schema.errors import Problem, RateLimited, error_of
-from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, RESENT_HEADER, format_key
+from ..schema.idempotency_header import (
+    DIFFERED_HEADER,
+    DIGEST_HEADER,
+    KEY_HEADER,
+    ORIGIN_HEADER,
+    RESENT_HEADER,
+    format_key,
+)
 from ..schema.large_json import Document
 from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
@@ -132,6 +139,8 @@ class GatewayClient:
             headers[KEY_HEADER] = os.urandom(16).hex() if key is None else format_key(key)
             if key is not None and key.digest:
                 headers[DIGEST_HEADER] = key.digest.hex()
+            if key is not None and key.origin:
+                headers[ORIGIN_HEADER] = key.origin.hex()
         unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time

@@ -13,9 +13,17 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from ...client.keyed_writes import OnceKey
+from ...client.work_keys import GROUP_KEYS, table_of
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
-from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, KEY_HEADER, parse_digest, parse_key
+from ..schema.idempotency_header import (
+    DIFFERED_HEADER,
+    DIGEST_HEADER,
+    KEY_HEADER,
+    ORIGIN_HEADER,
+    parse_digest,
+    parse_key,
+)
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT
 from .bodies import read_body
@@ -167,6 +175,10 @@ class Api:
         has_key = route.takes_key and KEY_HEADER in headers
         digest = parse_digest(headers.get(DIGEST_HEADER))
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
+        if request.key is not None and ORIGIN_HEADER in headers:
+            is_worker = rights.has_table(table_of(request.key, headers[ORIGIN_HEADER])) and "consume" in rights.verbs
+            if is_worker and GROUP_KEYS.is_open(self.store.view.routing.topology.cluster_version):
+                request.key.scope, request.key.former_scope = "", rights.key_scope
 
         if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
             await self._table_limit.admit(request.table_name)

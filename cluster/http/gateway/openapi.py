@@ -11,7 +11,14 @@ import msgspec
 from ...version import __version__
 from ..schema import types
 from ..schema.errors import CODES, Problem
-from ..schema.idempotency_header import DIFFERED_HEADER, DIGEST_HEADER, DIGEST_PATTERN, KEY_HEADER, KEY_PATTERN
+from ..schema.idempotency_header import (
+    DIFFERED_HEADER,
+    DIGEST_HEADER,
+    DIGEST_PATTERN,
+    KEY_HEADER,
+    KEY_PATTERN,
+    ORIGIN_HEADER,
+)
 from .requests import ETAG_PATTERN, Route
 
 _ABOUT = """In URLs, owners and ids are percent-encoded bytes. In JSON, a field `X_base64` stands in for `X` if the
@@ -42,6 +49,10 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         **_TEXT,
         "pattern": DIGEST_PATTERN,
         "description": "Requests with the same key and the same digest count as one, even if their bytes differ.",
+    },
+    ORIGIN_HEADER: {
+        **_TEXT,
+        "description": "The Python client sends it with a `work.key`, to show which consumer group the key belongs to.",
     },
 }
 _RANGE_HEADERS = {
