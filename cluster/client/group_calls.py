@@ -23,7 +23,9 @@ from .changes import Change
 MOST_AT_ONCE = 1_000  # owners in one call, and workers of one group
 LEAST_TAKEOVER_S, MOST_TAKEOVER_S = 0.5, 3_600.0
 FIRST_RETRY_S, LONGEST_RETRY_S = 0.5, 300.0
+FAIR_TURNS = Gate(4)  # groups store the load of workers, the work that they hold, and parts of versions
 
+Load = Literal["", "idle", "working", "backlogged"]
 Start = Literal["all", "now"]
 Number = Annotated[int, Meta(ge=0, le=MAX_TIMESTAMP >> 1)]
 Name = Annotated[str, Meta(max_length=64)]
@@ -43,12 +45,15 @@ class Heartbeat(Struct, frozen=True):
     takeover_s: float = 0.0
 
 
-class Renewal(Struct, forbid_unknown_fields=True):
+class Renewal(Struct, forbid_unknown_fields=True, omit_defaults=True):
     """A worker joins a group, shows that it is alive, or leaves.
 
     `worker`: a random name. `generation`, `claim`: from its last lease, if it has had one. `start`: where the group
     begins if it is new. `cursor`: everything before it is done, or noted. `in_hand`: owners that it is working on.
     `dead`: the workers that it takes for dead. A worker that `is_busy` gives its shares to those that are not.
+
+    Only if its last lease `is_extended`: its `load`, its `deliveries` since then, the shares in which work is `waiting`
+    for an idle worker, and whether it `has_recovered` the orphaned ones.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -62,6 +67,10 @@ class Renewal(Struct, forbid_unknown_fields=True):
     dead: Annotated[list[Heartbeat], FEW] = field(default_factory=list)
     is_busy: bool = False
     leaves: bool = False
+    load: Annotated[Load, FAIR_TURNS] = ""
+    deliveries: Annotated[Number, FAIR_TURNS] = 0
+    waiting: Annotated[list[Partition], FEW, FAIR_TURNS] = field(default_factory=list)
+    has_recovered: Annotated[bool, FAIR_TURNS] = False
 
 
 class Lease(Struct):
@@ -69,6 +78,9 @@ class Lease(Struct):
 
     `generation` changes when the group is reset, `claim` with the shares. `held`: digests of owners that other workers
     still have in hand. `away`: the worker's own owners that belong to others' shares. `bell`: to wait for a change.
+
+    `is_extended`: all fields of requests may be sent. `silent`: the others that are dead by the store's clock.
+    `is_orphaned`: some of the shares come from a dead worker. `is_balanced`: no share is about to move.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -81,26 +93,42 @@ class Lease(Struct):
     held: list[bytes] = field(default_factory=list, name="held_base64")
     away: list[bytes] = field(default_factory=list, name="away_base64")
     rebalance: int = field(default=0, name="bell")
+    is_extended: Annotated[bool, FAIR_TURNS] = False
+    silent: Annotated[list[Heartbeat], FAIR_TURNS] = field(default_factory=list)
+    is_orphaned: Annotated[bool, FAIR_TURNS] = False
+    is_balanced: Annotated[bool, FAIR_TURNS] = True
 
 
-class Progress(Struct, forbid_unknown_fields=True):
-    """An owner is `done` up to a version. With `wanted`, a note says that it has to reach that version."""
+class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """An owner is `done` up to a version. With `wanted`, a note says that it has to reach that version.
+
+    Only if the lease `is_extended`: `held_s`, for how long a worker has held the owner's work, or 0 if that has ended.
+    `part`: how much of the version after `done` is done, as 8 bytes that identify its changes and 4 that count them.
+    """
 
     gate: ClassVar[Gate] = CONSUMERS
     owner: Owner = field(name="owner_base64")
     done: Number = 0
     wanted: Number = 0
     failures: Number = 0
+    held_s: Annotated[Annotated[float, Meta(ge=0, le=1e9)] | None, FAIR_TURNS] = None
+    part: Annotated[Annotated[bytes, Meta(max_length=12)] | None, FAIR_TURNS] = field(default=None, name="part_base64")
 
 
 class Noted(Struct):
-    """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more."""
+    """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more.
+
+    `held_s`, `part`: see `Progress`. `tried_us`: when it last had a turn without raising its position, or 0.
+    """
 
     gate: ClassVar[Gate] = CONSUMERS
     owner: bytes = field(name="owner_base64")
     wanted: int
     failures: int
     pause_s: float
+    held_s: Annotated[float, FAIR_TURNS] = 0.0
+    part: Annotated[bytes, FAIR_TURNS] = field(default=b"", name="part_base64")
+    tried_us: Annotated[int, FAIR_TURNS] = 0
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
@@ -132,6 +160,7 @@ class Batch(NamedTuple):
 
     `missed_deletions`: the log does not reach back to the position, so these are the items that still exist.
     `is_long`: there are too many items to tell which: see `consumers/backlogs.py`. `problem`: why it can't be read now.
+    `done_us`: when the position was stored, or 0.
     """
 
     owner: bytes
@@ -141,6 +170,7 @@ class Batch(NamedTuple):
     missed_deletions: bool = False
     is_long: bool = False
     problem: str = ""
+    done_us: int = 0
 
     @property
     def is_work(self) -> bool:

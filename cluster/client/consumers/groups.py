@@ -26,7 +26,7 @@ from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, set_of
 from ..arguments import table_bytes
 from ..catalog.table_changes import changes_page, earliest_of, positions_in
-from ..group_calls import Lease, Progress, Renewal, Start, checked_group
+from ..group_calls import FAIR_TURNS, Lease, Progress, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
@@ -45,6 +45,7 @@ class GroupState(NamedTuple):
     version: int
     rebalance: int
     is_listed: bool
+    written_us: int = 0  # of the membership
 
 
 def list_groups(view: View) -> Script[list[tuple[str, str]]]:
@@ -89,7 +90,8 @@ class Group:
         first = yield from read_stored(view, timelines, [_KEY, self._list_key], view.settings.timeout_s)
         found = yield from read_stored(view, [self._membership_timeline], [_KEY], view.settings.timeout_s)
         membership = None if found.items[0] is None else _decode_membership(found.items[0].value)
-        return GroupState(membership, found.versions[0], first.versions[0], first.items[1] is not None)
+        written_us = 0 if found.items[0] is None else found.items[0].written_us
+        return GroupState(membership, found.versions[0], first.versions[0], first.items[1] is not None, written_us)
 
     def why_stale(self) -> Script[Rejected]:
         """Return the error for a caller whose generation is not the present one."""
@@ -126,7 +128,9 @@ class Group:
                     yield from self._prepare(membership, state.version)
                     return Lease(membership.generation, is_ready=False)
                 before = membership.arrangement()
-                lease = membership.renew(renewal, state.version + 1, in_flight, partial(earliest_of, view, table))
+                written_us = state.written_us * FAIR_TURNS.is_open(view.routing.topology.cluster_version)
+                earliest = partial(earliest_of, view, table)
+                lease = membership.renew(renewal, state.version + 1, written_us, in_flight, earliest)
                 yield from self._write(membership, state.version)
             except VersionConflict:
                 conflicts += 1

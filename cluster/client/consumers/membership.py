@@ -1,20 +1,29 @@
 """The membership of a group: which worker has which partitions, and how far their changes are read (*pure*).
 
-It is one item, which workers replace by conditional writes. A worker only ever changes its own assignment, takes free
-partitions, and frees the assignments of the dead. The others are notified, and adjust theirs.
+It is one item, which workers replace by conditional writes. Only a worker itself gives up its partitions, unless it is
+dead. The others are notified, and adjust theirs. Partitions move for three reasons, and a slow handler is none of them:
+
+* Workers join, leave or die. Then all get equally many.
+* Work waits at one worker while others are idle. It *lends* them partitions.
+* A worker is *stalled*: its application does not come back, while the others make turn after turn. It gives up all.
+
+An earlier release drops the fields behind `FAIR_TURNS` when it writes, so their defaults must fit together.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
 from ...errors import TooLarge
 from ...gates import Gate
 from ...timelines.partitions import CONSUMERS, numbers_in, set_of
-from ..group_calls import MOST_AT_ONCE, Heartbeat, Lease, Renewal, Start, digest_of
+from ..group_calls import FAIR_TURNS, MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start, digest_of
+
+SILENCE = 1 / 2  # of its `takeover_s` without a renewal, after which a worker is dead
+OVERTAKES = 4  # deliveries for each worker, by which the group may overtake one that makes none
 
 Earliest = Callable[[Sequence[str | None]], str | None]
 """See `table_changes.earliest_of`."""
@@ -24,7 +33,7 @@ class Assignment(msgspec.Struct, array_like=True):
     """Some `partitions`, and the `cursor` before which their owners are done or pending. No `worker`: they are free.
 
     `claim`, `beat`: the membership's version when the partitions last changed, and when the worker last wrote. `away`:
-    digests of the owners that it has in flight, although they are not of its partitions.
+    digests of the owners that it has in flight, although they are not of its partitions. `is_busy`: it is stalled.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -37,6 +46,20 @@ class Assignment(msgspec.Struct, array_like=True):
     takeover_s: float = 0.0
     is_busy: bool = False
     away: list[bytes] = []
+    load: Annotated[Load, FAIR_TURNS] = ""
+    borrowed: Annotated[int, FAIR_TURNS] = 0  # partitions beyond its equal part; negative if it has lent some
+    credit: Annotated[int, FAIR_TURNS] = 0  # deliveries of the others until they have overtaken it
+    renewed_us: Annotated[int, FAIR_TURNS] = 0  # by the store's clock, so only the next writer can fill it in
+
+    @property
+    def heartbeat(self) -> Heartbeat:
+        return Heartbeat(self.worker, self.beat, self.takeover_s)
+
+    def take(self, partitions: int, source: Assignment, earliest: Earliest) -> None:
+        """Move some partitions of another assignment to this one."""
+        self.cursor = earliest([self.cursor, source.cursor]) if self.partitions else source.cursor
+        self.partitions |= partitions
+        source.partitions &= ~partitions
 
 
 class Membership(msgspec.Struct, array_like=True):
@@ -49,6 +72,7 @@ class Membership(msgspec.Struct, array_like=True):
     created_us: int
     assignments: list[Assignment]
     is_ready: bool = False
+    orphaned: Annotated[int, FAIR_TURNS] = 0  # partitions of dead workers, where the cause of death may still wait
 
     @property
     def workers(self) -> list[Assignment]:
@@ -56,45 +80,62 @@ class Membership(msgspec.Struct, array_like=True):
 
     def arrangement(self) -> list[object]:
         """Return all that other workers have to learn at once."""
-        return [
-            (assignment.worker, assignment.partitions, assignment.is_busy, assignment.away)
-            for assignment in self.assignments
-        ]
+        can_lend = {"idle", "backlogged"} <= {one.load for one in self.assignments}
+        return [can_lend, *((one.worker, one.partitions, one.is_busy, one.away) for one in self.assignments)]
 
-    def renew(self, renewal: Renewal, version: int, in_flight: Mapping[bytes, int], earliest: Earliest) -> Lease:
-        """Apply a renewal, as the next `version`. `in_flight`: by owner, its partition. Raises TooLarge."""
-        dead = {(one.worker, one.beat) for one in renewal.dead}
-        self.assignments = [
-            Assignment(assignment.partitions, assignment.cursor)
-            if (assignment.worker, assignment.beat) in dead
-            else assignment
-            for assignment in self.assignments
-        ]
+    def renew(
+        self, renewal: Renewal, version: int, written_us: int, in_flight: Mapping[bytes, int], earliest: Earliest
+    ) -> Lease:
+        """Apply a renewal, as the next `version`. Raises TooLarge.
+
+        `written_us`: of the present version; 0 while `FAIR_TURNS` is closed. `in_flight`: by owner, its partition.
+        """
+        willing, dead = self._willing(), {(one.worker, one.beat) for one in renewal.dead}
+        for index, one in enumerate(self.assignments):
+            one.renewed_us = one.renewed_us or written_us
+            one.credit = max(0, one.credit - renewal.deliveries) if renewal.load else 0
+            if (one.worker, one.beat) in dead:
+                self.assignments[index] = Assignment(one.partitions, one.cursor)
+                self.orphaned |= one.partitions if written_us else 0
         own = self._assignment_of(renewal.worker, version)
-        if renewal.cursor is not None and (renewal.generation, renewal.claim) == (self.generation, own.claim):
-            own.cursor = renewal.cursor  # with another claim it may be that of other partitions
-        own.beat, own.takeover_s, own.is_busy = version, renewal.takeover_s, renewal.is_busy
-        before = own.partitions
-        self._resize(own, 0 if renewal.leaves else self._fair_count(own), earliest)
+        before, is_current = own.partitions, (renewal.generation, renewal.claim) == (self.generation, own.claim)
+        if is_current:  # else it speaks of other partitions
+            own.cursor = renewal.cursor or own.cursor
+            self.orphaned &= ~(before * renewal.has_recovered)
+        if renewal.deliveries or renewal.load == "idle":
+            own.credit = OVERTAKES * len(self.workers)
+        own.beat, own.takeover_s, own.renewed_us = version, renewal.takeover_s, 0
+        own.is_busy = renewal.is_busy and not own.credit
+        if renewal.leaves or self._willing() != willing:
+            for one in self.assignments:
+                one.borrowed = 0
+        self._resize(own, 0 if renewal.leaves else self._quotas().get(own.worker, 0), earliest)
+        self._lend(own, set_of(renewal.waiting) & own.partitions, version, earliest)
         if own.partitions != before:
             own.claim = version
+        own.load = renewal.load if is_current and own.partitions == before else ""
         away = [owner for owner, partition in in_flight.items() if not own.partitions >> partition & 1]
         own.away = sorted(map(digest_of, away))
-        self.assignments = [
-            assignment
-            for assignment in self.assignments
-            if assignment.partitions or (assignment.worker and not (assignment is own and renewal.leaves))
-        ]
-        others = [assignment for assignment in self.workers if assignment is not own]
+        if renewal.leaves:
+            own.worker = ""
+        self.assignments = [one for one in self.assignments if one.partitions or one.worker]
+        return self._lease(own, away, written_us)
+
+    def _lease(self, own: Assignment, away: list[bytes], written_us: int) -> Lease:
+        others, quotas = [one for one in self.workers if one is not own], self._quotas()
         return Lease(
             self.generation,
             is_ready=True,
             claim=own.claim,
             partitions=numbers_in(own.partitions),
-            cursor=own.cursor,
-            others=[Heartbeat(assignment.worker, assignment.beat, assignment.takeover_s) for assignment in others],
-            held=[digest for assignment in others for digest in assignment.away],
+            cursor=own.cursor if own.partitions else None,
+            others=[one.heartbeat for one in others],
+            held=[digest for one in others for digest in one.away],
             away=away,
+            is_extended=bool(written_us),
+            silent=[one.heartbeat for one in others if written_us - one.renewed_us >= one.takeover_s * SILENCE * 1e6],
+            is_orphaned=bool(self.orphaned & own.partitions),
+            is_balanced=all(one.partitions.bit_count() == quotas.get(one.worker, 0) for one in self.assignments),
         )
 
     def _assignment_of(self, worker: str, version: int) -> Assignment:
@@ -105,13 +146,16 @@ class Membership(msgspec.Struct, array_like=True):
             self.assignments.append(own := Assignment(0, None, worker, claim=version))
         return own
 
-    def _fair_count(self, own: Assignment) -> int:
-        """Return how many partitions a worker should have. If all are busy, each keeps what it has."""
-        willing = [assignment.worker for assignment in self.workers if not assignment.is_busy]
-        if own.is_busy:
-            return 0 if willing else own.partitions.bit_count()
-        each, left = divmod(sum(assignment.partitions.bit_count() for assignment in self.assignments), len(willing))
-        return each + (willing.index(own.worker) < left)
+    def _willing(self) -> list[str]:
+        return [one.worker for one in self.workers if not one.is_busy]
+
+    def _quotas(self) -> dict[str, int]:
+        """Return by worker how many partitions it should have, if any. If all are stalled, each keeps what it has."""
+        willing = [one for one in self.workers if not one.is_busy]
+        if not willing:
+            return {one.worker: one.partitions.bit_count() for one in self.workers}
+        each, left = divmod(sum(one.partitions.bit_count() for one in self.assignments), len(willing))
+        return {one.worker: each + (index < left) + one.borrowed for index, one in enumerate(willing)}
 
     def _resize(self, own: Assignment, count: int, earliest: Earliest) -> None:
         """Free partitions, or take free ones, until an assignment has that many or none is left."""
@@ -120,8 +164,14 @@ class Membership(msgspec.Struct, array_like=True):
             self.assignments.append(Assignment(surplus, own.cursor))
         for free in self.assignments:
             if not free.worker and (taken := set_of(numbers_in(free.partitions)[: count - own.partitions.bit_count()])):
-                own.cursor = earliest([own.cursor, free.cursor]) if own.partitions else free.cursor
-                own.partitions |= taken
-                free.partitions &= ~taken
-        if not own.partitions:
-            own.cursor = None
+                own.take(taken, free, earliest)
+
+    def _lend(self, own: Assignment, waiting: int, version: int, earliest: Earliest) -> None:
+        """Deal the partitions with `waiting` work among the idle workers, and their own unless it was overtaken."""
+        idle = [one for one in self.workers if one.load == "idle" and one is not own] if waiting else []
+        for index, one in enumerate(idle):
+            if lent := numbers_in(waiting)[index :: len(idle) + bool(own.credit)]:
+                one.take(set_of(lent), own, earliest)
+                one.claim, one.load = version, ""
+                one.borrowed += len(lent)
+                own.borrowed -= len(lent)

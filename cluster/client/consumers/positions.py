@@ -26,7 +26,7 @@ from ...messages import DELETE, PUT, WIPE
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, PARTITIONS, partition_of
-from ..group_calls import Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
+from ..group_calls import FAIR_TURNS, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_pages, write
 from ..transport.single_calls import read_stored
@@ -49,7 +49,10 @@ class PartitionRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
-    """The `owner` has to reach the version `wanted`. It has had `failures` in a row, the last one at `failed_us`."""
+    """The `owner` has to reach the version `wanted`. It has had `failures` in a row, the last one at `failed_us`.
+
+    `taken_us`: since when a worker holds its work, or 0. It stays if that worker dies. `part`: see `Progress`.
+    """
 
     gate: ClassVar[Gate] = CONSUMERS
 
@@ -57,6 +60,8 @@ class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     wanted: int
     failures: int
     failed_us: int
+    taken_us: Annotated[int, FAIR_TURNS] = 0
+    part: Annotated[bytes, FAIR_TURNS] = b""
 
 
 class OtherGeneration(Exception):
@@ -164,10 +169,11 @@ class Positions:
         return page
 
     def _noted(self, pending: PendingEntry) -> Noted:
-        paused_s = abs(self._view.wall_s() - pending.failed_us / 1e6)
-        return Noted(
-            pending.owner, pending.wanted, pending.failures, max(0.0, retry_pause_s(pending.failures) - paused_s)
-        )
+        now_s = self._view.wall_s()
+        held_s = max(0.001, now_s - pending.taken_us / 1e6) if pending.taken_us else 0.0
+        pause_s = max(0.0, retry_pause_s(pending.failures + bool(held_s)) - abs(now_s - pending.failed_us / 1e6))
+        tried_us = pending.failed_us if pending.failures or pending.part else 0
+        return Noted(pending.owner, pending.wanted, pending.failures, pause_s, held_s, pending.part, tried_us)
 
     # ------------------------------------------------------------ writing
 
@@ -201,8 +207,14 @@ class Positions:
         wanted = max(progress.wanted, pending.wanted if pending else 0)
         if wanted <= position:
             return standing._replace(position=position, pending=None)
-        if pending is None or progress.failures > pending.failures or position > standing.position:
-            pending = PendingEntry(progress.owner, wanted, progress.failures, int(self._view.wall_s() * 1e6))
+        now_us, is_further = int(self._view.wall_s() * 1e6), position > standing.position
+        part = b"" if pending is None or is_further else pending.part
+        if progress.part and progress.done == position and (progress.part > part or progress.part[:8] != part[:8]):
+            part, is_further = progress.part, True
+        if pending is None or progress.failures > pending.failures or is_further:
+            pending = PendingEntry(progress.owner, wanted, progress.failures, now_us, part=part)
+        if (held_s := progress.held_s) is not None:
+            pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
         return standing._replace(position=position, pending=msgspec.structs.replace(pending, wanted=wanted))
 
     def replace(self, states: dict[int, PartitionState], record: PartitionRecord | None) -> Script[bool]:

@@ -58,6 +58,7 @@ class Portion(Struct):
 
     With `missed_deletions`, the log does not reach back to the position, and these are the items that still exist. If
     that `is_long`, read them yourself, between the times from `getLaterSpans`. With a `problem`, ask again later.
+    `done_us`: when the position was stored, or 0.
     """
 
     owner: bytes = field(name="owner_base64")
@@ -67,6 +68,7 @@ class Portion(Struct):
     missed_deletions: bool
     is_long: bool
     problem: str
+    done_us: int = 0
 
 
 class Portions(Struct):
@@ -124,7 +126,7 @@ def _change_as_json(change: Change) -> events.Change:
 def portion_of(found: Portion) -> calls.Batch:
     """Invert `portion_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
-    flags = found.missed_deletions, found.is_long, found.problem
+    flags = found.missed_deletions, found.is_long, found.problem, found.done_us
     return calls.Batch(found.owner, found.position, found.version, changes, *flags)
 
 

@@ -35,7 +35,7 @@ BUGS = [
     _bug(
         "taken partitions get the taker's cursor",
         "an assignment's cursor is the earliest of those of its partitions",
-        Edit("Membership._resize", "earliest([own.cursor, free.cursor])", "own.cursor"),
+        Edit("Assignment.take", "earliest([self.cursor, source.cursor])", "self.cursor"),
         schedule="test_a_worker_that_takes_partitions_goes_back_to_their_cursor",
     ),
     _bug(
