@@ -549,9 +549,17 @@ class Table(Generic[V]):
         concurrency: int = 1,
         takeover_s: float = 30.0,
         timeout_s: float | None = None,
+        max_changes: int | None = None,
+        drain: bool = False,
     ) -> Consumer[V]:
         consumer = self._table.consume(
-            group, start=start, concurrency=concurrency, takeover_s=takeover_s, timeout_s=timeout_s
+            group,
+            start=start,
+            concurrency=concurrency,
+            takeover_s=takeover_s,
+            timeout_s=timeout_s,
+            max_changes=max_changes,
+            drain=drain,
         )
         return Consumer(consumer, self.store.run)
 

@@ -631,12 +631,14 @@ class AsyncTable(Generic[V]):
         concurrency: int = 1,
         takeover_s: float = 30.0,
         timeout_s: float | None = None,
+        max_changes: int | None = None,
+        drain: bool = False,
     ) -> AsyncConsumer[V]:
         """Join a group of workers that share all changes of the table, and return an iterator over this one's `Work`.
 
-            for work in table.consume("indexer"):  # under asyncio: `async for`, and `await work.done()`
-                index(work.owner, work.changes)
-                work.done()
+            for work in table.consume("indexer"):  # under asyncio: `async for`, and `async with`
+                with work:
+                    index(work.owner, work.changes)
 
         Each change is handed out at least once, in the order of its timeline, and what is done stays done, whichever
         workers are killed, paused, added or cut off. A failing or slow owner holds up only itself.
@@ -646,14 +648,19 @@ class AsyncTable(Generic[V]):
         once, an asynchronous one with `async with` or else with its first step.
 
         `concurrency`: for how many owners you may have work at a time, up to 1,000. With 1, work counts as failed if
-        you ask for the next before it is done. With more, a step waits until there is room.
+        you ask for the next before it is done. With more, a step waits until there is room. `max_changes`: of one piece
+        of work.
 
         `takeover_s`: within this time the others take over if this worker dies. `timeout_s`: a step raises
         `TimeoutError` if no work comes within that many seconds, and you can take the next step. None: no limit.
 
+        `drain`: the iterator ends, and the worker leaves, once the store has confirmed that nothing waits, except with
+        other workers that are alive. After `timeout_s` a step then raises `Unavailable` if it could not ask, and
+        `TimeoutError` if work still pauses or is held.
+
         The iterator waits through outages. It raises `InvalidRequest` if the group was removed or its table dropped.
         """
-        options = checked_options(group, start, concurrency, takeover_s, timeout_s)
+        options = checked_options(group, start, concurrency, takeover_s, timeout_s, max_changes, drain)
         return AsyncConsumer(partial(self._create_worker, options), None if self.codec is None else self.codec.decode)
 
     async def _create_worker(self, options: Options) -> Worker:

@@ -75,6 +75,8 @@ class Translating:
 
 def _translated(value: Any, package: str) -> Any:
     kind = type(value)
+    if kind is Translating and package == _THEIRS:
+        return value._inner
     if kind in (list, tuple):
         return kind(_translated(one, package) for one in value)
     if kind is dict:
@@ -85,12 +87,13 @@ def _translated(value: Any, package: str) -> Any:
         return _iterated(value, package)
     if not kind.__module__.startswith((f"{_OURS}.cluster", f"{_THEIRS}.cluster")):
         return value
-    if kind.__name__.endswith(("Store", "Table", "Watch", "Consumer", "Work", "Turn")) and not isinstance(value, tuple):
+    stateful = "Store", "Table", "Watch", "Consumer", "Work", "Delivery"
+    if kind.__name__.endswith(stateful) and not isinstance(value, tuple):
         return Translating(value)
     other = twin(kind, package)
     if isinstance(value, Exception):  # in place of a value, with bad_values="return"
         return other(value.message, **value.fields)  # type: ignore[attr-defined]
-    if kind.__name__ == "Batch":
+    if kind.__name__ == "Batch" and not isinstance(value, tuple):
         return other(_translated(value.operations, package))
     fields = getattr(kind, "_fields", None) or kind.__struct_fields__
     return other(*[_translated(getattr(value, name), package) for name in fields])

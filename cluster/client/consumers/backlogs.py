@@ -56,27 +56,32 @@ class Backlog:
         self._keys: deque[_Key] = deque()  # of all items after `position` up to the version `_known`
         self._known = long.position
 
-    @property
-    def is_over(self) -> bool:
-        """Whether all batches were returned."""
-        return self.position >= self._version
+    def covers(self, position: int) -> bool:
+        """Return whether it can continue at a position."""
+        return self.position <= position < self._version
 
-    async def next_batch(self) -> Batch:
-        """Return the batch after the last one. After an error the backlog must not be used again."""
+    async def batch_after(self, position: int, most: int | None, *, keeps_keys: bool) -> Batch:
+        """Return the next batch, of about `most` changes. After an error the backlog must not be used again."""
+        self.position, most = position, min(most or BATCH_CHANGES, BATCH_CHANGES)
+        while self._keys and self._keys[0].version <= position:
+            self._keys.popleft()
         if not self._keys:
-            await self._collect_keys()
-        taken: list[_Key] = []
-        size, keys = 0, self._keys
-        while keys and ((len(taken) < BATCH_CHANGES and size < BATCH_BYTES) or keys[0][0] == taken[-1].version):
-            taken.append(keys.popleft())
-            size += taken[-1].size
+            await self._collect_keys(KEYS_IN_MEMORY if keeps_keys else most)
+        taken, size, version = list[_Key](), 0, self._known
+        for key in self._keys:
+            if (len(taken) >= most or size >= BATCH_BYTES) and key.version != taken[-1].version:
+                version = taken[-1].version
+                break
+            taken.append(key)
+            size += key.size
+        if not keeps_keys:
+            self._keys.clear()
         queries = ReadQueries([self._timeline] * len(taken), [one.key for one in taken])
         found = (await self._store.read_all_items(queries)).items if taken else []
         items = [item for item, one in zip(found, taken, strict=True) if item and item.version == one.version]
-        position, self.position = self.position, taken[-1].version if keys else self._known
-        return Batch(self._owner, position, self.position, as_changes(self._owner, items), missed_deletions=True)
+        return Batch(self._owner, position, version, as_changes(self._owner, items), missed_deletions=True)
 
-    async def _collect_keys(self) -> None:
+    async def _collect_keys(self, most: int) -> None:
         """Find the keys of the next items."""
         self._known = self._version
         keys: list[_Key] = []
@@ -85,16 +90,18 @@ class Backlog:
             for first, last in await self._calls.later_spans(self._owner, self.position, self._version):
                 after, end = timestamp_floor(first) if first > MIN_TIMESTAMP else b"", timestamp_floor(last + 1)
                 span = TimelineSpan(self._timeline, after, end if last < MAX_TIMESTAMP else b"", oldest=True)
-                await self._scan(span, end, keys, self._segments)
+                await self._scan(span, end, keys, most, self._segments)
             self._segments.sort(key=attrgetter("lowest"))
         else:
             self._segments = [segment for segment in self._segments if segment.highest > self.position]
             for segment in self._segments:
                 if segment.lowest <= self._known:
-                    await self._scan(segment.span, segment.end, keys, [])
+                    await self._scan(segment.span, segment.end, keys, most, [])
         self._keys = deque(sorted(keys))
 
-    async def _scan(self, span: TimelineSpan, end: bytes, keys: list[_Key], segments: list[_Segment]) -> None:
+    async def _scan(
+        self, span: TimelineSpan, end: bytes, keys: list[_Key], most: int, segments: list[_Segment]
+    ) -> None:
         """Add the `keys` and `segments` of a span below `end`. Lower `_known` if the keys get too many."""
         while span.after < end:
             page = await self._store.read_span(span, PAGE_ITEMS)
@@ -104,8 +111,8 @@ class Backlog:
             if found:
                 segments.append(_Segment(min(found).version, max(found).version, span, reached))
             keys += [one for one in found if one.version <= self._known]
-            if len(keys) >= 2 * KEYS_IN_MEMORY:
+            if len(keys) >= 2 * most:
                 keys.sort()
-                self._known = keys[KEYS_IN_MEMORY].version
+                self._known = keys[most].version
                 del keys[bisect_right(keys, self._known, key=attrgetter("version")) :]
             span = span.beyond(reached)

@@ -1,67 +1,41 @@
-"""The owners of some partitions that are behind: finding them, and reading their next batches.
+"""The owners of one assignment that are behind, and whose turn it is (*pure*).
 
-A worker makes a new `OwnersBehind` whenever its partitions change. An owner is in one place at a time: queued, being
-read, ready, pausing after a failure, or parked while somebody has it in flight.
+Owners take turns in a round: one that has had its turn goes to the end. A worker makes a new `OwnersBehind` for each
+claim. It puts the first round in the order in which the owners have waited, by stored times, so that fairness outlasts
+a rebalancing. A *suspect* is an owner whose work a worker held when it died. One suspect at a time joins the round.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import islice
-from random import Random
-from typing import Any, Protocol, TypeVar
+from enum import IntEnum
+from heapq import heappop, heappush
+from typing import Any
 
-from ...errors import Corrupt, OutcomeUnknown, Unavailable
-from ...keys import owner_bytes, owner_text, timeline_key
-from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import Batch, GroupCalls, Lease, NotesPlace, Progress, Wanted, retry_pause_s
-from ..store_interface import TableStore
-from .backlogs import Backlog
+from ..group_calls import Batch, Lease, Noted, Progress, digest_of
 from .batches import BATCH_BYTES
 
-T = TypeVar("T")
-
-OWNERS_A_READ = 250
-READY_OWNERS, READY_BYTES = 500, 2 * BATCH_BYTES  # no more is read while so much waits for the application
+OWNERS_A_READ = 1_000
+READY_OWNERS, READY_BYTES = 1_000, 2 * BATCH_BYTES  # no more is read while so much waits for the application
 UNTRIED_OWNERS = 1_000  # no further page of changes is read while so many wait for their first turn
 MOST_OWNERS = 100_000  # the same while so many are behind, which takes as many failing ones
-BACKLOGS_AT_ONCE = 16
-_FIRST_PROBLEM_S, _LONGEST_PROBLEM_S = 0.02, 30.0  # pauses of an owner that can't be read
-
-logger = logging.getLogger(__name__)
+FEW_OWNERS = 250  # if no more are ready they get pending entries, or lively ones could hold the cursor back forever
+FIRST_PROBLEM_S, LONGEST_PROBLEM_S = 0.02, 30.0  # pauses of an owner that can't be read
 
 
-class Host(Protocol):
-    """What is needed of the worker."""
+class Stage(IntEnum):
+    """Where an owner is. The first four make the round."""
 
-    store: TableStore
-    calls: GroupCalls
-    table: str
-    title: str
-    random: Random
-
-    def is_in_flight(self, owner: bytes) -> bool:
-        """Return whether this worker or another one has handed out work of an owner that is not saved yet."""
-
-    def notify(self) -> None:
-        """Wake all tasks in `until`."""
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        """Wait until a condition holds, which is checked after each `notify`."""
-
-    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call through outages."""
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task whose error ends the worker."""
-
-    def skip(self, batch: Batch) -> None:
-        """Save the position after a batch that has nothing to hand out, as if it had been."""
+    QUEUED = 0
+    READING = 1
+    READY = 2
+    IN_FLIGHT = 3  # until the end of its delivery is saved
+    APART = 4  # read by a call that may take long
+    PAUSED = 5  # after a failure, or behind other suspects
+    PARKED = 6  # its pending entry is not known: that can't be read yet, or an earlier assignment holds its work
 
 
 @dataclass(slots=True, eq=False)
@@ -73,245 +47,253 @@ class _Page:
 
 
 @dataclass(slots=True, eq=False)
-class _Owner:
-    """An owner that has to reach the version `wanted`. `page`: the one that told of it, until it has had a turn.
-
-    `noted`: the version in its stored note. `problems`: how often in a row it could not be read.
-    """
+class Owner:
+    """An owner that has to reach the version `wanted`. `page`: the one that listed it, until it has had a turn."""
 
     name: bytes
     wanted: int
     page: _Page | None = None
-    noted: int = 0
+    stage: Stage = Stage.PARKED
+    stored: int = 0  # the version in its pending entry
     failures: int = 0
-    problems: int = 0
-    backlog: Backlog | None = None
-    pause: asyncio.TimerHandle | None = None
+    problems: int = 0  # how often in a row it could not be read
+    is_suspect: bool = False
+    part: bytes = b""  # see `Progress`
+    tried_us: int = 0  # see `Noted`
 
 
 class OwnersBehind:
-    """The owners that are behind in the partitions of one lease."""
+    """See the module's docstring. `held`: digests of the owners that earlier assignments have in flight."""
 
-    def __init__(self, host: Host, lease: Lease) -> None:
-        self._host = host
-        self._generation, self._partitions, self._cursor = lease.generation, lease.partitions, lease.cursor
-        self._owners: dict[bytes, _Owner] = {}
+    def __init__(self, lease: Lease, held: set[bytes], partition_of: Callable[[bytes], int]) -> None:
+        self.lease, self.cursor, self.held = lease, lease.cursor, held
+        self.owners: dict[bytes, Owner] = {}
+        self.backlogs: dict[bytes, Any] = {}  # of `backlogs.py`, by owner
+        self.unloaded = set(lease.partitions)  # their pending entries are not read yet
+        self.listed_at = -math.inf if lease.partitions else math.inf  # all that had changed by then is known
+        self.is_ordered = not lease.partitions  # whether the first round has begun
+        self.deliveries = 0
+        self.retries: deque[list[Owner]] = deque()  # each list is to be read by a call of its own
+        self.ready: deque[tuple[Batch, int, float]] = deque()  # each with its size, and since when
+        self._partition_of = partition_of
+        self._counts = [0] * len(Stage)
         self._pages: deque[_Page] = deque()
-        self._untried = 0
-        self._queued: dict[bytes, _Owner] = {}
-        self._parked: dict[bytes, _Owner] = {}
-        self._long: deque[_Owner] = deque()  # those that wait for their turn to have a backlog
-        self._backlogs = 0
-        self._ready: deque[Batch] = deque()
-        self._ready_bytes = 0
-        self._tasks: dict[asyncio.Task[None], None] = {}
-        if self._partitions:
-            self._spawn(self._follow())
-            self._spawn(self._read())
-
-    def close(self) -> None:
-        """End all tasks and timers."""
-        for task in self._tasks:
-            task.cancel()
-        for owner in self._owners.values():
-            if owner.pause is not None:
-                owner.pause.cancel()
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._host.spawn(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
-
-    # ------------------------------------------------------------ for the worker
+        self._untried = self._ready_bytes = 0
+        self._queued: deque[Owner] = deque()
+        self._paused: list[tuple[float, bytes]] = []  # a heap
+        self.parked: list[Owner] = []
+        self._suspects: deque[Owner] = deque()  # the first one is in the round
 
     @property
-    def has_ready(self) -> bool:
-        return bool(self._ready)
+    def has_work(self) -> bool:
+        """Whether any work is ready, or about to be."""
+        return not self.is_ordered or any(self._counts[: Stage.IN_FLIGHT])
 
-    def take(self) -> tuple[Batch, int]:
-        """Remove and return the next ready batch, and its owner's failures. Call `ended` once it is saved."""
-        batch = self._ready.popleft()
-        self._ready_bytes -= _bytes_of(batch)
-        owner = self._owners[batch.owner]
-        self._park(owner)
-        self._host.notify()
-        return batch, owner.failures
+    @property
+    def is_long(self) -> bool:
+        """Whether many owners wait for their turn."""
+        return sum(self._counts[: Stage.IN_FLIGHT]) > FEW_OWNERS
 
-    def ended(self, progress: Progress) -> None:
-        """Record what was saved of a batch. It may have been handed out under an earlier lease."""
-        owner = self._parked.pop(progress.owner, None)
-        if owner is None:
-            return
-        owner.failures = progress.failures
-        if progress.done >= owner.wanted:
-            self._forget(owner)
-        elif progress.failures:
-            self._pause(owner, retry_pause_s(owner.failures))
-        else:
-            self._queue(owner)
-
-    def unpark(self) -> None:
-        """Queue the owners that nobody has in flight any more."""
-        for name in [name for name in self._parked if not self._host.is_in_flight(name)]:
-            self._queue(self._parked.pop(name))
+    def waiting_partitions(self) -> list[int]:
+        return sorted({self._partition_of(name) for name, one in self.owners.items() if one.stage <= Stage.READY})
 
     def checkpoint(self) -> tuple[list[Progress], str | None]:
-        """Return notes, and a cursor that may be stored once they are."""
+        """Return pending entries, and a cursor that may be stored once they are."""
+        for batch, _, _ in self.ready if len(self.ready) <= FEW_OWNERS else ():
+            self._count_as_tried(self.owners[batch.owner])
         while self._pages and not self._pages[0].untried:
             self._pages.popleft()
-        unnoted = [owner for owner in self._owners.values() if owner.page is None and owner.noted < owner.wanted]
-        for owner in unnoted:
-            owner.noted = owner.wanted
-        notes = [Progress(owner.name, wanted=owner.wanted, failures=owner.failures) for owner in unnoted]
-        return notes, self._pages[0].cursor if self._pages else self._cursor
+        passed = [owner for owner in self.owners.values() if owner.page is None and owner.stored < owner.wanted]
+        for owner in passed:
+            owner.stored = owner.wanted
+        entries = [Progress(owner.name, wanted=owner.wanted) for owner in passed]
+        return entries, self._pages[0].cursor if self._pages else self.cursor
 
     # ------------------------------------------------------------ finding owners
 
-    async def _follow(self) -> None:
-        host, places = self._host, [NotesPlace(partition) for partition in self._partitions]
-        while places:
-            await host.until(lambda: len(self._owners) < MOST_OWNERS)
-            found = await host.retry(partial(host.calls.pending, self._generation, places))
-            for note in found.notes:
-                owner = _Owner(note.owner, note.wanted, noted=note.wanted, failures=note.failures)
-                self._owners[owner.name] = owner
-                self._pause(owner, note.pause_s)
-            places = found.rest
-        while True:
-            await host.until(lambda: self._untried < UNTRIED_OWNERS and len(self._owners) < MOST_OWNERS)
-            told = await host.retry(partial(host.calls.changes, self._partitions, self._cursor, LONGEST_WAIT_S))
-            page, changed = _Page(self._cursor), list(told.changed)
-            host.random.shuffle(changed)  # else an owner that crashes its workers would keep the same ones waiting
-            for name, version in changed:
-                self._add(owner_bytes(name), version, page)
-            if page.untried:
-                self._pages.append(page)
-            self._cursor = told.cursor
+    def wants_owners(self) -> bool:
+        return self._untried < UNTRIED_OWNERS and len(self.owners) < MOST_OWNERS
 
-    def _add(self, name: bytes, version: int, page: _Page) -> None:
-        if (owner := self._owners.get(name)) is not None:
-            owner.wanted = max(owner.wanted, version)
-            return
-        self._owners[name] = owner = _Owner(name, version, page)
-        page.untried += 1
-        self._untried += 1
-        self._queue(owner)
+    def add_pending(self, entries: Iterable[Noted], held: set[bytes], now: float) -> None:
+        """Add the owners of pending entries. `held`: as it was before they were read."""
+        for entry in entries:
+            if (owner := self.owners.get(entry.owner)) is not None:
+                owner.wanted = max(owner.wanted, entry.wanted)
+                continue
+            self.owners[entry.owner] = owner = Owner(entry.owner, entry.wanted, stored=entry.wanted)
+            if held and digest_of(owner.name) in held:
+                self.parked.append(owner)
+            else:
+                self.resume(owner, entry, now)
+
+    def add_changed(self, changed: Iterable[tuple[bytes, int]], cursor: str) -> None:
+        """Add the owners of the next page of changes."""
+        page, self.cursor = _Page(self.cursor), cursor
+        for name, version in changed:
+            if (owner := self.owners.get(name)) is not None:
+                owner.wanted = max(owner.wanted, version)
+                continue
+            self.owners[name] = owner = Owner(name, version)
+            if self._must_park(name):
+                self.parked.append(owner)
+            else:
+                owner.page = page
+                page.untried += 1
+                self._queue(owner)
+        if page.untried:
+            self._untried += page.untried
+            self._pages.append(page)
+
+    def _must_park(self, name: bytes) -> object:
+        is_held = self.held and digest_of(name) in self.held
+        return is_held or (self.unloaded and self._partition_of(name) in self.unloaded)
+
+    def unpark(self) -> list[Owner]:
+        """Return the owners whose pending entries can be read now. Call `resume` for each."""
+        parked, self.parked, freed = self.parked, [], list[Owner]()
+        for owner in parked:
+            (self.parked if self._must_park(owner.name) else freed).append(owner)
+        return freed
+
+    def resume(self, owner: Owner, entry: Noted | None, now: float) -> None:
+        """Continue by an owner's pending entry. If that says that it is held, although nobody does, a worker died."""
+        if entry is not None:
+            owner.is_suspect, owner.part, owner.tried_us = entry.held_s > 0, entry.part, entry.tried_us
+            owner.failures = entry.failures + owner.is_suspect
+        if entry is not None and (entry.pause_s or owner.is_suspect):
+            self._pause(owner, now + entry.pause_s)
+        else:
+            self._queue(owner)
 
     # ------------------------------------------------------------ reading their batches
 
-    def _has_room(self) -> bool:
-        return len(self._ready) < READY_OWNERS and self._ready_bytes < READY_BYTES
+    def has_room(self) -> bool:
+        return len(self.ready) < READY_OWNERS and self._ready_bytes < READY_BYTES
 
-    async def _read(self) -> None:
-        host = self._host
-        while True:
-            await host.until(lambda: self._queued and self._has_room())
-            asked = {}
-            for name in list(islice(self._queued, OWNERS_A_READ)):
-                owner = self._queued.pop(name)
-                if host.is_in_flight(name):
-                    self._park(owner)
-                else:
-                    asked[name] = owner
-            if not asked:
-                continue
-            wanted = [Wanted(name, owner.wanted) for name, owner in asked.items()]
-            for batch in await host.retry(partial(host.calls.read, self._generation, wanted)):
-                self._arrived(asked.pop(batch.owner), batch)
-            if asked:  # the answer had no room for them
-                self._queued = asked | self._queued
+    def wants_read(self) -> bool:
+        return bool(self._queued) and self.has_room()
 
-    def _arrived(self, owner: _Owner, batch: Batch) -> None:
-        if not (batch.is_long and owner.backlog and owner.backlog.position == batch.position):
-            self._drop_backlog(owner)
-        if batch.problem:
-            self._report(owner, batch.problem)
-        elif batch.is_long:
-            self._begin_backlog(owner, batch)
-        elif batch.version > batch.position:
-            self._offer(owner, batch)
-        elif batch.position >= owner.wanted:
-            self._forget(owner)
-        else:
-            self._queue(owner)  # it has changed again during the read
+    def next_read(self) -> list[Owner]:
+        owners = [self._queued.popleft() for _ in range(min(len(self._queued), OWNERS_A_READ))]
+        for owner in owners:
+            self._move(owner, Stage.READING)
+        return owners
 
-    def _offer(self, owner: _Owner, batch: Batch) -> None:
-        owner.problems = 0
-        if batch.is_work:
-            self._ready.append(batch)
-            self._ready_bytes += _bytes_of(batch)
-            self._host.notify()
-        else:
-            self._park(owner)
-            self._host.skip(batch)
+    def put_back(self, owners: Sequence[Owner]) -> None:
+        """Give their places back to owners for which an answer had no room."""
+        for owner in reversed(owners):
+            self._move(owner, Stage.QUEUED)
+            self._queued.appendleft(owner)
 
-    def _report(self, owner: _Owner, problem: str) -> None:
-        pause_s = min(_FIRST_PROBLEM_S * 2 ** min(owner.problems, 32), _LONGEST_PROBLEM_S)
-        owner.problems += 1
-        if pause_s == _LONGEST_PROBLEM_S:
-            logger.warning("%s can't read owner %s yet: %s", self._host.title, owner_text(owner.name), problem)
-        self._pause(owner, pause_s)
-
-    def _begin_backlog(self, owner: _Owner, long: Batch) -> None:
-        host = self._host
-        if owner.backlog is None:
-            if self._backlogs >= BACKLOGS_AT_ONCE:
-                self._long.append(owner)
-                return
-            timeline = timeline_key(host.table.encode(), owner.name, host.store.buckets)
-            owner.backlog = Backlog(host.store, host.calls, timeline, long)
-            self._backlogs += 1
-        self._count_as_tried(owner)
-        self._spawn(self._continue_backlog(owner, owner.backlog))
-
-    async def _continue_backlog(self, owner: _Owner, backlog: Backlog) -> None:
-        await self._host.until(self._has_room)
-        try:
-            batch = await backlog.next_batch()
-        except (Unavailable, OutcomeUnknown, Corrupt) as error:
-            self._report(owner, error.message)
+    def read_failed(self, owners: list[Owner], now: float) -> None:
+        """Halve the owners of a read that has failed, until the one that is to blame pauses alone."""
+        if len(owners) == 1:
+            self._pause(owners[0], now + min(FIRST_PROBLEM_S * 2 ** min(owners[0].problems, 32), LONGEST_PROBLEM_S))
+            owners[0].problems += 1
             return
-        if backlog.is_over:
-            self._drop_backlog(owner)
-        self._offer(owner, batch)
+        for owner in owners:
+            self._count_as_tried(owner)
+            self._move(owner, Stage.APART)
+        self.retries += owners[::2], owners[1::2]
 
-    def _drop_backlog(self, owner: _Owner) -> None:
-        if owner.backlog is not None:
-            owner.backlog = None
-            self._backlogs -= 1
-        if self._long and self._backlogs < BACKLOGS_AT_ONCE:
-            self._queue(self._long.popleft())
+    def arrived(self, owner: Owner, batch: Batch, now: float) -> bool:
+        """Take in a batch. Return True if it has nothing to hand out: then save its version, and call `ended`."""
+        if batch.is_long:
+            self._move(owner, Stage.APART)
+            return False
+        owner.problems = 0
+        if batch.version <= batch.position:
+            self.ended(owner, batch.position)
+        elif batch.is_work:
+            size = sum([len(change.value) + 100 for change in batch.changes])
+            self._move(owner, Stage.READY)
+            self.ready.append((batch, size, now))
+            self._ready_bytes += size
+        else:
+            self._move(owner, Stage.IN_FLIGHT)
+            return True
+        return False
 
-    # ------------------------------------------------------------ moving owners
+    # ------------------------------------------------------------ turns
 
-    def _queue(self, owner: _Owner) -> None:
-        owner.pause = None
-        self._queued[owner.name] = owner
-        self._host.notify()
+    def begin_round(self) -> None:
+        """Begin to hand out work, first of the owner that has waited longest."""
+        self.ready = deque(sorted(self.ready, key=lambda one: self._waiting_since_us(one[0])))
+        self.is_ordered = True
 
-    def _park(self, owner: _Owner) -> None:
+    def _waiting_since_us(self, batch: Batch) -> int:
+        written_us = batch.changes[0].written_us if batch.changes else 0
+        return max(written_us, batch.done_us, self.owners[batch.owner].tried_us)
+
+    def take(self) -> tuple[Owner, Batch]:
+        """Return the next ready batch. Call `ended` once the end of its delivery is saved."""
+        batch, size, _ = self.ready.popleft()
+        owner = self.owners[batch.owner]
+        self._ready_bytes -= size
+        self.deliveries += 1
         self._count_as_tried(owner)
-        self._parked[owner.name] = owner
+        self._move(owner, Stage.IN_FLIGHT)
+        return owner, batch
 
-    def _pause(self, owner: _Owner, pause_s: float) -> None:
+    def ended(self, owner: Owner, position: int, paused_until: float | None = None) -> None:
+        """End an owner's turn. If it is still behind, it gets another one."""
         self._count_as_tried(owner)
-        self._drop_backlog(owner)
-        owner.pause = asyncio.get_running_loop().call_later(pause_s, self._queue, owner)
+        self.admit_next_suspect(owner)
+        owner.is_suspect = False
+        if position >= owner.wanted:
+            self._counts[owner.stage] -= 1
+            self.backlogs.pop(owner.name, None)
+            del self.owners[owner.name]
+        elif paused_until is not None:
+            self._pause(owner, paused_until)
+        else:
+            self._queue(owner)
 
-    def _forget(self, owner: _Owner) -> None:
+    def admit_next_suspect(self, owner: Owner) -> None:
+        """If this owner is the suspect in the round, let the next one wait for it no longer."""
+        if self._suspects and self._suspects[0] is owner:
+            self._suspects.popleft()
+            if self._suspects:
+                self._queue(self._suspects[0])
+
+    @property
+    def wake_at(self) -> float:
+        """When `wake` is due."""
+        return self._paused[0][0] if self._paused else math.inf
+
+    def wake(self, now: float) -> None:
+        """End the pauses that are over."""
+        while self.wake_at <= now:
+            owner = self.owners[heappop(self._paused)[1]]
+            if owner.is_suspect:
+                self._suspects.append(owner)
+            if not owner.is_suspect or len(self._suspects) == 1:
+                self._queue(owner)
+
+    def _queue(self, owner: Owner) -> None:
+        self._move(owner, Stage.APART if owner.problems else Stage.QUEUED)
+        if not owner.problems:
+            self._queued.append(owner)
+        elif self.retries and self.retries[-1][0].problems and len(self.retries[-1]) < OWNERS_A_READ:
+            self.retries[-1].append(owner)
+        else:
+            self.retries.append([owner])
+
+    def _pause(self, owner: Owner, until: float) -> None:
         self._count_as_tried(owner)
-        self._drop_backlog(owner)
-        del self._owners[owner.name]
-        self._host.notify()
+        self.admit_next_suspect(owner)
+        self.backlogs.pop(owner.name, None)
+        self._move(owner, Stage.PAUSED)
+        heappush(self._paused, (until, owner.name))
 
-    def _count_as_tried(self, owner: _Owner) -> None:
-        """Let the cursor pass an owner. While it is behind, it then needs a note."""
+    def _move(self, owner: Owner, stage: Stage) -> None:
+        self._counts[owner.stage] -= 1
+        self._counts[stage] += 1
+        owner.stage = stage
+
+    def _count_as_tried(self, owner: Owner) -> None:
+        """Let the cursor pass an owner. While it is behind, it then needs a pending entry."""
         if owner.page is not None:
             owner.page.untried -= 1
             self._untried -= 1
             owner.page = None
-            self._host.notify()
-
-
-def _bytes_of(batch: Batch) -> int:
-    return sum([len(change.value) + 100 for change in batch.changes])

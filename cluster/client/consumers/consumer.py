@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from hashlib import sha256
 from numbers import Real
 from types import TracebackType
@@ -19,7 +19,8 @@ from ..catalog.table_changes import as_text
 from ..changes import Change, checked_timeout
 from ..group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ..keyed_writes import OnceKey
-from .worker import Delivery, Options, Worker
+from .state import Delivery, Options, Outcome
+from .worker import Worker
 
 T = TypeVar("T")
 
@@ -27,7 +28,15 @@ Decode = Callable[[Any, Any], Any]
 """See `Codec.decode`."""
 
 
-def checked_options(group: str, start: Any, concurrency: int, takeover_s: float, timeout_s: float | None) -> Options:
+def checked_options(
+    group: str,
+    start: Any,
+    concurrency: int,
+    takeover_s: float,
+    timeout_s: float | None,
+    max_changes: int | None,
+    drain: bool,
+) -> Options:
     """Return the arguments of `consume`. Raises InvalidRequest."""
     if start not in ("all", "now"):
         raise InvalidRequest(f"start={start!r}: pass 'all' or 'now'")
@@ -35,7 +44,12 @@ def checked_options(group: str, start: Any, concurrency: int, takeover_s: float,
         raise InvalidRequest(f"concurrency={concurrency!r}: pass 1 to {MOST_AT_ONCE}")
     if not isinstance(takeover_s, Real) or not LEAST_TAKEOVER_S <= takeover_s <= MOST_TAKEOVER_S:
         raise InvalidRequest(f"takeover_s={takeover_s!r}: pass {LEAST_TAKEOVER_S} to {MOST_TAKEOVER_S:g} seconds")
-    return Options(checked_group(group), start, concurrency, float(takeover_s), checked_timeout(timeout_s))
+    if max_changes is not None and (type(max_changes) is not int or max_changes < 1):
+        raise InvalidRequest(f"max_changes={max_changes!r}: pass 1 or more, or None")
+    if type(drain) is not bool:
+        raise InvalidRequest(f"drain={drain!r}: pass True or False")
+    timeout_s = checked_timeout(timeout_s)
+    return Options(checked_group(group), start, concurrency, float(takeover_s), timeout_s, max_changes, drain)
 
 
 class BaseWork(Generic[V]):
@@ -45,6 +59,8 @@ class BaseWork(Generic[V]):
         self._worker = worker
         self._delivery = delivery
         self._decode = decode
+        self._failures = delivery.owner.failures
+        self._reached = delivery.start  # the index in the batch up to which it is done
         self._ended_by = ""
 
     @property
@@ -54,12 +70,15 @@ class BaseWork(Generic[V]):
 
     @cached_property
     def changes(self) -> list[Change[V]]:
-        """Its next changes, in the order of their versions: up to about 1,000, or 8 MiB, and only whole versions.
+        """Its next changes, in the order of their versions: up to about 1,000, or 8 MiB, or `max_changes`.
 
-        None is of the kind "restart". A value that does not decode raises `BadValue` here.
+        Only `max_changes` and `done(through=...)` divide a version. None is of the kind "restart". A value that does
+        not decode raises `BadValue` here, unless the table has `bad_values="return"`.
         """
-        owner, decode = self.owner, self._decode
-        changes: list[Change[Any]] = [Change(owner, *change[1:]) for change in self._delivery.batch.changes]
+        owner, decode, delivery = self.owner, self._decode, self._delivery
+        changes: list[Change[Any]] = delivery.batch.changes[delivery.start : delivery.end]
+        if changes and type(changes[0].owner) is not type(owner):
+            changes = [Change(owner, *change[1:]) for change in changes]
         return changes if decode is None else [decode(owner, one) if one.kind == "put" else one for one in changes]
 
     @property
@@ -73,8 +92,8 @@ class BaseWork(Generic[V]):
 
     @property
     def failures(self) -> int:
-        """How often in a row the owner's work has failed before."""
-        return self._delivery.failures
+        """How often in a row the owner's work has failed without getting further. A worker's death counts too."""
+        return self._failures
 
     def key(self, change: Change[Any], part: str = "") -> OnceKey:
         """Return an `idempotency_key` for the effect of a `change`: the same one whenever the group hands it out.
@@ -85,7 +104,7 @@ class BaseWork(Generic[V]):
         meant = (
             self._worker.table,
             self._worker.options.group,
-            self._delivery.generation,
+            self._delivery.behind.lease.generation,
             self._delivery.batch.owner,
             place,
         )
@@ -94,53 +113,84 @@ class BaseWork(Generic[V]):
     def retry(self) -> None:
         """Give the work up. It comes again after a pause, which doubles from half a second to five minutes.
 
-        Raises InvalidRequest if `done` or `retry` was called before.
+        Raises InvalidRequest if the work has ended.
         """
-        self._end("retry")
-        self._send(is_done=False)
+        self._require_open("retry")
+        self._ended_by = "retry"
+        self._send(Outcome.FAILED)
 
-    def _end(self, call: str) -> None:
+    def _require_open(self, call: str) -> None:
         if self._ended_by:
             raise InvalidRequest(f"{call}() after {self._ended_by}(): the work of owner {self.owner!r} has ended")
-        self._ended_by = call
 
-    def _send(self, *, is_done: bool) -> None:
+    def _done(self, through: Change[Any] | None) -> Outcome | int:
+        """Return what `done` has to report. Raises InvalidRequest."""
+        delivery = self._delivery
+        if through is not None or not delivery.start < self._reached == delivery.end:  # done() may follow the last
+            self._require_open("done")
+        if through is not None:
+            self._reached = max(self._reached, self._index_of(through) + 1)
+            if self._reached < delivery.end:
+                return self._reached
+        self._ended_by = "done"
+        return Outcome.DONE
+
+    def _index_of(self, change: Change[Any]) -> int:
+        delivery = self._delivery
+        if isinstance(change, Change) and change.owner == self.owner:
+            # A version can change one item twice, so the very object counts first.
+            given, first = vars(self).get("changes", ()), self._reached - delivery.start
+            is_next = first < len(given) and given[first] is change
+            for index in range(self._reached if is_next else delivery.start, delivery.end):
+                if delivery.batch.changes[index][1:5] == change[1:5]:
+                    return index
+        raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
+
+    def _exit(self, error: BaseException | None) -> bool:
+        """End the work after `with`, unless `done` has to: then return True."""
+        if not self._ended_by and (error is not None or self._reached > self._delivery.start):
+            self._ended_by = "done" if error is None else "retry"
+            self._send(Outcome.RETURNED if error is None else Outcome.FAILED)
+        return not self._ended_by
+
+    def _send(self, outcome: Outcome | int) -> None:
         if asyncio._get_running_loop() is self._worker.loop:
-            self._worker.end(self._delivery, is_done=is_done)
+            self._worker.report(self._delivery, outcome)
         else:
-            self._send_later(is_done=is_done)
-
-    def _send_later(self, *, is_done: bool) -> None:
-        with suppress(RuntimeError):  # the loop has ended, and the work comes again
-            self._worker.loop.call_soon_threadsafe(partial(self._worker.end, self._delivery, is_done=is_done))
-
-    async def _save(self) -> None:
-        self._worker.end(self._delivery, is_done=True)
-        await self._worker.flush()
+            _soon(self._worker, self._worker.report, self._delivery, outcome)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__}: {len(self._delivery.batch.changes)} changes of {self.owner!r}>"
+        return f"<{type(self).__name__}: {self._delivery.end - self._delivery.start} changes of {self.owner!r}>"
 
     def __del__(self) -> None:
         if not self._ended_by:  # as when its task has raised an exception
-            self._send_later(is_done=False)
+            _soon(self._worker, self._worker.report, self._delivery, Outcome.FAILED)
 
 
 class AsyncWork(BaseWork[V]):
-    """The next changes of one owner, from an `AsyncConsumer`. That owner's further changes wait until it has ended."""
+    """The next changes of one owner, from an `AsyncConsumer`. See `Work`; use `async with`."""
 
-    async def done(self, *, wait: bool = True) -> None:
+    async def done(self, *, through: Change[Any] | None = None, wait: bool = True) -> None:
         """Record that these changes are done. Once it has returned, the group never goes back before them.
 
-        It waits through outages. `wait`: with False it returns at once, and shares a write with other work some
-        milliseconds later; if the process dies before that, the work comes again. Raises InvalidRequest if `done` or
-        `retry` was called before, or if the group is gone.
+        `through`: only those up to and including this one. Unless that is the last, the work goes on: call it again,
+        or end the work. `wait`: with False it returns at once, and shares a write with other work within about half a
+        second; if the process dies before that, the work comes again.
+
+        It waits through outages. Raises InvalidRequest if the work has ended, or if the group is gone.
         """
-        self._end("done")
+        outcome = self._done(through)
         if wait:
-            await _on_loop_of(self._worker, self._save())
+            await _on_loop_of(self._worker, self._worker.save([(self._delivery, outcome)]))
         else:
-            self._send(is_done=True)
+            self._send(outcome)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._exit(error):
+            await self.done()
 
 
 class AsyncConsumer(Generic[V]):
@@ -153,7 +203,7 @@ class AsyncConsumer(Generic[V]):
         self.decode = decode
         self._create = create
         self._worker: Worker | None = None
-        self._is_closed = False
+        self._is_closed = self._is_stopped = False
         self._beginning = asyncio.Lock()
 
     async def begin(self) -> Worker:
@@ -163,6 +213,7 @@ class AsyncConsumer(Generic[V]):
                 worker = await self._create()
                 await _on_loop_of(worker, worker.begin())
                 self._worker = worker
+                worker.is_stopped |= self._is_stopped
                 if self._is_closed:
                     await self.aclose()
         return self._worker
@@ -171,15 +222,43 @@ class AsyncConsumer(Generic[V]):
         return self
 
     async def __anext__(self) -> AsyncWork[V]:
-        if not self._is_closed:
-            worker = self._worker or await self.begin()
-
-            def work_of(delivery: Delivery) -> AsyncWork[V]:
-                return AsyncWork(worker, delivery, self.decode)
-
-            if work := await _on_loop_of(worker, _take(worker, work_of)):
-                return work
+        for work in await self._take(1):
+            return work
         raise StopAsyncIteration
+
+    async def take_many(self) -> list[AsyncWork[V]]:
+        """Wait for work as a step does, and return all that is ready and fits `concurrency`. Empty at the end."""
+        return await self._take(MOST_AT_ONCE)
+
+    async def _take(self, most: int) -> list[AsyncWork[V]]:
+        if self._is_closed:
+            return []
+        worker = self._worker or await self.begin()
+        return await _on_loop_of(worker, _take(worker, most, AsyncWork, self.decode))
+
+    async def done_many(self, works: Iterable[BaseWork[V]]) -> None:
+        """Do what `done()` does for each of these `works`, in shared writes.
+
+        Raises InvalidRequest, and ends none, if one has ended or is of another consumer.
+        """
+        given = list(works) if isinstance(works, Iterable) else [None]
+        own = [work for work in given if isinstance(work, BaseWork) and work._worker is self._worker]
+        if len(set(own)) < len(given):
+            raise InvalidRequest("works: pass a list of this consumer's work, each piece once")
+        for work in own:
+            work._require_open("done_many")
+        if (worker := self._worker) is not None:
+            await _on_loop_of(worker, worker.save([(work._delivery, work._done(None)) for work in own]))
+
+    def stop(self) -> None:
+        """End the iteration, also a step that waits. Work that you have can still be done; close the consumer then.
+
+        It returns at once, and is safe in any thread and in a signal handler. Under asyncio it is not awaited.
+        """
+        self._is_stopped = True
+        if (worker := self._worker) is not None:
+            worker.is_stopped = True
+            _soon(worker, worker.tasks.notify)
 
     async def aclose(self) -> None:
         """Leave the group. A step that waits raises StopAsyncIteration."""
@@ -199,25 +278,35 @@ class AsyncConsumer(Generic[V]):
     def __del__(self) -> None:
         # A loop that was left by `break` or by an exception does not close its iterator.
         if (worker := self._worker) is not None and not worker.is_closed:
-            with suppress(RuntimeError):  # the loop has ended
-                worker.loop.call_soon_threadsafe(worker.close_soon)
+            _soon(worker, worker.close_soon)
 
 
 class Work(BaseWork[V]):
-    """The next changes of one owner, from a `Consumer`. That owner's further changes wait until it has ended."""
+    """The next changes of one owner, from a `Consumer`. That owner's further changes wait until it has ended.
+
+    `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which is raised on, and else
+    by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
+    """
 
     def __init__(self, worker: Worker, delivery: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:
         super().__init__(worker, delivery, decode)
         self._run = run
 
-    def done(self, *, wait: bool = True) -> None:
-        self._end("done")
+    def done(self, *, through: Change[Any] | None = None, wait: bool = True) -> None:
+        outcome = self._done(through)
         if wait:
-            self._run(self._save())
+            self._run(self._worker.save([(self._delivery, outcome)]))
         else:
-            self._send(is_done=True)
+            self._send(outcome)
 
     done.__doc__ = AsyncWork.done.__doc__
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._exit(error):
+            self.done()
 
 
 class Consumer(Generic[V]):
@@ -233,18 +322,31 @@ class Consumer(Generic[V]):
         return self
 
     def __next__(self) -> Work[V]:
-        worker, decode, run = self._worker, self._consumer.decode, self._run
-        work: Work[V] | None = None
+        for work in self._take(1):
+            return work
+        raise StopIteration
+
+    def _take(self, most: int) -> list[Work[V]]:
+        worker, run = self._worker, self._run
         try:
-            work = (
-                None if worker.is_closed else run(_take(worker, lambda delivery: Work(worker, delivery, decode, run)))
-            )
+            return [] if worker.is_closed else run(_take(worker, most, Work, self._consumer.decode, run))
         except (InvalidRequest, OutcomeUnknown):
             if not worker.is_closed:
                 raise
-        if work is None:
-            raise StopIteration
-        return work
+            return []
+
+    def take_many(self) -> list[Work[V]]:
+        return self._take(MOST_AT_ONCE)
+
+    def done_many(self, works: Iterable[Work[V]]) -> None:
+        # A generator may call the store, so it runs in this thread.
+        self._run(self._consumer.done_many(list(works) if isinstance(works, Iterable) else works))
+
+    def stop(self) -> None:
+        self._consumer.stop()
+
+    take_many.__doc__, done_many.__doc__ = AsyncConsumer.take_many.__doc__, AsyncConsumer.done_many.__doc__
+    stop.__doc__ = AsyncConsumer.stop.__doc__
 
     def close(self) -> None:
         """Leave the group, even while another thread waits for work. Under asyncio: `await aclose()`.
@@ -263,10 +365,14 @@ class Consumer(Generic[V]):
         self.close()
 
 
-async def _take(worker: Worker, make: Callable[[Delivery], T]) -> T | None:
+async def _take(worker: Worker, most: int, kind: Callable[..., T], *arguments: object) -> list[T]:
     """Return the next work. It is made on the worker's loop, so that it is given up if its caller has gone."""
-    delivery = await worker.take()
-    return None if delivery is None else make(delivery)
+    return [kind(worker, delivery, *arguments) for delivery in await worker.take(most)]
+
+
+def _soon(worker: Worker, call: Callable[..., object], *arguments: object) -> None:
+    with suppress(RuntimeError):  # the loop has ended, and the work comes again
+        worker.loop.call_soon_threadsafe(call, *arguments)
 
 
 def _on_loop_of(worker: Worker, call: Coroutine[Any, Any, T]) -> Awaitable[T]:

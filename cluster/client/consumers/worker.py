@@ -1,162 +1,185 @@
-"""One worker of a group, on its store's event loop: it keeps a lease, hands out work, and saves what is done.
-
-All times are shares of `takeover_s`. A worker renews its lease six times in it, and another one that sees no renewal
-for half of it takes its partitions. A worker whose application does not come back for more work gives its partitions to
-those that wait, and keeps only the owners that it has in flight.
-"""
+"""Drives a `WorkerState` on its store's event loop: each task waits for a state, makes a call, and reports back."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from ...errors import InvalidRequest, Rejected, TimeTierError, VersionConflict
+from ...errors import InvalidRequest, Rejected, TimeTierError, Unavailable, VersionConflict
+from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
+from ...timelines.partitions import partition_of
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, Batch, Heartbeat, Lease, Progress, Renewal, Start, digest_of
+from ..group_calls import MOST_AT_ONCE, Batch, Heartbeat, Noted, NotesPlace, Wanted
 from ..store_interface import TableStore
-from .behind import OwnersBehind
+from .backlogs import Backlog
+from .behind import MOST_OWNERS, Owner, OwnersBehind
+from .state import Delivery, Options, Outcome, Phase, Save, WorkerState
 
 T = TypeVar("T")
 
-RENEWALS, SILENCE, BUSY = 1 / 6, 1 / 2, 1 / 15  # shares of `takeover_s`
-MOST_UNSAVED = 2 * MOST_AT_ONCE
-GATHER_S = 0.02  # for further positions, while nobody waits for a write
+GATHER_S, GATHER_IN_BACKLOG_S = 0.02, 0.5  # for further positions, while nobody waits for a write
 LEAVE_S = 5.0  # after this time a worker that closes is left to be taken for dead
-_WARN_AFTER_S = 10.0  # of an outage
+BACKLOGS_AT_ONCE = 16  # that are read, and that keep their keys between turns
+RETRIES_AT_ONCE = 4  # reads of owners that could not be read before
+FIRST_PAGES = 8  # of changes, at most, before the first round begins
+_DRAIN_WAIT_S = 0.1  # a wait for changes does not prove that there are none until it has ended
+_WARN_AFTER_S, _WARN_AT_PROBLEM = 10.0, 10
 
 logger = logging.getLogger(__name__)
 
 
-class Options(NamedTuple):
-    """See `AsyncTable.consume`."""
+class Tasks:
+    """Tasks that wait for conditions. The first `error` of one ends all. `on_reset`: called for a VersionConflict."""
 
-    group: str
-    start: Start
-    concurrency: int
-    takeover_s: float
-    timeout_s: float | None
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_reset: Callable[[], None]) -> None:
+        self.error: Exception | None = None
+        self._loop, self._on_reset = loop, on_reset
+        self._scopes: dict[asyncio.Task[None], object] = {}
+        self._waiters: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._is_notified = False
 
+    def spawn(self, scope: object, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._scopes[task] = scope
+        task.add_done_callback(self._ended)
 
-@dataclass(slots=True, eq=False)
-class Delivery:
-    """A batch that was handed out, after the owner has had `failures` in a row."""
+    def cancel(self, *scopes: object) -> list[asyncio.Task[None]]:
+        return [task for task, scope in self._scopes.items() if scope in scopes and task.cancel()]
 
-    batch: Batch
-    generation: str
-    failures: int
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        del self._scopes[task]
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, VersionConflict):
+            self._on_reset()
+        elif isinstance(error, Exception) and self.error is None:
+            self.error = error
+            self.cancel(*set(self._scopes.values()))
+        self.notify()
 
+    def notify(self) -> None:
+        """Have the conditions checked."""
+        if not self._is_notified:
+            self._is_notified = True
+            self._loop.call_soon(self._wake)
 
-@dataclass(slots=True)
-class _Unsaved:
-    """`progress` that waits for its write. `delivery`: the one that it ends, if any."""
+    def _wake(self) -> None:
+        self._is_notified = False
+        for woken, condition in self._waiters.items():
+            if not woken.done() and (self.error is not None or condition()):
+                woken.set_result(None)
 
-    generation: str
-    progress: Progress
-    delivery: Delivery | None
+    async def until(self, condition: Callable[[], object], deadline: float = math.inf) -> bool:
+        """Wait for a condition, and return False if the deadline comes first. Raises the `error`."""
+        while not condition():
+            if self.error is not None:
+                raise self.error
+            self._waiters[woken := self._loop.create_future()] = condition
+            try:
+                async with asyncio.timeout_at(None if deadline == math.inf else deadline):
+                    await woken
+            except TimeoutError:
+                return False
+            finally:
+                del self._waiters[woken]
+        return True
 
 
 class Worker:
-    """See the module's docstring. It is the `Host` of its `OwnersBehind`."""
+    """One worker of a group. Once it `is_stopped`, it hands out no more work."""
 
     def __init__(self, store: TableStore, table: str, options: Options) -> None:
         """Needs the store's event loop. Raises InvalidRequest."""
-        self.store, self.table, self.options = store, table, options
-        self.calls = store.group_calls(table, options.group)
-        self.title = f"group {options.group!r} of table {table!r}"
-        self.random = store.random
-        self.loop = asyncio.get_running_loop()
-        self.is_closed = False
-        self._name = self.random.randbytes(8).hex()
+        self.table, self.options, self.loop = table, options, asyncio.get_running_loop()
+        self.is_stopped = False
+        self.tasks = Tasks(self.loop, self._hurry)
+        self._store, self._calls = store, store.group_calls(table, options.group)
+        name = store.random.randbytes(8).hex()
+        self._state = WorkerState(name, options, lambda owner: partition_of(self._timeline(owner)), self.loop.time())
         self._closing: asyncio.Task[None] | None = None
-        self._error: Exception | None = None
-        self._tasks: dict[asyncio.Task[None], None] = {}
-        self._waiters: list[tuple[Callable[[], object], asyncio.Future[None]]] = []
-        self._is_notified = False
-        # The lease
-        self._lease = Lease("", is_ready=False)
-        self._held: set[bytes] = set()
-        self._behind = OwnersBehind(self, self._lease)
-        self._valid_until = -math.inf  # no work is handed out after it, nor during a renewal
-        self._is_due = False  # whether the lease is to be renewed at once
-        self._seen: dict[Heartbeat, float] = {}  # when the last beats of others were first seen
-        # The application
-        self._in_flight: dict[bytes, Delivery] = {}  # until its end is saved
-        self._open: dict[Delivery, None] = {}  # those that the application has not ended
-        self._takers = 0
-        self._taken_at = self.loop.time()
-        self._said_busy = False
-        self._busy_timer: asyncio.TimerHandle | None = None
-        # Saving
-        self._unsaved: list[_Unsaved] = []
-        self._submitted = self._saved = self._awaited = 0  # counts of all that was ever to be saved
-        self._saving: asyncio.Task[None] | None = None
+        self._writing: set[int | None] = set()  # the keys of `WorkerState.unsaved` that have a task
+        self._awaited: Save | None = None
+        self._outages: dict[object, str] = {}  # by call that is being retried, its last error
+        self._scans = asyncio.Semaphore(BACKLOGS_AT_ONCE)
+
+    def __str__(self) -> str:
+        return f"group {self.options.group!r} of table {self.table!r}"
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closing is not None
+
+    def _timeline(self, owner: bytes) -> bytes:
+        return timeline_key(self.table.encode(), owner, self._store.buckets)
 
     # ------------------------------------------------------------ for the application
 
     async def begin(self) -> None:
         """Join the group, and create it if need be. Raises the errors of the store."""
-        while not self._lease.is_ready:
+        state = self._state
+        while not state.lease.is_ready:
             await self._renew()
-        self.store.workers[self] = None
-        self.spawn(self._keep_lease())
-        self.spawn(self._listen())
-        self._note_taken()
+        if state.lease.others and state.lease.is_extended:
+            await self._renew()  # the first one has shown the store's time
+            if silent := state.lease.silent:
+                await asyncio.sleep(self.options.tick_s)  # for their answer to the joining, in case a clock has jumped
+                await self._renew(silent)
+        self._store.workers[self] = None
+        self.tasks.spawn(self, self._keep_lease())
+        self.tasks.spawn(self, self._listen())
+        self.tasks.spawn(state.behind, self._follow(state.behind))
 
-    async def take(self) -> Delivery | None:
-        """Return the next work, None once closed. Raises TimeoutError, and the error that has ended the worker."""
+    async def take(self, most: int) -> list[Delivery]:
+        """Return the next work, none at the end. Raises the error of a time-out, or what has ended the worker."""
         await asyncio.sleep(0)  # an application that never waits must not keep the lease from being renewed
-        if self.options.concurrency == 1:
-            for delivery in list(self._open):
-                self.end(delivery, is_done=False)
-        self._takers += 1
+        state, now, timeout_s = self._state, self.loop.time, self.options.timeout_s
+        deadline = math.inf if timeout_s is None else now() + timeout_s
+
+        def is_due() -> bool:
+            return self.is_stopped or (self.tasks.error is None and (state.can_take(now()) or state.is_drained(now())))
+
+        state.begin_step(now())
         try:
-            if self._said_busy:
-                self._hurry()
-            while not (self.is_closed or self._can_hand_out()):
-                async with asyncio.timeout(self.options.timeout_s):
-                    await self.until(lambda: self.is_closed or self._can_hand_out())
-        except TimeoutError:
-            raise TimeoutError(f"no work within {seconds(self.options.timeout_s or 0)}; it can go on") from None
+            while not self.is_stopped:
+                self._changed()
+                if not await self.tasks.until(is_due, deadline):
+                    raise self._timed_out()
+                if state.is_drained(now()):
+                    await self.close()
+                elif not self.is_stopped and (taken := state.take(most, now())):
+                    self.tasks.notify()
+                    return taken
+                elif state.unsaved[None]:
+                    self._awaited = state.unsaved[None][-1]
+            return []
         finally:
-            self._takers -= 1
-            self._note_taken()
-        if self.is_closed:
-            return None
-        batch, failures = self._behind.take()
-        self._in_flight[batch.owner] = delivery = Delivery(batch, self._lease.generation, failures)
-        self._open[delivery] = None
-        return delivery
+            state.end_step(now())
 
-    def _can_hand_out(self) -> bool:
-        has_room = len(self._open) < self.options.concurrency and len(self._unsaved) < MOST_UNSAVED
-        return self._error is None and has_room and self._behind.has_ready and self.loop.time() < self._valid_until
+    def _timed_out(self) -> Exception:
+        state, within = self._state, f"within {seconds(self.options.timeout_s or 0)}"
+        outage = next(iter(self._outages.values()), "")
+        if not self.options.drain:
+            return TimeoutError(f"no work {within}{outage and f', and the store fails ({outage})'}; it can go on")
+        if outage or not (state.has_asked() or state.behind.owners):
+            return Unavailable(f"{self} could not ask for work {within}: {outage or 'the store has not answered'}")
+        return TimeoutError(f"{self} is not drained {within}: work pauses or is held, see `timetier consumers`")
 
-    def end(self, delivery: Delivery, *, is_done: bool) -> None:
-        """Begin to save that work is done, or has failed. Work that was given up can still be done."""
-        batch, is_open = delivery.batch, delivery in self._open
-        self._open.pop(delivery, None)
-        if is_done:
-            self._submit(delivery.generation, Progress(batch.owner, done=batch.version), delivery if is_open else None)
-        elif is_open:
-            progress = Progress(batch.owner, wanted=batch.version, failures=delivery.failures + 1)
-            self._submit(delivery.generation, progress, delivery)
-        if self._said_busy and self._takers:
-            self._hurry()
-        self.notify()
+    def report(self, delivery: Delivery, outcome: Outcome | int) -> Save | None:
+        """Begin to save the outcome of a delivery, or the index in its batch up to which it is done."""
+        state, now = self._state, self.loop.time()
+        save = state.advance(delivery, outcome, now) if isinstance(outcome, int) else state.end(delivery, outcome, now)
+        self._changed()
+        return save
 
-    async def flush(self) -> None:
-        """Wait until all work that has ended is saved. Raises the error that has ended the worker."""
-        self._awaited = goal = self._submitted
-        self.notify()
-        await self.until(lambda: self._saved >= goal)
+    async def save(self, outcomes: Iterable[tuple[Delivery, Outcome | int]]) -> None:
+        """`report` outcomes, and wait until they are saved. Raises the error that has ended the worker."""
+        await self._flush([save for one in outcomes if (save := self.report(*one))])
 
     async def close(self) -> None:
         """Give up the open work, save the rest, and leave the group. If that fails, the others take over in time."""
@@ -164,199 +187,259 @@ class Worker:
 
     def close_soon(self) -> asyncio.Task[None]:
         """Begin `close`, unless that has happened."""
-        self.is_closed = True
+        self.is_stopped = True
         self._closing = self._closing or self.loop.create_task(self._leave())
         return self._closing
 
     async def _leave(self) -> None:
-        for delivery in list(self._open):
-            self.end(delivery, is_done=False)
-        await self._stop_tasks()
+        state = self._state
+        state.leave(self.loop.time())
+        self._changed()
+        await asyncio.gather(*self.tasks.cancel(self, state.behind), return_exceptions=True)
         with suppress(Exception):
             async with asyncio.timeout(LEAVE_S):
-                if self._error is None:
+                if self.tasks.error is None:
+                    await self._flush([saves[-1] for saves in reversed(state.unsaved.values()) if saves])
                     await self._renew()
-        self.store.workers.pop(self, None)
-
-    async def _stop_tasks(self) -> None:
-        self._behind.close()
-        if self._busy_timer is not None:
-            self._busy_timer.cancel()
-        self.notify()
-        tasks = [task for task in self._tasks if task is not self._saving]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        self._store.workers.pop(self, None)
 
     # ------------------------------------------------------------ the lease
 
     async def _keep_lease(self) -> None:
+        state, now = self._state, self.loop.time
         while True:
-            shortest_s = min([self.options.takeover_s, *(other.takeover_s for other in self._lease.others)])
-            with suppress(TimeoutError):
-                async with asyncio.timeout(shortest_s * RENEWALS):
-                    await self.until(lambda: self._is_due)
-            await self.retry(self._renew)
-            self._is_due |= not self._lease.is_ready
+            tick = now() + self.options.tick_s if state.lease.others else math.inf
+            await self.tasks.until(lambda: state.must_renew(now()), min(tick, max(now(), state.renew_at)))
+            for one in state.newly_overdue(now()):
+                owner, held = owner_text(one.owner.name), seconds(now() - one.taken_at)
+                logger.warning("%s has held work of owner %s for %s without done() or retry()", self, owner, held)
+                self.tasks.notify()
+            if state.renew_at <= tick or state.must_renew(now()) or state.has_news(now()):
+                behind = state.behind
+                await self._retry(self._renew)
+                if state.behind is not behind:
+                    self.tasks.cancel(behind)
+                    behind.ready.clear()  # work that the application keeps refers to it
+                    self.tasks.spawn(state.behind, self._follow(state.behind))
+                self._unpark()
 
-    async def _renew(self) -> None:
-        """Store a checkpoint, and adopt the partitions that the membership has for this worker now."""
-        self._valid_until, self._is_due = -math.inf, False
-        lease, options, (notes, cursor) = self._lease, self.options, self._behind.checkpoint()
-        for note in notes:
-            self._submit(lease.generation, note, None)
-        await self.flush()
-        began, seen, self._seen = self.loop.time(), self._seen, {}  # an outage must not count as others' silence
-        self._said_busy = self._is_busy()
-        dead = [other for other, since in seen.items() if began - since >= other.takeover_s * SILENCE]
-        renewal = Renewal(self._name, lease.generation, lease.claim, options.start, options.takeover_s, cursor)
-        renewal.in_flight = [owner for owner, delivery in self._in_flight.items() if delivery.batch.is_work]
-        renewal.dead, renewal.is_busy, renewal.leaves = dead, self._said_busy, self.is_closed
-        found = await self.calls.renew(renewal)
-        if self.is_closed:
-            return
-        self._seen = {other: seen.get(other, self.loop.time()) for other in found.others}
-        self._adopt(found)
-        self._valid_until = began + options.takeover_s * SILENCE
-        self.notify()
-
-    def _adopt(self, lease: Lease) -> None:
-        is_new = (lease.generation, lease.claim) != (self._lease.generation, self._lease.claim)
-        self._lease, self._held = lease, set(lease.held)
-        if is_new:
-            self._behind.close()
-            self._behind = OwnersBehind(self, lease)
-        self._behind.unpark()
-        self._is_due |= any(owner not in self._in_flight for owner in lease.away)
+    async def _renew(self, dead: Sequence[Heartbeat] = ()) -> None:
+        state = self._state
+        cursor = state.checkpoint(self.loop.time())
+        self._changed()
+        if state.unsaved[None]:
+            self._awaited = last = state.unsaved[None][-1]
+            await self.tasks.until(lambda: last.is_saved or len(state.unsaved) > 1)
+        try:
+            lease = await self._calls.renew(
+                state.renewal(None if len(state.unsaved) > 1 else cursor, self.loop.time(), dead)
+            )
+        except TimeTierError:
+            state.renewal_failed()
+            raise
+        if state.phase is not Phase.LEAVING:
+            state.adopt(lease, self.loop.time())
+            self._changed()
 
     async def _listen(self) -> None:
-        """Renew the lease as soon as other workers have changed the membership."""
+        """Renew the lease as soon as others have changed the membership."""
+        state = self._state
         while True:
-            heard = self._lease.rebalance
-            if await self.retry(partial(self.calls.await_rebalance, heard, LONGEST_WAIT_S)) == heard:
-                continue
-            lease = self._lease
-            if lease.rebalance == heard:
+            heard = state.lease.rebalance
+            latest = await self._retry(partial(self._calls.await_rebalance, heard, LONGEST_WAIT_S), is_needed=False)
+            if latest != heard == state.lease.rebalance:
                 self._hurry()
-                await self.until(partial(self._has_other_lease_than, lease))
-
-    def _has_other_lease_than(self, lease: Lease) -> bool:
-        return self._lease is not lease
+                await self.tasks.until(partial(lambda lease: state.lease is not lease, state.lease))
 
     def _hurry(self) -> None:
-        self._is_due = True
-        self.notify()
+        self._state.renew_at = -math.inf
+        self.tasks.notify()
 
-    def _is_busy(self) -> bool:
-        is_waiting = self._takers and len(self._open) < self.options.concurrency
-        return not is_waiting and self.loop.time() >= self._taken_at + self.options.takeover_s * BUSY
+    # ------------------------------------------------------------ finding owners
 
-    def _note_taken(self) -> None:
-        self._taken_at = self.loop.time()
-        if self._busy_timer is None and not self.is_closed:
-            self._busy_timer = self.loop.call_later(self.options.takeover_s * BUSY, self._check_busy)
+    async def _follow(self, behind: OwnersBehind) -> None:
+        """Prepare the first round of an assignment, start its other tasks, and follow its changes."""
+        if not behind.lease.partitions:
+            return
+        tasks, places = self.tasks, list(map(NotesPlace, behind.lease.partitions))
+        with suppress(TimeTierError):  # these calls are retried below, where they hold up nothing else
+            while places and behind.wants_owners():
+                await self._load_pending(behind, places)
+        with suppress(TimeTierError):
+            for _ in range(FIRST_PAGES):
+                if behind.wants_owners() and behind.listed_at == -math.inf:
+                    await self._list_changes(behind, 0.0)
+        while behind.wants_read():
+            await self._read(behind, behind.next_read())
+        behind.begin_round()
+        retries = [self._keep_retrying(behind) for _ in range(RETRIES_AT_ONCE)]
+        for work in (self._keep_loading(behind, places), self._keep_reading(behind), self._wake(behind), *retries):
+            tasks.spawn(behind, work)
+        self._unpark()
+        wait_s = _DRAIN_WAIT_S if self.options.drain else LONGEST_WAIT_S
+        while await tasks.until(behind.wants_owners):
+            await self._retry(partial(self._list_changes, behind, wait_s))
 
-    def _check_busy(self) -> None:
-        left_s = self._taken_at + self.options.takeover_s * BUSY - self.loop.time()
-        self._busy_timer = self.loop.call_later(left_s + 0.001, self._check_busy) if left_s > 0 else None
-        if self._is_busy() and not self._said_busy:
-            self._hurry()
+    async def _list_changes(self, behind: OwnersBehind, wait_s: float) -> None:
+        began = self.loop.time()
+        page = await self._calls.changes(behind.lease.partitions, behind.cursor, wait_s)
+        changed = [(owner_bytes(name), version) for name, version in page.changed]
+        if not behind.is_ordered:
+            self._store.random.shuffle(changed)  # if the first round can't have all, it shall not always lack the same
+        behind.add_changed(changed, page.cursor)
+        if not page.more:
+            behind.listed_at = began
+        self.tasks.notify()
+
+    async def _load_pending(self, behind: OwnersBehind, places: list[NotesPlace]) -> None:
+        held = behind.held
+        page = await self._calls.pending(behind.lease.generation, places)
+        behind.add_pending(page.notes, held | behind.held, self.loop.time())
+        places[:], behind.unloaded = page.rest, {place.partition for place in page.rest}
+
+    async def _keep_loading(self, behind: OwnersBehind, places: list[NotesPlace]) -> None:
+        while places:
+            await self.tasks.until(lambda: len(behind.owners) - len(behind.parked) < MOST_OWNERS)
+            await self._retry(partial(self._load_pending, behind, places))
+            self._unpark()
+
+    def _unpark(self) -> None:
+        behind = self._state.behind
+        if not self.is_closed and (owners := behind.unpark()):
+            self.tasks.spawn(behind, self._resume(behind, owners))
+        self.tasks.notify()
+
+    async def _resume(self, behind: OwnersBehind, owners: list[Owner]) -> None:
+        places = list(map(NotesPlace, sorted({self._state.partition_of(owner.name) for owner in owners})))
+        entries: dict[bytes, Noted] = {}
+        while places:
+            page = await self._retry(partial(self._calls.pending, behind.lease.generation, places))
+            entries |= {entry.owner: entry for entry in page.notes}
+            places = page.rest
+        for owner in owners:
+            behind.resume(owner, entries.get(owner.name), self.loop.time())
+
+    async def _wake(self, behind: OwnersBehind) -> None:
+        while True:
+            due = behind.wake_at
+            if not await self.tasks.until(partial(lambda due: behind.wake_at < due, due), due):
+                behind.wake(max(due, self.loop.time()))
+                self.tasks.notify()
+
+    # ------------------------------------------------------------ reading their batches
+
+    async def _keep_reading(self, behind: OwnersBehind) -> None:
+        while await self.tasks.until(behind.wants_read):
+            await self._read(behind, behind.next_read())
+
+    async def _keep_retrying(self, behind: OwnersBehind) -> None:
+        while await self.tasks.until(lambda: behind.retries and behind.has_room()):
+            await self._read(behind, behind.retries.popleft())
+
+    async def _read(self, behind: OwnersBehind, owners: list[Owner]) -> None:
+        asked = {owner.name: owner for owner in owners}
+        try:
+            batches = await self._calls.read(behind.lease.generation, [Wanted(one.name, one.wanted) for one in owners])
+        except VersionConflict:
+            raise
+        except Exception as error:  # what concerns the whole worker ends it at the next renewal
+            self._read_failed(behind, owners, error)
+            return
+        for batch in batches:
+            self._arrived(behind, asked.pop(batch.owner), batch)
+        behind.put_back(list(asked.values()))
+        self._changed()
+
+    async def _read_backlog(self, behind: OwnersBehind, owner: Owner, long: Batch) -> None:
+        backlog: Backlog | None = behind.backlogs.get(owner.name)
+        if backlog is None or not backlog.covers(long.position):
+            backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls, self._timeline(owner.name), long)
+        async with self._scans:
+            await self.tasks.until(behind.has_room)
+            keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE
+            try:
+                batch = await backlog.batch_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
+            except Exception as error:
+                self._read_failed(behind, [owner], error)
+                return
+        if not backlog.covers(batch.version):
+            del behind.backlogs[owner.name]
+        self._arrived(behind, owner, batch._replace(done_us=long.done_us))
+
+    def _arrived(self, behind: OwnersBehind, owner: Owner, batch: Batch) -> None:
+        if batch.problem:
+            self._read_failed(behind, [owner], batch.problem)
+        elif behind.arrived(owner, batch, self.loop.time()):
+            self._state.skip(owner, batch, self.loop.time())
+        elif batch.is_long:
+            self.tasks.spawn(behind, self._read_backlog(behind, owner, batch))
+
+    def _read_failed(self, behind: OwnersBehind, owners: list[Owner], problem: object) -> None:
+        behind.read_failed(owners, self.loop.time())
+        if len(owners) == 1 and owners[0].problems % _WARN_AT_PROBLEM == 0:
+            logger.warning("%s can't read owner %s yet: %s", self, owner_text(owners[0].name), problem)
+        self.tasks.notify()
 
     # ------------------------------------------------------------ saving
 
-    def _submit(self, generation: str, progress: Progress, delivery: Delivery | None) -> None:
-        self._unsaved.append(_Unsaved(generation, progress, delivery))
-        self._submitted += 1
-        if self._saving is None and self._error is None:
-            self._saving = self.spawn(self._save())
+    def _changed(self) -> None:
+        """Act on a change of the state."""
+        self.tasks.notify()
+        for partition, saves in self._state.unsaved.items():
+            if saves and partition not in self._writing and self.tasks.error is None:
+                self._writing.add(partition)
+                self.tasks.spawn(None, self._write(partition))
 
-    async def _save(self) -> None:
-        """Write all that is unsaved, in order. What arrives during a write shares the next one."""
-        while self._unsaved:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_S):
-                    await self.until(lambda: self._awaited > self._saved or len(self._unsaved) >= MOST_AT_ONCE)
-            generation = self._unsaved[0].generation
-            count = next((at for at, one in enumerate(self._unsaved) if one.generation != generation), MOST_AT_ONCE)
-            batch = self._unsaved[: min(count, MOST_AT_ONCE)]
-            with suppress(VersionConflict):  # the group was reset, so nothing of it counts
-                await self.retry(partial(self.calls.save, generation, [one.progress for one in batch]))
-            del self._unsaved[: len(batch)]
-            self._saved += len(batch)
-            for one in batch:
-                if one.delivery is not None:
-                    self._release(one.delivery, one.progress)
-            self.notify()
-        self._saving = None
+    async def _flush(self, saves: list[Save]) -> None:
+        for save in reversed(saves):
+            if not save.is_saved:
+                self._awaited = save
+                self.tasks.notify()
+                await self.tasks.until(partial(getattr, save, "is_saved"))
 
-    def _release(self, delivery: Delivery, progress: Progress) -> None:
-        """Let an owner have its next turn, here or with the worker that has its partition now."""
-        del self._in_flight[progress.owner]
-        if self.is_closed:
-            return
-        self._behind.ended(progress if delivery.generation == self._lease.generation else Progress(progress.owner))
-        if progress.owner in self._lease.away:
-            self._hurry()
+    def _must_write(self) -> bool:
+        return not (self._awaited is None or self._awaited.is_saved) or len(self._state.unsaved[None]) >= MOST_AT_ONCE
 
-    # ------------------------------------------------------------ `Host`
-
-    def is_in_flight(self, owner: bytes) -> bool:
-        return owner in self._in_flight or bool(self._held and digest_of(owner) in self._held)
-
-    def skip(self, batch: Batch) -> None:
-        self._in_flight[batch.owner] = delivery = Delivery(batch, self._lease.generation, 0)
-        self._submit(delivery.generation, Progress(batch.owner, done=batch.version), delivery)
-
-    def notify(self) -> None:
-        if not self._is_notified and self._waiters:
-            self._is_notified = True
-            self.loop.call_soon(self._wake)
-
-    def _wake(self) -> None:
-        self._is_notified = False
-        for condition, woken in self._waiters:
-            if not woken.done() and (self._error is not None or condition()):
-                woken.set_result(None)
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        while not condition():
-            if self._error is not None:
-                raise self._error
-            self._waiters.append(waiter := (condition, self.loop.create_future()))
+    async def _write(self, partition: int | None) -> None:
+        """Write one list of what is unsaved, in order. What arrives during a write shares the next one."""
+        state, until, now = self._state, self.tasks.until, self.loop.time
+        while state.unsaved.get(partition):
+            if partition is None and not await until(self._must_write, now() + GATHER_S):
+                # A write has an entry for each partition, so in a backlog it should be full.
+                await until(lambda: self._must_write() or not state.behind.is_long, now() + GATHER_IN_BACKLOG_S)
+            saves = state.next_write(partition)
+            write = partial(self._calls.save, saves[0].generation, [one.progress for one in saves])
             try:
-                await waiter[1]
-            finally:
-                self._waiters.remove(waiter)
-
-    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
-        backoff, warn_at = Backoff(0.05, 2.0, random=self.random), self.loop.time() + _WARN_AFTER_S
-        while True:
-            try:
-                return await call()
+                with suppress(VersionConflict):  # the group was reset, so nothing of it counts
+                    await (write() if partition is None else self._retry(write))
             except Rejected:
                 raise
-            except TimeTierError as error:
-                if self.store.is_closed:
-                    raise InvalidRequest("the store is closed: connect again") from None
-                if self.loop.time() >= warn_at:
-                    warn_at = math.inf
-                    logger.warning("%s waits for the store: %s", self.title, error.message)
-            await asyncio.sleep(backoff.next_s())
+            except TimeTierError:
+                state.write_failed()
+            else:
+                state.written(partition, saves, now())
+                if any(one.ends and one.ends.behind is not state.behind for one in saves):
+                    self._unpark()
+            self._changed()
+        self._writing.remove(partition)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self.loop.create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._task_ended)
-        return task
-
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
-        del self._tasks[task]
-        error = None if task.cancelled() else task.exception()
-        if isinstance(error, VersionConflict):  # the group was reset, and the next lease is of its new generation
-            self._hurry()
-        elif isinstance(error, Exception) and self._error is None:
-            self._error = error
-            self._behind.close()
-            for other in self._tasks:
-                other.cancel()
-            self.notify()
+    async def _retry(self, call: Callable[[], Awaitable[T]], *, is_needed: bool = True) -> T:
+        """Repeat a call through outages. `is_needed`: whether work may be missed until it succeeds."""
+        backoff, warn_at = Backoff(0.05, 2.0, random=self._store.random), self.loop.time() + _WARN_AFTER_S
+        try:
+            while True:
+                try:
+                    return await call()
+                except Rejected:
+                    raise
+                except TimeTierError as error:
+                    if self._store.is_closed:
+                        raise InvalidRequest("the store is closed: connect again") from None
+                    if is_needed:
+                        self._outages[call] = error.message
+                    if self.loop.time() >= warn_at and next(iter(self._outages), None) is call:
+                        warn_at = math.inf
+                        logger.warning("%s waits for the store: %s", self, error.message)
+                await asyncio.sleep(backoff.next_s())
+        finally:
+            self._outages.pop(call, None)

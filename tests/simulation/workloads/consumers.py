@@ -43,13 +43,14 @@ def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
     patch.setattr(batches, "_SHORT_ITEMS", 2)
     patch.setattr(behind, "OWNERS_A_READ", 2)
-    patch.setattr(behind, "BACKLOGS_AT_ONCE", 1)
-    patch.setattr(behind, "_LONGEST_PROBLEM_S", 1.0)
+    patch.setattr(worker, "BACKLOGS_AT_ONCE", 1)
+    patch.setattr(behind, "LONGEST_PROBLEM_S", 1.0)
+    patch.setattr(behind, "FEW_OWNERS", 4)
     patch.setattr(backlogs, "PAGE_ITEMS", 2)
     patch.setattr(backlogs, "KEYS_IN_MEMORY", 2)
     for module in (batches, backlogs):
         patch.setattr(module, "BATCH_CHANGES", 2)
-    for module in (change_waits, behind, worker):
+    for module in (change_waits, worker):
         patch.setattr(module, "LONGEST_WAIT_S", 2.0)
 
 

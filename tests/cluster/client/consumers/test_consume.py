@@ -21,7 +21,7 @@ from timetier import BadValue, Batch, Change, Forbidden, InvalidRequest, Unautho
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.cluster.client import group_calls
-from timetier.cluster.client.consumers import backlogs, behind, groups
+from timetier.cluster.client.consumers import backlogs, behind, groups, worker
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.client.consumers.lag import measure_groups
 from timetier.cluster.client.sync_store import run_script
@@ -282,7 +282,7 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
     for module, name, value in ((backlogs, "KEYS_IN_MEMORY", 60), (backlogs, "PAGE_ITEMS", 40)):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr(backlogs, "BATCH_CHANGES", 25)
-    monkeypatch.setattr(behind, "BACKLOGS_AT_ONCE", 1)
+    monkeypatch.setattr(worker, "BACKLOGS_AT_ONCE", 1)
     table, start = store.table("t"), 19_000 * DAY_US
     table.put_many([("long", start + day * DAY_US, b"years ago") for day in range(600)])
     local.sink(before=start + 600 * DAY_US, by_event_time=True)
@@ -336,10 +336,10 @@ def test_a_group_that_comes_back_after_a_weekend_is_told_only_what_has_changed(
         trims.clear()
         eventually(lambda: len(trims) >= 2)
     assert 2.9 < lag_of(local)["lag_s"] / 86_400 < 3.1
-    told = calls_of(monkeypatch, behind.OwnersBehind, "_add")
+    told = calls_of(monkeypatch, behind.OwnersBehind, "add_changed")
     with consume(table) as consumer:
         assert values_by_owner(drain(consumer, 1)) == {"owner-1": [b"on Friday"]}
-    assert {given[1] for given in told} == {b"owner-1"}
+    assert {name for given in told for name, _ in given[1]} == {b"owner-1"}
 
 
 @pytest.mark.medium
@@ -521,6 +521,8 @@ def test_a_group_goes_with_its_table(store: timetier.Store, local: timetier.Loca
     [
         *[({"group": name}, "group=.*use 1 to 64") for name in ("", "a/b", "..", "x" * 65, "ü", None, b"g")],
         ({"start": "beginning"}, "'all' or 'now'"),
+        ({"max_changes": 0}, "1 or more"),
+        ({"drain": "yes"}, "True or False"),
         ({"concurrency": 0}, "1 to 1000"),
         ({"takeover_s": float("nan")}, "0.5 to 3600"),
         ({"timeout_s": -1}, "timeout_s=-1"),
