@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -13,7 +12,7 @@ from .cluster import Shape
 from .model import raw
 from .session import Session
 
-_ROUNDS = 60  # of half a second without work, until a group that is behind counts as stuck
+_STUCK_S = 30.0
 
 
 class Consumers(Session):
@@ -29,15 +28,22 @@ class Consumers(Session):
             with pytest.raises(InvalidRequest, match="upgrade"):
                 self.store.table(table).consume("g")
             return
-        with self.store.table(table).consume("g", timeout_s=0.5) as consumer:
-            rounds = 0
-            while self._is_behind(table):
-                assert (rounds := rounds + 1) < _ROUNDS, f"the group of {table} lacks changes"
-                with suppress(TimeoutError):
-                    work = next(consumer)
+        way = sum(self._done.values()) % 3
+        with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
+            while works := consumer.take_many():
+                for work in works:
                     self._check_work(table, work)
-                    work.done()
-                    rounds = 0
+                    if way == 1:
+                        with work:
+                            for change in work.changes[:-1][:1] + work.changes[-1:]:
+                                work.done(through=change)
+                    elif way == 2:
+                        work.done()
+                if way == 0:
+                    consumer.done_many(works)
+                if way == 2 and not self._is_behind(table):
+                    consumer.stop()
+        assert not self._is_behind(table), f"the group of {table} lacks changes"
         self.wait()  # or late messages would count towards the cost of the next call
 
     def _is_behind(self, table: str) -> bool:

@@ -168,6 +168,20 @@ def indexer(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, has_indexer=True, log_keep_s=keep_s))
 
 
+def turns(seed: int) -> Plan:
+    """Three owners write faster than slow handlers answer, and three only once. See `workloads/turns.py`."""
+    random, kind = stream(seed, "turns"), ("slow", "poison", "moves")[seed % 3]
+    owners = (*_movers(random), *(f"room{number}" for number in random.sample(range(100), 4)))
+    shape = replace(_plain(seed, random), owners=owners, clients=1, duration_s=4.5, grows=kind == "moves")
+    shape = replace(shape, has_consumers=True, turns=kind, disk_high_s=0.0005)
+    operations = []
+    for number in range(18):
+        writing, keys = owners[::2] if number == 4 else owners[1::2], ((RECENT_US + number, b""),) * 3
+        operations.append(PlannedOperation(number, 0, number / 4, "put_many", writing, keys, (b"%d" % number,) * 3))
+    faults = [Fault(0, random.uniform(0.5, 1.5), "scale", lasts_s=random.choice([0.0, 0.1]), amount=2.0)]
+    return Plan(seed, shape, operations, faults if shape.grows else [])
+
+
 def consumers(seed: int) -> Plan:
     """Workers are killed and paused, while buckets move, replicas lose their data, items sink or clocks are wrong."""
     planners: list[Planner] = [sinks, moves, losses, all_with_a_wrong_clock, transfers, erasures, retention]
@@ -1079,6 +1093,7 @@ PLANS: dict[str, Planner] = {
     "keys": keys,
     "indexer": indexer,
     "consumers": consumers,
+    "turns": turns,
     "batches": batches,
     "sinks": sinks,
     "old entries": old_entries,

@@ -66,6 +66,7 @@ class Shape:
     has_disk_caches: bool = False  # and each single read has others beside it, through the same store
     has_indexer: bool = False  # a client follows the changes of the table
     has_consumers: bool = False  # see `workloads/consumers.py`
+    turns: str = ""  # see `workloads/turns.py`
     count_items: int = 10_000  # of one read for `keep_last`
     log_keep_s: float = LONG_KEEP_S
     cold_url: str = ""  # the prefix in an object store that the cluster is created with; "" for disks

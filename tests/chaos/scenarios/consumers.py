@@ -29,13 +29,21 @@ def answering_workers(context: Context) -> None:
                 _once(context, questions, owner, its[-1], OnceKey(f"{owner}/{number}"))
             if number == ROUNDS // 2:
                 context.wait_for_sink()
+                workers[-1].stop()
+                expect(workers[-1].take_many(), [], "work after stop()")
                 workers.pop().close()
                 workers.append(_join(context, questions))
             while number % 2 and any(done[owner] < len(its) for owner, its in asked.items()):
                 context.pause(0.0)
                 for worker in workers:
                     with suppress(TimeoutError):
-                        _answer(context, context.calls.counted(next(worker)), answers, done)
+                        for work in worker.take_many() if number == 1 else [next(worker)]:
+                            if not _answer(context, context.calls.counted(work), answers, done):
+                                continue
+                            if number == 1:
+                                worker.done_many([work])
+                            else:
+                                context.calls.counted(work).done(through=work.changes[-1])
     finally:
         for worker in workers:
             worker.close()
@@ -48,14 +56,15 @@ def answering_workers(context: Context) -> None:
 def _join(context: Context, table: Table[Any]) -> Consumer[Any]:
     while True:
         try:
-            return table.consume("bots", takeover_s=6, timeout_s=0.05)
+            return table.consume("bots", takeover_s=6, timeout_s=0.05, max_changes=context.random.choice([None, 1]))
         except Exception as error:
             if not is_transient(error):
                 raise
             context.pause()
 
 
-def _answer(context: Context, work: Any, answers: Table[str], done: dict[str, int]) -> None:
+def _answer(context: Context, work: Any, answers: Table[str], done: dict[str, int]) -> bool:
+    """Answer the questions. Return False if the work was given up after that."""
     # Each question is a version. A worker that was cut off may repeat what another one has done.
     versions = [change.version for change in work.changes]
     first = min(versions[0], done[work.owner] + 1)
@@ -65,9 +74,9 @@ def _answer(context: Context, work: Any, answers: Table[str], done: dict[str, in
         _once(context, answers, work.owner, f"{question}: {context.random.random()}", work.key(change))
     if not work.failures and (not done[work.owner] or context.random.random() < 0.3):
         work.retry()
-    else:
-        work.done()
-        done[work.owner] = max(done[work.owner], versions[-1])
+        return False
+    done[work.owner] = max(done[work.owner], versions[-1])
+    return True
 
 
 def _once(context: Context, table: Table[str], owner: str, value: str, key: OnceKey) -> None:

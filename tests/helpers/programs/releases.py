@@ -68,9 +68,9 @@ def earlier_release(commit: str, folder: Path, data: Path, proxy_url: str) -> In
     return Installation(str(folder / "bin/python"), with_forked_workers(variables))
 
 
-def unpack(commit: str, package: Path) -> None:
-    """Write the package of a commit into a new folder."""
-    parts = ("__init__.py", "actors", "cluster", "configs", "jobs")
+def unpack(commit: str, package: Path, *more: str) -> None:
+    """Write the package of a commit into a new folder. `more`: further parts, which not all releases have."""
+    parts = ("__init__.py", "actors", "cluster", "configs", "jobs", *more)
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit, *parts], capture_output=True)
     assert archive.returncode == 0, (
         f"this test needs commit {commit} of the repository's history: run it in a whole clone "

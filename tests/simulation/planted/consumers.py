@@ -5,8 +5,8 @@ from __future__ import annotations
 from .planting import Bug, Edit
 
 
-def _bug(name: str, rule: str, *edits: Edit, schedule: str = "") -> Bug:
-    return Bug(name, rule, list(edits), plans="consumers", schedule=schedule)
+def _bug(name: str, rule: str, *edits: Edit, schedule: str = "", plans: str = "consumers") -> Bug:
+    return Bug(name, rule, list(edits), plans=plans, schedule=schedule)
 
 
 BUGS = [
@@ -14,23 +14,25 @@ BUGS = [
         "a replaced worker lowers a position",
         "a position only rises",
         Edit("Positions._advanced", "max(standing.position, progress.done)", "progress.done or standing.position"),
+        schedule="test_late_progress_lowers_neither_a_position_nor_a_part",
     ),
     _bug(
         "the cursor passes owners without notes",
         "an owner that is behind has a note before the cursor passes it",
-        Edit("OwnersBehind.checkpoint", "return notes,", "return [],"),
-        Edit("Worker.end", "wanted=batch.version", "wanted=0"),
+        Edit("OwnersBehind.checkpoint", "return entries,", "return [],"),
         schedule="test_the_cursor_passes_an_owner_only_with_its_note",
     ),
     _bug(
         "a new worker ignores notes",
         "a worker begins with the notes of its partitions",
-        Edit("OwnersBehind._follow", "for note in found.notes:", "for note in found.notes[:0]:"),
+        Edit("OwnersBehind.add_pending", "for entry in entries:", "for entry in ():"),
+        schedule="test_a_worker_begins_with_pending_owners_too_and_with_the_one_that_has_waited_longest",
     ),
     _bug(
         "a note goes with any progress",
         "a note stays until the position has reached it",
         Edit("Positions._advanced", "if wanted <= position:", "if wanted <= position or progress.done:"),
+        schedule="test_a_pending_entry_stays_until_the_position_has_reached_it",
     ),
     _bug(
         "taken partitions get the taker's cursor",
@@ -41,7 +43,33 @@ BUGS = [
     _bug(
         "failed work counts as done",
         "only done() raises a position",
-        Edit("Worker.end", "if is_done:", "if True:"),
+        Edit("WorkerState._end", "if outcome is Outcome.DONE:", "if True:"),
+        schedule="test_work_that_fails_raises_no_position",
+    ),
+    _bug(
+        "a slow handler gives up its partitions",
+        "a worker keeps its partitions while its handler runs",
+        Edit("WorkerState._load", "away_s >= options.takeover_s", "away_s >= options.takeover_s / 15"),
+        Edit("Membership.renew", "renewal.is_busy and not own.credit", "renewal.is_busy"),
+        plans="turns",
+    ),
+    _bug(
+        "a death is not counted",
+        "work that a dead worker held has failed",
+        Edit("OwnersBehind.resume", "entry.failures + owner.is_suspect", "entry.failures"),
+        plans="turns",
+    ),
+    _bug(
+        "moved partitions begin with the lively owners",
+        "the owner that has waited longest comes first",
+        Edit("OwnersBehind._waiting_since_us", "return max(", "return -max("),
+        plans="turns",
+    ),
+    _bug(
+        "suspects come together",
+        "one suspect at a time is in the round",
+        Edit("OwnersBehind.wake", "len(self._suspects) == 1", "True"),
+        schedule="test_suspects_go_last_and_one_at_a_time_and_are_counted_before_they_are_handed_out",
     ),
     _bug(
         "a backlog skips cold blocks",

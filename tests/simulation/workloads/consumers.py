@@ -64,7 +64,12 @@ class SimConsumers:
         self._done: Counter[str] = Counter()  # by owner: up to where `done` was called
         self._saved: Counter[str] = Counter()  # and has returned
         self._lives: dict[int, Life] = {}
+        self._handled: set[tuple[str, int, Told]] = set()
         self._is_calm = False
+        self._begin()
+
+    def _begin(self) -> None:
+        world = self._world
         for number in range(WORKERS):
             world.later(self._random.uniform(0.0, 0.7 * world.plan.shape.duration_s), self._disturber(number))
 
@@ -144,10 +149,11 @@ class SimConsumers:
     async def _work(self, life: Life, random: Random) -> None:
         store = self._world.connect(life, random)
         concurrency, tasks = random.choice([1, 1, 3]), []
+        options = {"concurrency": concurrency, "takeover_s": 1.5, "max_changes": random.choice([None, None, 1])}
         while True:
             saved = Counter(self._saved)
             try:
-                async with store.table(TABLE).consume("g", concurrency=concurrency, takeover_s=1.5) as consumer:
+                async with store.table(TABLE).consume("g", **options) as consumer:
                     async for work in consumer:
                         self._check(life.name, work, saved)
                         if concurrency > 1:
@@ -169,12 +175,21 @@ class SimConsumers:
         except (Unavailable, OutcomeUnknown):
             work.retry()
             return
+        if len(work.changes) > 1 and random.random() < 0.3:
+            await self._finish(work, random.randrange(1, len(work.changes)), wait=random.random() < 0.7)
         if not self._is_calm and random.random() < 0.15:
             work.retry()
             return
-        owner, version, wait = work.owner, work._delivery.batch.version, random.random() < 0.7
+        await self._finish(work, len(work.changes), wait=random.random() < 0.7)
+
+    async def _finish(self, work: Any, count: int, *, wait: bool) -> None:
+        """Report that so many changes are done."""
+        owner, batch = work.owner, work._delivery.batch
+        rest = batch.changes[work._delivery.start + count :]
+        version = rest[0].version - 1 if rest else batch.version
+        self._handled.update((owner, change.version, _told(change)) for change in work.changes[:count])
         self._done[owner] = max(self._done[owner], version)
-        await work.done(wait=wait)
+        await work.done(through=work.changes[count - 1] if count < len(work.changes) else None, wait=wait)
         if wait:
             self._saved[owner] = max(self._saved[owner], version)
 
@@ -190,7 +205,9 @@ class SimConsumers:
         if version > history.version:
             world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
             return
-        got = [(change.version, _told(change)) for change in work.changes]
+        got = [(change.version, _told(change)) for change in batch.changes]
+        if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
+            world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
         written = self._written(history, position, version)
         if work.missed_deletions:
             existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}

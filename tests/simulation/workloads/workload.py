@@ -29,6 +29,7 @@ from .gateways import TwoGateways
 from .indexer import SimIndexer
 from .jobs import Jobs
 from .session import Session
+from .turns import FairConsumers
 from .watchers import SimWatcher, watch_all
 
 SETTLE_ATTEMPTS = 9
@@ -87,7 +88,7 @@ class Workload:
         if self._world.plan.shape.has_indexer:
             self.watchers.append(SimIndexer(self._world))
         if self._world.plan.shape.has_consumers:
-            self.consumers = SimConsumers(self._world)
+            self.consumers = (FairConsumers if self._world.plan.shape.turns else SimConsumers)(self._world)
 
     def kill_client(self, name: str) -> None:
         """Kill a client and start another in its place; its pending operations may or may not take effect."""
