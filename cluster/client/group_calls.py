@@ -81,6 +81,7 @@ class Lease(Struct):
 
     `is_extended`: all fields of requests may be sent. `silent`: the others that are dead by the store's clock.
     `is_orphaned`: some of the shares come from a dead worker. `is_balanced`: no share is about to move.
+    `buckets`: of the cluster, by which an owner's share is found.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -97,6 +98,7 @@ class Lease(Struct):
     silent: Annotated[list[Heartbeat], FAIR_TURNS] = field(default_factory=list)
     is_orphaned: Annotated[bool, FAIR_TURNS] = False
     is_balanced: Annotated[bool, FAIR_TURNS] = True
+    buckets: Annotated[int, FAIR_TURNS] = 0
 
 
 class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):

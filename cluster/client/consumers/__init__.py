@@ -6,13 +6,13 @@ Safety rests on two rules, and on no clock:
 1. A position only rises, and only to a version up to which all changes were done (`positions.py`).
 2. A cursor of `Table.changes` is stored only when each owner before it is done, or has a *pending entry* (`behind.py`).
 
-Leases (`membership.py`) only keep workers out of each other's way.
+Leases (`membership.py`) only keep workers out of each other's way. Progress rests on the round of `behind.py`.
 
 | file | what |
 |---|---|
 | `consumer.py` | what applications get: `Consumer` and `Work` |
-| `worker.py` | one worker: its lease, the work in its hands, and saving what is done |
-| `behind.py` | the owners of its partitions that are behind, and their next batches |
+| `state.py`, `worker.py` | one worker as a state machine, and the tasks that make its calls |
+| `behind.py` | the owners of its partitions that are behind, and whose turn it is |
 | `backlogs.py` | items in the order of their versions, where the log no longer reaches |
 | `direct.py` | the calls of `../group_calls.py` for a store that talks to the nodes, as a gateway's does |
 | `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |

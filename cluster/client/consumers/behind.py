@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from heapq import heappop, heappush
 from typing import Any
 
+from ...keys import timeline_key
+from ...timelines.partitions import partition_of
 from ..group_calls import Batch, Lease, Noted, Progress, digest_of
 from .batches import BATCH_BYTES
 
@@ -65,7 +67,7 @@ class Owner:
 class OwnersBehind:
     """See the module's docstring. `held`: digests of the owners that earlier assignments have in flight."""
 
-    def __init__(self, lease: Lease, held: set[bytes], partition_of: Callable[[bytes], int]) -> None:
+    def __init__(self, lease: Lease, held: set[bytes], table: bytes) -> None:
         self.lease, self.cursor, self.held = lease, lease.cursor, held
         self.owners: dict[bytes, Owner] = {}
         self.backlogs: dict[bytes, Any] = {}  # of `backlogs.py`, by owner
@@ -75,7 +77,7 @@ class OwnersBehind:
         self.deliveries = 0
         self.retries: deque[list[Owner]] = deque()  # each list is to be read by a call of its own
         self.ready: deque[tuple[Batch, int, float]] = deque()  # each with its size, and since when
-        self._partition_of = partition_of
+        self._table = table
         self._counts = [0] * len(Stage)
         self._pages: deque[_Page] = deque()
         self._untried = self._ready_bytes = 0
@@ -94,8 +96,15 @@ class OwnersBehind:
         """Whether many owners wait for their turn."""
         return sum(self._counts[: Stage.IN_FLIGHT]) > FEW_OWNERS
 
+    def partition_of(self, owner: bytes) -> int:
+        return partition_of(timeline_key(self._table, owner, self.lease.buckets or 1))
+
+    def partitions_of(self, owners: Iterable[bytes]) -> list[int]:
+        """Return the partitions in which some owners may be. A gateway of an earlier release does not tell which."""
+        return sorted(set(map(self.partition_of, owners))) if self.lease.buckets else self.lease.partitions
+
     def waiting_partitions(self) -> list[int]:
-        return sorted({self._partition_of(name) for name, one in self.owners.items() if one.stage <= Stage.READY})
+        return self.partitions_of(name for name, one in self.owners.items() if one.stage <= Stage.READY)
 
     def checkpoint(self) -> tuple[list[Progress], str | None]:
         """Return pending entries, and a cursor that may be stored once they are."""
@@ -146,7 +155,7 @@ class OwnersBehind:
 
     def _must_park(self, name: bytes) -> object:
         is_held = self.held and digest_of(name) in self.held
-        return is_held or (self.unloaded and self._partition_of(name) in self.unloaded)
+        return is_held or (self.unloaded and self.unloaded.intersection(self.partitions_of([name])))
 
     def unpark(self) -> list[Owner]:
         """Return the owners whose pending entries can be read now. Call `resume` for each."""

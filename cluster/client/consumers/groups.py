@@ -136,7 +136,7 @@ class Group:
                 conflicts += 1
                 yield Sleep(view.back_off_s(conflicts))
                 continue
-            lease.rebalance = state.rebalance
+            lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
             if membership.arrangement() != before and (yield from self._notify_workers()) == state.rebalance + 1:
                 lease.rebalance += 1  # nobody else has notified meanwhile
             return lease

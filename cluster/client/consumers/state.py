@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 from hashlib import blake2b
@@ -106,11 +106,11 @@ class Save:
 class WorkerState:
     """See the module's docstring. `now` is always the time of a monotonic clock."""
 
-    def __init__(self, name: str, options: Options, partition_of: Callable[[bytes], int], now: float) -> None:
-        self.name, self.options, self.partition_of = name, options, partition_of
+    def __init__(self, name: str, options: Options, table: bytes, now: float) -> None:
+        self.name, self.options, self._table = name, options, table
         self.phase = Phase.JOINING
         self.lease = Lease("", is_ready=False)
-        self.behind = OwnersBehind(self.lease, set(), partition_of)
+        self.behind = OwnersBehind(self.lease, set(), table)
         self.renew_at = now
         self.unsaved: dict[int | None, list[Save]] = {None: []}  # a partition whose write has failed has its own list
         self.open: dict[Delivery, None] = {}
@@ -318,7 +318,7 @@ class WorkerState:
         }
         if (lease.generation, lease.claim) != (before.generation, before.claim):
             self._return_reserved()
-            self.behind = OwnersBehind(lease, set(), self.partition_of)
+            self.behind = OwnersBehind(lease, set(), self._table)
             self._sent = msgspec.structs.replace(self._sent, load="")  # as the membership has it now
         self._update_held()
         is_due = not lease.is_ready or any(owner not in self._in_flight for owner in lease.away)
@@ -335,7 +335,7 @@ class WorkerState:
         if not self.lease.is_extended:
             progress.held_s = progress.part = None
         save, lists = Save(behind.lease.generation, progress, ends), self.unsaved
-        lists.get(self.partition_of(progress.owner) if len(lists) > 1 else None, lists[None]).append(save)
+        lists.get(self.behind.partition_of(progress.owner) if len(lists) > 1 else None, lists[None]).append(save)
         return save
 
     def next_write(self, partition: int | None) -> list[Save]:
@@ -346,7 +346,7 @@ class WorkerState:
         """Give each partition its own list, so that one that can't be written holds up only itself."""
         self._return_reserved()
         for save in self.unsaved[None]:
-            self.unsaved.setdefault(self.partition_of(save.progress.owner), []).append(save)
+            self.unsaved.setdefault(self.behind.partition_of(save.progress.owner), []).append(save)
         self.unsaved[None] = []
 
     def written(self, partition: int | None, saves: list[Save], now: float) -> None:

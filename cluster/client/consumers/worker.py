@@ -14,7 +14,6 @@ from ...errors import InvalidRequest, Rejected, TimeTierError, Unavailable, Vers
 from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
-from ...timelines.partitions import partition_of
 from ..change_waits import LONGEST_WAIT_S
 from ..group_calls import MOST_AT_ONCE, Batch, Heartbeat, Noted, NotesPlace, Wanted
 from ..store_interface import TableStore
@@ -100,8 +99,7 @@ class Worker:
         self.is_stopped = False
         self.tasks = Tasks(self.loop, self._hurry)
         self._store, self._calls = store, store.group_calls(table, options.group)
-        name = store.random.randbytes(8).hex()
-        self._state = WorkerState(name, options, lambda owner: partition_of(self._timeline(owner)), self.loop.time())
+        self._state = WorkerState(store.random.randbytes(8).hex(), options, table.encode(), self.loop.time())
         self._closing: asyncio.Task[None] | None = None
         self._writing: set[int | None] = set()  # the keys of `WorkerState.unsaved` that have a task
         self._awaited: Save | None = None
@@ -114,9 +112,6 @@ class Worker:
     @property
     def is_closed(self) -> bool:
         return self._closing is not None
-
-    def _timeline(self, owner: bytes) -> bytes:
-        return timeline_key(self.table.encode(), owner, self._store.buckets)
 
     # ------------------------------------------------------------ for the application
 
@@ -310,7 +305,7 @@ class Worker:
         self.tasks.notify()
 
     async def _resume(self, behind: OwnersBehind, owners: list[Owner]) -> None:
-        places = list(map(NotesPlace, sorted({self._state.partition_of(owner.name) for owner in owners})))
+        places = list(map(NotesPlace, behind.partitions_of(owner.name for owner in owners)))
         entries: dict[bytes, Noted] = {}
         while places:
             page = await self._retry(partial(self._calls.pending, behind.lease.generation, places))
@@ -353,7 +348,8 @@ class Worker:
     async def _read_backlog(self, behind: OwnersBehind, owner: Owner, long: Batch) -> None:
         backlog: Backlog | None = behind.backlogs.get(owner.name)
         if backlog is None or not backlog.covers(long.position):
-            backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls, self._timeline(owner.name), long)
+            timeline = timeline_key(self.table.encode(), owner.name, self._store.buckets)
+            backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls, timeline, long)
         async with self._scans:
             await self.tasks.until(behind.has_room)
             keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE

@@ -12,6 +12,8 @@ import timetier
 from programs.releases import unpack
 from timetier import BadValue, InvalidRequest, Unavailable
 from timetier.cluster.client.consumers.direct import DirectGroup
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.timelines.partitions import partition_of
 
 from .test_consume import CONFIG, PATIENCE_S, consume, eventually, local, store, working
 
@@ -64,6 +66,13 @@ def test_what_is_done_of_a_piece_of_work_stays_done_also_within_a_version(store)
         work.done(through=work.changes[0], wait=False)
     assert (handled, [*failures, work.failures]) == ([0, 1, 2, 3], [0, 1, 1])
     assert drained(table, max_changes=2) == [[5, 6], [7]]
+
+
+def test_a_worker_knows_in_which_partitions_its_work_waits(store):
+    store.table("t").append_many([(owner, b"") for owner in "abc"])
+    with consume(store.table("t")) as consumer, next(consumer) as work:
+        waiting = {partition_of(timeline_key(b"t", owner.encode(), 64)) for owner in set("abc") - {work.owner}}
+        assert work._delivery.behind.waiting_partitions() == sorted(waiting)
 
 
 def test_long_backlogs_take_turns_in_small_pieces(local):

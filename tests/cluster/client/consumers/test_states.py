@@ -13,9 +13,9 @@ from timetier.cluster.client.group_calls import Batch, Heartbeat, Lease, Noted, 
 
 
 def joined(*changed, pending=(), drain=False, **lease):
-    """Return a worker that has found some owners. An owner's partition is the length of its name."""
-    state = WorkerState("me", Options("g", "all", 10, 30.0, None, drain=drain), len, 0.0)
-    state.adopt(Lease("g", True, 1, [1, 2, 3], "before", is_extended=True, **lease), 0.0)
+    """Return a worker that has found some owners."""
+    state = WorkerState("me", Options("g", "all", 10, 30.0, None, drain=drain), b"t", 0.0)
+    state.adopt(Lease("g", True, 1, list(range(64)), "before", buckets=64, is_extended=True, **lease), 0.0)
     state.behind.add_pending(pending, state.behind.held, 0.0)
     state.behind.unloaded.clear()
     state.behind.add_changed([(name, 5) for name in changed], "after")
@@ -77,7 +77,7 @@ def test_a_partition_that_cannot_be_written_holds_up_only_itself_and_the_cursor(
     first, second, third = state.take(10, 0.0)
     saves = [state.end(one, Outcome.DONE, 0.0) for one in (first, second)]
     state.write_failed()
-    write(state, 2)
+    write(state, state.behind.partition_of(b"bb"))
     saves.append(state.end(third, Outcome.DONE, 0.0))
     write(state)
     assert [save.is_saved for save in saves] == [False, True, True] and state.checkpoint(0.0) is None
