@@ -200,3 +200,12 @@ groups:
           description: >-
             Its workers don't run, are too few, or keep failing. `timetier consumers` names the failing owners, and
             `timetier consumers remove` removes a group that is no longer needed.
+
+      - alert: TimeTierConsumersLagUnknown
+        expr: max by (table, group) (min_over_time({__name__=~"ray_timetier_consumer_lag_unknown_s(_1)?"}[2m])) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The lag of group {{ $labels.group }} of table {{ $labels.table }} is unknown"
+          description: >-
+            Changes may be waiting. `timetier consumers` says why the lag can't be measured.

@@ -249,6 +249,11 @@ def _consumers(reports: _Reports) -> _Alarms:
                 f"consumer {lag['table']}/{lag['group']}",
                 f"changes have waited for {duration(lag['lag_s'])} ({behind})",
             )
+        elif lag.get("unknown_s", 0.0) >= LAG_ALARM_S:
+            yield (
+                f"consumer {lag['table']}/{lag['group']}",
+                f"its lag has been unknown for {duration(lag['unknown_s'])}: {lag['unknown']}",
+            )
 
 
 def _lost_environments(reports: _Reports) -> _Alarms:

@@ -38,7 +38,9 @@ class ClusterMetrics(TaggedGauges):
         groups = [
             ({"table": one["table"], "group": one["group"]}, one) for one in status["router"].get("consumers", ())
         ]
-        self.put("consumer_lag_s", [(tags, one["lag_s"]) for tags, one in groups])
+        lags = [(tags, one["lag_s"]) for tags, one in groups if one["lag_s"] or not one.get("unknown")]
+        self.put("consumer_lag_s", lags)
+        self.put("consumer_lag_unknown_s", [(tags, one.get("unknown_s", 0.0)) for tags, one in groups])
         self.put("consumer_owners_behind", [(tags, one["owners"]) for tags, one in groups])
         self.put("consumer_owners_failing", [(tags, one["failing"]) for tags, one in groups])
 

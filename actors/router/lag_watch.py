@@ -7,24 +7,43 @@ import time
 from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
-from ...cluster.client.consumers.lag import measure_groups
-from ...cluster.errors import Unavailable
+from ...cluster.client.consumers.lag import Bookmarks, measure_groups
+from ...cluster.errors import TimeTierError
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View
-from ...cluster.status.consumers import GroupLag
+from ...cluster.status.consumers import LAG_ALARM_S, GroupLag
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.task_runner import TaskRunner
 
 MEASURE_S = 30.0
 _REST = 20  # times as long as a measurement has taken, if that is more
+_LONGEST_REST_S = LAG_ALARM_S / 2
 
 
 class LagWatch:
-    """`groups`: the last measurement. `connect`: as `StorageAccess.connect`."""
+    """`connect`: as `StorageAccess.connect`. `now`: a monotonic clock."""
 
-    def __init__(self, connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Carrier]]]) -> None:
-        self.groups: list[GroupLag] = []
+    def __init__(
+        self,
+        connect: Callable[[], contextlib.AbstractAsyncContextManager[tuple[View, Carrier]]],
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
         self._connect = connect
+        self._now = now
+        self._groups: list[GroupLag] = []
+        self._known_at: dict[tuple[str, str], float] = {}  # when a group's lag was last known, or it was first seen
+        self._bookmarks: Bookmarks = {}
+
+    @property
+    def groups(self) -> list[GroupLag]:
+        """The last measurement."""
+        groups = [lag.copy() for lag in self._groups]
+        for lag in groups:
+            age_s = self._now() - self._known_at[lag["table"], lag["group"]]
+            if age_s >= LAG_ALARM_S and not lag["unknown"]:
+                lag["unknown"] = "its measurement does not end"
+            lag["unknown_s"] = round(age_s, 3) if lag["unknown"] else 0.0
+        return groups
 
     def keep_measuring(self, tasks: TaskRunner) -> None:
         """Start the task."""
@@ -32,8 +51,15 @@ class LagWatch:
 
     async def measure(self) -> float:
         """Measure once, and return the pause until the next time."""
-        began = time.monotonic()
-        with contextlib.suppress(Unavailable):  # an outage has an alarm of its own
+        began = self._now()
+        try:
             async with self._connect() as (view, carrier):
-                self.groups = await drive(measure_groups(view), carrier)
-        return max(MEASURE_S, _REST * (time.monotonic() - began) if self.groups else 0.0)
+                groups = await drive(measure_groups(view, None, self._bookmarks), carrier)
+        except TimeTierError as error:
+            groups = [{**lag, "unknown": error.message, "is_exact": False} for lag in self._groups]
+        now, before = self._now(), self._known_at
+        self._groups, self._known_at = groups, {}
+        for lag in groups:
+            name = lag["table"], lag["group"]
+            self._known_at[name] = before.get(name, now) if lag["unknown"] else now
+        return max(MEASURE_S, min(_REST * (now - began), _LONGEST_REST_S) if groups else 0.0)

@@ -11,6 +11,7 @@ _CLUSTER = {
     "tier_bytes_bucket": "bytes in a tier of items up to an age of `le` seconds: one copy, estimated every hour",
     "buckets_to_move": "buckets that have yet to move because the number of groups was changed",
     "consumer_lag_s": "seconds for which the oldest change has waited for a consumer group",
+    "consumer_lag_unknown_s": "seconds for which the lag of a consumer group has been unknown",
     "consumer_owners_behind": "owners with changes that a consumer group has not done, at least",
     "consumer_owners_failing": "owners whose last work in a consumer group has failed",
 }

@@ -7,6 +7,7 @@ from typing import Any
 
 from ..status.backups import LoggedBackup
 from ..status.cluster import ClusterStatus
+from ..status.consumers import lag_text
 from ..status.job_states import ENDED
 from ..status.nodes import NodeStatus
 from ..status.router import RouterStatus
@@ -33,7 +34,7 @@ def jobs(
         "next": next_sink(router, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
-        "consumers": router.get("consumers", []),
+        "consumers": [{**lag, "text": lag_text(lag)} for lag in router.get("consumers", [])],
         "moves": [
             {"what": f"{tier} groups", "to": goal, **move}
             for tier, goal, move in moves

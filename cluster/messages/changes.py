@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
@@ -10,6 +10,8 @@ from ..timelines.partitions import CONSUMERS
 from .base import Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
+
+ENTRY_TIMES = Gate(4)
 
 
 class WatchChanges(Message):
@@ -28,7 +30,7 @@ class WatchChanges(Message):
     timeout_ms: int
 
 
-class WatchedEntry(Part):
+class WatchedEntry(Part, gc=False):
     """A chosen entry. `written`: microseconds since 1970."""
 
     version: int
@@ -66,12 +68,16 @@ class WatchedChanges(Message):
 
 
 class AskEntries(Message):
-    """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any."""
+    """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any.
+
+    `only_times`: the first entry of each is enough, without its items.
+    """
 
     gate: ClassVar[Gate] = CONSUMERS
 
     timelines: list[bytes]
     versions: bytes
+    only_times: Annotated[bool, ENTRY_TIMES] = False
 
 
 class FoundEntries(Message):

@@ -9,6 +9,9 @@ from ..timelines.partitions import CONSUMERS
 from .base import Message
 from .comparison import Position
 
+UNREAD_TIMELINES = Gate(4)  # a timeline in quarantine does not hold up the changes of its table
+MAX_UNREAD: Annotated[int, UNREAD_TIMELINES] = 100
+
 # Flags of a timeline in `OwnersList`.
 IS_OPEN = 1  # it has accepted an entry after `versions`, and does not know whether that was chosen
 HAS_MORE = 2  # there may be further items: they were not all counted, or some are in the cold tier
@@ -69,6 +72,8 @@ class AskTableChanges(Message):
     `scan`: unless it is b"", also for a brief list of as many timelines, from this cursor on (see `AskOwners`).
     `partitions`: only timelines of these (`timelines/partitions.py`). Clients of cluster version 2 send 0: they get
     all, and the journal is not kept for them any longer than the log.
+
+    `unread`: also for these timelines. With None, one in quarantine fails the request.
     """
 
     table: bytes
@@ -76,6 +81,7 @@ class AskTableChanges(Message):
     scan: bytes
     limit: int
     partitions: Annotated[int, CONSUMERS] = 0
+    unread: Annotated[list[bytes] | None, UNREAD_TIMELINES] = None
 
 
 class AwaitTableChanges(Message):
@@ -94,6 +100,7 @@ class TableChanges(Message):
 
     `reached`, `more`: as in `ChangedList`. `is_whole`: False if the journal does not go back to `since`; then nothing
     is listed, and `reached` is its end. `placed`: the version of the rebalancing that the replica has applied.
+    `listed` has only versions and `IS_OPEN`. `unread`: timelines in quarantine, to be asked for again.
     """
 
     reached: Position
@@ -103,3 +110,4 @@ class TableChanges(Message):
     listed: OwnersList | None
     placed: int
     incarnations: list[int]
+    unread: Annotated[list[bytes] | None, UNREAD_TIMELINES] = None

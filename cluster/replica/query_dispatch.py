@@ -248,7 +248,7 @@ def _digests(replica: Replica, message: AskDigests) -> Slices[Answer]:
 def _table_changes(replica: Replica, message: AskTableChanges) -> Slices[Answer]:
     if replica.handover.missing:  # their rows will arrive past the journal
         raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
-    return changes_of_table(replica.core, replica.links, message, replica.handover.version)
+    return changes_of_table(replica.core, message, replica.handover.version)
 
 
 def _later_rows(replica: Replica, message: AskLaterRows) -> Slices[Answer]:

@@ -90,6 +90,13 @@ def groups_in_use(view: View) -> int:
     return topology.storage_groups if growth is None or growth.done or growth.is_under_way else growth.low
 
 
+def shared_timeout_s(view: View) -> float:
+    """Return the time-out of a call that is of use in part: short while some storage groups seem down, but not all."""
+    groups = map(view.routing.storage_nodes, range(groups_in_use(view)))
+    are_down = {2 * sum(map(view.is_suspect, nodes)) >= len(nodes) for nodes in groups}
+    return min(view.settings.timeout_s, 2 * view.attempt_timeout_s()) if len(are_down) > 1 else view.settings.timeout_s
+
+
 def groups_to_list(view: View) -> list[int]:
     """Return the storage groups in the order in which to query them for their tables.
 

@@ -1,6 +1,8 @@
 """How far the consumer groups are behind."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
+
+from ..support.formatting import duration
 
 LAG_ALARM_S = 600.0
 
@@ -12,15 +14,48 @@ class FailingOwner(TypedDict):
     failures: int  # in a row
 
 
+class HeldOwner(TypedDict):
+    """An owner whose work a worker has held for longer than `takeover_s`, or has died with."""
+
+    owner: str  # likewise
+    held_s: float
+
+
 class GroupLag(TypedDict):
     """One group."""
 
     table: str
     group: str
-    workers: int  # dead ones count until another worker has noticed
+    workers: int  # that have renewed their lease within their `takeover_s`
     owners: int  # that are behind
     versions: int  # that wait, over all owners
-    lag_s: float  # for how long the oldest of them has waited, at least
+    lag_s: float  # for how long the oldest of them has waited; only a lower bound if it is `unknown`
     is_exact: bool  # False if the counts are lower bounds
     failing: int  # owners whose last work has failed
     failing_owners: list[FailingOwner]  # those with the most failures
+    held_owners: NotRequired[list[HeldOwner]]  # those held for longest
+    unknown: NotRequired[str]  # why the lag is not known, "" if it is
+    unknown_s: NotRequired[float]  # for how long the Router has not known it
+
+
+def unmeasured(table: str, group: str) -> GroupLag:
+    """Return the figures of a group before anything is counted."""
+    return GroupLag(
+        table=table,
+        group=group,
+        workers=0,
+        owners=0,
+        versions=0,
+        lag_s=0.0,
+        is_exact=False,
+        failing=0,
+        failing_owners=[], held_owners=[],
+        unknown="",
+    )
+
+
+def lag_text(lag: GroupLag) -> str:
+    """Return a lag for people."""
+    if lag.get("unknown", not lag["is_exact"]):  # an earlier release gives no reason
+        return f"unknown, at least {duration(lag['lag_s'])}" if lag["lag_s"] else "unknown"
+    return duration(lag["lag_s"]) if lag["owners"] else "none"

@@ -1,4 +1,4 @@
-"""The commands that list, reset and remove consumer groups."""
+"""The commands that list, retry, reset and remove consumer groups."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from ...cluster.errors import InvalidRequest
+from ...cluster.status.consumers import GroupLag, lag_text
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, one_line, show, table_of
 
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from ...cluster.client.group_calls import Start
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
-    from ...cluster.status.consumers import GroupLag
 
 T = TypeVar("T")
 
@@ -24,10 +24,10 @@ T = TypeVar("T")
 @click.option("--table", help="Only the groups of this table.")
 @cluster_options
 def consumers(table: str | None, cluster: ClusterOptions) -> None:
-    """List, reset or remove consumer groups.
+    """List, retry, reset or remove consumer groups.
 
     Without a subcommand it lists the groups with their workers, how many owners and versions wait for them, and for how
-    long the oldest change has waited. Below come the owners whose work has failed most often.
+    long the oldest change has waited. Below come the owners whose work has failed most often, or is held too long.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
@@ -37,16 +37,37 @@ def consumers(table: str | None, cluster: ClusterOptions) -> None:
     headings = ["table", "group", "workers", "owners behind", "versions behind", "lag", "failing owners"]
     lines = [table_of(headings, list(map(_row, groups)))] if groups else ["there is no consumer group"]
     for lag in groups:
+        if lag["unknown"]:
+            lines.append(f"{lag['table']}/{lag['group']}: the lag is unknown: {one_line(lag['unknown'])}")
         for one in lag["failing_owners"]:
             failures = formatting.count(one["failures"], "time")
             lines.append(f"{lag['table']}/{lag['group']}: '{one_line(one['owner'])}' has failed {failures} in a row")
+        for held in lag["held_owners"]:
+            since = formatting.duration(held["held_s"])
+            lines.append(f"{lag['table']}/{lag['group']}: work of '{one_line(held['owner'])}' has not ended in {since}")
     show({"groups": groups}, "\n".join(lines), as_json=cluster.as_json)
 
 
 def _row(lag: GroupLag) -> list[str]:
     counts = [f"{count:,}{'' if lag['is_exact'] else '+'}" for count in (lag["owners"], lag["versions"])]
-    waited = formatting.duration(lag["lag_s"]) if lag["owners"] else "none"
-    return [lag["table"], lag["group"], str(lag["workers"]), *counts, waited, f"{lag['failing']:,}"]
+    return [lag["table"], lag["group"], str(lag["workers"]), *counts, lag_text(lag), f"{lag['failing']:,}"]
+
+
+@consumers.command()
+@click.argument("table")
+@click.argument("group")
+@cluster_options
+def retry(table: str, group: str, cluster: ClusterOptions) -> None:
+    """End the pauses of owners whose work has failed.
+
+    Use it when you have removed the cause. Their counts of failures stay.
+    """
+    from ...cluster.client.consumers.groups import Group
+
+    owners = _run(cluster, lambda view: Group(view, table, group).retry())
+    outcome = f"retries {formatting.count(owners, 'owner')} now" if owners else "has no failed owner"
+    text = f"group {group} of table {table} {outcome}"
+    show({"table": table, "group": group, "owners": owners}, text, as_json=cluster.as_json)
 
 
 @consumers.command()

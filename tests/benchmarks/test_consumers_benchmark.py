@@ -8,7 +8,8 @@ from support.benchmark_run import quick_report
 
 @pytest.mark.soak
 def test_rates_delays_and_a_return_are_measured() -> None:
-    report = quick_report("consumers")
-    assert all(report["backlog"][way]["1"] > 0 for way in ("no_wait", "tasks", "plain"))
-    assert report["quiet"]["no_wait"]["p50_ms"] > 0 < report["beside_writer"]["beside"]
-    assert report["many_owners"]["back_s"] > 0
+    figures = {name: one["now"] for name, one in quick_report("consumers")["figures"].items()}
+    rows = {name.partition(":")[0] for name, value in figures.items() if value > 0}
+    assert rows == {"backlog", "single", "now", "slow", "quiet", "writer", "million"}
+    rates = [value for name, value in figures.items() if name.endswith("changes a second")]
+    assert len(rates) >= 10 and min(rates) > 0 < figures["million: s to find 100 changes"]

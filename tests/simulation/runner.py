@@ -292,6 +292,7 @@ class _Run:
         if not world.loop.run(lambda: self._given_up() or not consumers.behind(), CATCH_UP_S):
             self.report(IN_ORDER, consumers.behind())
         consumers.end()
+        self.workload.lag.end()
         life = world.new_life("auditor", stream(self.plan.seed, "after consumers"))
         world.loop.run(world.loop.spawn(life, consumers.settle(life)).done, AUDIT_S)
 

@@ -10,21 +10,28 @@ Why nothing is missed:
 * A new position (at the start, after a gap in the journal, in a new incarnation) says nothing of what came before it.
   So it counts only after a *scan* of that replica's timelines. If a majority of other journals is read to its end, the
   scan has only the open entries to add, and the caller sees nothing of it. Else it tells all: a restart.
-* Buckets move past the journals. So each move ends in a restart; until then the journals are read for what they have.
+* Buckets move past the journals. So those that have moved are scanned, and each move ends in a restart.
+* A storage group without a majority keeps its positions, and a timeline in quarantine stays in the cursor. The others
+  go on, but no page says that it is the last.
 """
 
 from __future__ import annotations
 
 import base64
 import zlib
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+from itertools import chain
 from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ...errors import InvalidRequest, Unavailable
+from ...gates import Gate
 from ...identity.incarnations import current
-from ...keys import bucket_of, bucket_prefix, split_timeline
+from ...keys import bucket_of, bucket_prefix, split_timeline, timeline_key
 from ...messages import (
     IS_OPEN,
     AskTableChanges,
@@ -37,10 +44,12 @@ from ...messages import (
     pack_i64,
     unpack_i64,
 )
+from ...messages.owners import MAX_UNREAD, UNREAD_TIMELINES
+from ...placement.rebalancing import Rebalancing, moving_buckets
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
-from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS
+from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS, has_timeline
 from .timeline_listing import patient_call
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
@@ -48,6 +57,8 @@ _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
 _SETTLE_MS = 5_000
 _CURSOR_BYTES = 1 << 20
+_MOVE_SCANS = Gate(4)  # not waited for: an earlier release drops these fields, which only makes the scans longer
+_HAS_UNREAD = "?"  # after the cluster's id: an earlier release, which would drop `unread`, restarts instead
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Seen = tuple[bytes, int, bool]
@@ -75,20 +86,64 @@ class ChangesPage(NamedTuple):
     restart: bool
 
 
+class FoundChanges(NamedTuple):
+    """A page, with `versions` by owner. `reports`: by timeline, how many replicas have named it.
+
+    `is_moving`: buckets are being handed over, and their changes may come later, even without `more`.
+    """
+
+    versions: dict[bytes, int]
+    cursor: str
+    more: bool
+    restart: bool
+    reports: Counter[bytes]
+    is_moving: bool
+
+
 class _Place(msgspec.Struct, array_like=True, frozen=True):
-    """How far one replica is read. `scan`: where its scan continues, b"" if it is done."""
+    """How far one replica is read. `scan`: where its scan continues, b"" if it is done.
+
+    `scan_end`: the bucket before which the scan ends, 0 for none. `unread`: see `TableChanges`.
+    """
 
     position: tuple[_Number, _Number, _Number] = (0, 0, 0)
     scan: bytes = bucket_prefix(0)
+    scan_end: Annotated[int, _MOVE_SCANS] = 0
+    unread: Annotated[list[bytes], UNREAD_TIMELINES] = []
+
+    def merged(self, other: _Place) -> _Place:
+        """Return a place with all that either has yet to read."""
+        scans = [place for place in (self, other) if place.scan]
+        scan, ends = min((place.scan for place in scans), default=b""), [place.scan_end for place in scans]
+        # The position in an earlier incarnation of a replica is the lower one, and leads to a scan.
+        position, unread = min(self.position, other.position), sorted({*self.unread, *other.unread})
+        if len(unread) > MAX_UNREAD:
+            return _Place(position)
+        return _Place(position, scan, max(ends, default=0) if all(ends) else 0, unread)
 
 
 class _Cursor(msgspec.Struct, array_like=True):
-    """`placed`: the version of the last rebalancing that had ended. `places`: by storage node."""
+    """`placed`: the version of the last rebalancing that had ended. `places`: by storage node.
+
+    `move`: `version` and `moved` of the state of a rebalancing up to which the scans cover the moved buckets.
+    """
 
     table: bytes
     cluster: str
     placed: int
     places: dict[str, _Place]
+    move: Annotated[tuple[_Number, _Number], _MOVE_SCANS] = (0, 0)
+
+
+@dataclass
+class _Round:
+    """What each replica has `seen`, and its new place. `problem`: why a part of the table can't be read."""
+
+    places: dict[str, _Place]
+    seen: dict[str, list[_Seen]] = field(default_factory=dict)
+    more: bool = False
+    problem: str = ""
+    is_moving: bool = False
 
 
 def changes_page(view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS) -> Script[ChangesPage]:
@@ -96,6 +151,14 @@ def changes_page(view: View, table: bytes, text: str | None, partitions: int = A
 
     `partitions`: only owners of these. The cursor must be from a page of the same partitions, or of more.
     """
+    found = yield from read_changes(view, table, text, partitions)
+    return ChangesPage(list(map(ChangedOwner._make, found.versions.items())), found.cursor, found.more, found.restart)
+
+
+def read_changes(
+    view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS, *, pages: int = 1
+) -> Script[FoundChanges]:
+    """Do what `changes_page` does, for about so many `pages` at once."""
     cursor = _Cursor(table, "", 0, {}) if text is None else _decoded(text, table, view)
     restart, failures = False, 0
     while True:
@@ -106,21 +169,47 @@ def changes_page(view: View, table: bytes, text: str | None, partitions: int = A
             cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
         placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
         is_first = not cursor.places
+        is_behind_move = growth is not None and growth.is_under_way and not _scan_moved(view, cursor, growth)
         try:
-            told, places, more = yield from _round(view, cursor, partitions, placed, failures)
-            if places is None:
+            found = yield from _round(view, cursor, partitions, placed, failures, pages * PAGE_TIMELINES)
+            if found is None:
                 cursor.cluster = ""  # the next attempt restarts
                 raise Unavailable("the journals are too short to be followed: raise storage.journal_mb")
+            told = yield from _chosen_versions(view, found.seen)
+            if found.problem and not (found.more or any(told.values())):
+                raise Unavailable(found.problem)
         except Unavailable:
             failures += 1
             if failures == MOVE_ATTEMPTS or view.closing:
                 raise
             yield from await_move(view, failures)
             continue
-        cursor.places = places
+        cursor.places = found.places
         if not is_first:  # else it has only taken positions
-            changed = [ChangedOwner(split_timeline(key)[2], version) for key, version in told.items() if version]
-            return ChangesPage(changed, _encoded(cursor), more, restart)
+            owner_at = len(timeline_key(table, b"", topology.buckets))
+            versions = {key[owner_at:]: version for key, version in told.items() if version}
+            reports = Counter(chain.from_iterable({row[0] for row in rows if row[1]} for rows in found.seen.values()))
+            more = found.more or is_behind_move or bool(found.problem)
+            return FoundChanges(versions, _encoded(cursor), more, restart, reports, found.is_moving)
+
+
+def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
+    """Add the buckets that have moved to the scans of a cursor. False if that has to wait for the present scans."""
+    (version, moved), began = cursor.move, growth.turns[0][0]
+    if version >= growth.version:
+        return True
+    known = msgspec.structs.replace(growth, version=version, moved=moved) if version >= began else None
+    buckets = moving_buckets(view.routing.static_map, growth.low, growth.high)[growth.moved_since(known)].tolist()
+    if known is None and cursor.placed != began - 1:  # it has also missed the end of an earlier move
+        buckets = [0, view.routing.topology.buckets - 1]
+    if buckets:
+        for nodes in map(view.routing.storage_nodes, range(groups_in_use(view))):
+            if 2 * sum(bool(cursor.places[node].scan) for node in nodes if node in cursor.places) >= len(nodes):
+                return False  # a scan that is set back by every batch would never end
+        scan = bucket_prefix(buckets[0]), buckets[-1] + 1
+        cursor.places = {node: place.merged(_Place(place.position, *scan)) for node, place in cursor.places.items()}
+    cursor.move = growth.version, growth.moved
+    return True
 
 
 def positions_in(view: View, table: bytes, text: str) -> dict[str, Position]:
@@ -137,64 +226,88 @@ def earliest_of(view: View, table: bytes, texts: Sequence[str | None]) -> str | 
     if len(cursors) < len(texts) or any((one.cluster, one.placed) != (first.cluster, first.placed) for one in cursors):
         return None
     for node in first.places:
-        places = [one.places.get(node, _Place()) for one in cursors]
-        # The position in an earlier incarnation of a replica is the lower one, and leads to a scan.
-        scan = min((place.scan for place in places if place.scan), default=b"")
-        first.places[node] = _Place(min(place.position for place in places), scan)
+        first.places[node] = reduce(_Place.merged, [one.places.get(node, _Place()) for one in cursors])
+    first.move = min(one.move for one in cursors)
     return _encoded(first)
 
 
 def _round(
-    view: View, cursor: _Cursor, partitions: int, placed: int | None, failures: int
-) -> Script[tuple[dict[bytes, int], dict[str, _Place] | None, bool]]:
-    """Ask each replica once. Return versions to tell, the new places (None for a restart), and whether there is more.
-
-    `placed`: None while buckets move. Raises Unavailable.
-    """
+    view: View, cursor: _Cursor, partitions: int, placed: int | None, failures: int, limit: int
+) -> Script[_Round | None]:
+    """Ask each replica once. Return None for a restart. `placed`: None while buckets move. Raises Unavailable."""
     topology = view.routing.topology
-    majority = topology.storage_replicas // 2 + 1
+    majority, growth = topology.storage_replicas // 2 + 1, topology.growth
     groups = [view.routing.storage_nodes(group) for group in range(groups_in_use(view))]
-    places = {node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes}
-    limit = max(1, PAGE_TIMELINES // len(groups))
-    asked = [node for node in places if failures or not view.is_suspect(node)]
-    partitions *= CONSUMERS.is_open(topology.cluster_version)
-    queries = [
-        AskTableChanges(cursor.table, places[node].position, places[node].scan, limit, partitions) for node in asked
-    ]
-    found = yield [patient_call(view, node, query) for node, query in zip(asked, queries, strict=True)]
-    replies = dict(zip(asked, found, strict=True))
-    seen: dict[str, list[_Seen]] = {}
-    more = False
+    found = _Round({node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes})
+    asked = [node for node in found.places if failures or not view.is_suspect(node)]
+    limit = max(1, limit // len(groups))
+    calls = [patient_call(view, node, _query(view, cursor, found.places[node], partitions, limit)) for node in asked]
+    replies = dict(zip(asked, (yield calls), strict=True))
     for nodes in groups:
-        answers = _counting(view, {node: replies[node] for node in nodes if node in replies}, placed)
-        whole = [node for node, answer in answers.items() if answer.is_whole]
-        if len(whole) < majority and cursor.places and placed is not None:
-            if failures < _PATIENT_ATTEMPTS and len(whole) + len(nodes) - len(answers) >= majority:
+        try:
+            answers = _counting(
+                view, {node: replies[node] for node in nodes if node in replies}, placed, cursor.move[0]
+            )
+        except Unavailable as error:
+            if not cursor.places and failures < _PATIENT_ATTEMPTS:  # without positions, its return means a restart
+                raise
+            view.on_stale()
+            found.problem = error.message
+            continue
+        whole = sum(answer.is_whole for answer in answers.values())
+        if whole < majority and cursor.places and placed is not None:
+            if failures < _PATIENT_ATTEMPTS and whole + len(nodes) - len(answers) >= majority:
                 raise Unavailable("a replica whose journal is needed does not respond")
-            return {}, None, True
-        scanned = [node for node in whole if not places[node].scan]
-        is_covered = sum(not answers[node].more for node in scanned) >= majority
-        for node, answer in answers.items():
-            seen[node], scan = answer.changed, places[node].scan if answer.is_whole else _Place().scan
-            if (listed := answer.listed) is not None and (is_covered or len(scanned) < majority):
-                opens = [bool(flags & IS_OPEN) for flags in listed.flags]
-                rows = zip(listed.timelines, unpack_i64(listed.versions), opens, strict=True)
-                seen[node] += [row for row in rows if row[2] or not is_covered]
-                scan = listed.next
-            places[node] = _Place(answer.reached, scan)
-        more |= sum(not (answers[node].more or places[node].scan) for node in whole) < majority
-    return (yield from _chosen_versions(view, seen)), places, more
+            return None
+        _take_answers(found, answers, majority)
+        if growth is not None:
+            found.is_moving |= growth.sealed or any(answer.placed > growth.version for answer in answers.values())
+    return found
 
 
-def _counting(view: View, replies: dict[str, object], placed: int | None) -> dict[str, TableChanges]:
-    """Return the answers of a group's replicas that count. Raises Unavailable unless they are a majority."""
+def _query(view: View, cursor: _Cursor, place: _Place, partitions: int, limit: int) -> AskTableChanges:
+    version = view.routing.topology.cluster_version
+    query = AskTableChanges(cursor.table, place.position, place.scan, limit, partitions * CONSUMERS.is_open(version))
+    if UNREAD_TIMELINES.is_open(version):
+        query.unread = [key for key in place.unread if has_timeline(partitions, key)]
+    return query
+
+
+def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int) -> None:
+    """Add the answers of one storage group to a round."""
+    places = found.places
+    scanned = [one for node, one in answers.items() if one.is_whole and not (places[node].scan or one.unread)]
+    is_covered = sum(not answer.more for answer in scanned) >= majority
+    for node, answer in answers.items():
+        place = places[node] if answer.is_whole else _Place()
+        found.seen[node], scan = answer.changed, place.scan
+        if (listed := answer.listed) is not None and (is_covered or len(scanned) < majority):
+            opens = [bool(flags & IS_OPEN) for flags in listed.flags]
+            rows = zip(listed.timelines, unpack_i64(listed.versions), opens, strict=True)
+            end = bucket_prefix(place.scan_end) if place.scan_end else b"\xff"
+            found.seen[node] += [row for row in rows if (row[2] or not is_covered) and row[0] < end]
+            scan = listed.next if listed.next < end else b""
+        unread = place.unread if answer.unread is None else answer.unread
+        places[node] = _Place(answer.reached, scan, place.scan_end if scan else 0, unread)
+    unfinished = [node for node, answer in answers.items() if answer.more or places[node].scan]
+    if sum(not (node in unfinished or places[node].unread) for node in answers) < majority:
+        found.more |= bool(unfinished)
+        if blocked := [node for node in answers if places[node].unread]:
+            found.problem = f"{blocked[0]} has a changed timeline in quarantine: `timetier status` names it"
+
+
+def _counting(view: View, replies: dict[str, object], placed: int | None, least: int) -> dict[str, TableChanges]:
+    """Return the answers of a group's replicas that count. Raises Unavailable unless they are a majority.
+
+    `least`: the placement version from which a replica has all buckets that its scan is for.
+    """
     answers, reason = {}, "it was replaced"
     for node, reply in replies.items():
         if not isinstance(reply, TableChanges):
             reason = f"{node}: {reason_of(reply)}"
             if isinstance(reply, CallFailed):
                 view.suspect(node)
-        elif placed in (None, reply.placed):
+        elif placed in (None, reply.placed) and reply.placed >= least:
             answers[node] = reply
         else:
             reason = f"{node}: buckets have moved"
@@ -209,7 +322,8 @@ def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[by
     versions: dict[bytes, int] = {}
     for rows in seen.values():
         for key, chosen, _ in rows:
-            versions[key] = max(chosen, versions.get(key, 0))
+            if chosen > versions.setdefault(key, chosen):
+                versions[key] = chosen
     opens = {key: node for node, rows in seen.items() for key, at, is_open in rows if is_open and at == versions[key]}
     entries = {key: versions[key] + 1 for key in opens}
     for pause_s in (*_PAUSES_S, None):
@@ -239,6 +353,8 @@ def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[by
 
 
 def _encoded(cursor: _Cursor) -> str:
+    if any(place.unread for place in cursor.places.values()):
+        cursor = msgspec.structs.replace(cursor, cluster=cursor.cluster + _HAS_UNREAD)
     return base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor))).decode().rstrip("=")
 
 
@@ -250,10 +366,19 @@ def _decoded(text: str, table: bytes, view: View) -> _Cursor:
     except (TypeError, ValueError, zlib.error, msgspec.DecodeError):
         raise bad_cursor(text) from None
     topology = view.routing.topology
-    scans = [place.scan for place in cursor.places.values() if place.scan and cursor.cluster == topology.cluster_id]
-    if not stream.eof or cursor.table != table or any(len(s) < 4 or bucket_of(s) >= topology.buckets for s in scans):
+    if any(place.unread for place in cursor.places.values()):
+        cursor.cluster = cursor.cluster.removesuffix(_HAS_UNREAD)
+    places = cursor.places.values() if cursor.cluster == topology.cluster_id else ()
+    if not stream.eof or cursor.table != table or not all(_is_valid(one, table, topology.buckets) for one in places):
         raise bad_cursor(text)
     return cursor
+
+
+def _is_valid(place: _Place, table: bytes, buckets: int) -> bool:
+    if place.scan and (len(place.scan) < 4 or bucket_of(place.scan) >= buckets):
+        return False
+    is_of_table = all(key == timeline_key(table, split_timeline(key)[2], buckets) for key in place.unread)
+    return is_of_table and len(place.unread) <= MAX_UNREAD and 0 <= place.scan_end <= buckets
 
 
 def bad_cursor(text: object) -> InvalidRequest:

@@ -7,40 +7,30 @@ its place: each knows the version that wrote it, in every tier.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, NamedTuple
+from functools import cache
+from typing import Annotated
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
-from ...keys import (
-    MIN_TIMESTAMP,
-    bucket_of,
-    split_timeline,
-    system_timeline,
-    timeline_hash,
-    timestamp_floor,
-)
-from ...messages import (
-    STALE,
-    AskEntries,
-    AskLaterRows,
-    FoundEntries,
-    LaterRows,
-    TimelineChanges,
-    pack_i64,
-)
+from ...keys import MIN_TIMESTAMP, bucket_of, split_timeline, system_timeline, timeline_hash, timestamp_floor
+from ...messages import QUARANTINED, STALE, AskEntries, AskLaterRows, FoundEntries, LaterRows, TimelineChanges, pack_i64
+from ...messages.changes import ENTRY_TIMES
+from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
-from ...timelines.heads import length_of
+from ...timelines.heads import HEAD_BYTES, length_of
 from ...timelines.partitions import CONSUMERS
 from ..catalog.drop_links import read_links
+from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
 from ..changes import Change
+from ..columns import has_head
 from ..group_calls import Batch
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import read_pages
-from ..transport.single_calls import read_stored
+from ..transport.reads_and_writes import read_items, read_pages
 from ..types import Item
 from ..watch import changes_of
+from .positions import Place
 
 BATCH_CHANGES, BATCH_BYTES = 1_000, 8 << 20  # a batch ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
@@ -48,31 +38,27 @@ _PAGES_AT_ONCE = 25
 _NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
 
 
-class Place(NamedTuple):
-    """A `timeline`, and the `position` of a group in it."""
-
-    timeline: bytes
-    position: int
-
-    @property
-    def owner(self) -> bytes:
-        return split_timeline(self.timeline)[2]
-
-    def failed(self, problem: str) -> Batch:
-        return Batch(self.owner, self.position, self.position, [], problem=problem)
+def unreadable(owner: bytes, position: int, problem: str) -> Batch:
+    """Return the batch of an owner that can't be read now."""
+    return Batch(owner, position, position, [], problem=problem)
 
 
 def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
     """Return the next batches of as many of these owners as fit, and of one at least. All must be behind.
 
-    Large values are heads. Raises the errors of reads that concern all owners.
+    Large values are heads.
     """
     found, problems = yield from read_entries(view, places)
     logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.entries]
     horizons = yield from _horizons(view, [one for _, one in logged])
-    batches = [_from_log(place, one, horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP)) for place, one in logged]
+    batches = []
+    for place, entries in logged:
+        if isinstance(horizon := horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP), str):
+            batches.append(unreadable(place.owner, place.position, horizon))
+        else:
+            batches.append(_from_log(place, entries, horizon))
     beyond = [place for place in places if (one := found.get(place.timeline)) and not one.entries]
-    size = sum(map(bytes_of, batches))
+    size = sum(map(bytes_of, batches)) if beyond else 0
     while beyond and size < BATCH_BYTES:
         some = yield from _from_items(view, beyond[:_PAGES_AT_ONCE])
         size += sum(map(bytes_of, some))
@@ -81,23 +67,28 @@ def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
-        yield from read_pages(view, queries, view.settings.timeout_s, own=True)
-    return batches + [place.failed(problems[place.timeline]) for place in places if place.timeline in problems]
+        yield from read_pages(view, queries, shared_timeout_s(view), own=True)
+    return batches + [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
 
 
 def bytes_of(batch: Batch) -> int:
     """Return the size of the whole values of a batch."""
-    return sum([length_of(change.value) for change in batch.changes])
+    values = [change.value for change in batch.changes]
+    return sum(map(length_of, values) if has_head(values) else map(len, values))
 
 
-def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
+def read_entries(
+    view: View, places: Sequence[Place], *, only_times: bool = False
+) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
     """Return by timeline its next entries, or none if no log has them any more; and why the others can't be read.
 
-    A timeline is in neither if the answer had no room for it.
+    A timeline is in neither if the answer had no room for it. `only_times`: see `AskEntries`.
     """
     found: dict[bytes, TimelineChanges] = {}
     problems: dict[bytes, str] = {}
-    orders = {place: sorted(view.routing.storage_order(place.timeline), key=view.is_suspect) for place in places}
+    only_times &= ENTRY_TIMES.is_open(view.routing.topology.cluster_version)
+    is_suspect = cache(view.is_suspect)
+    orders = {place: sorted(view.routing.storage_order(place.timeline), key=is_suspect) for place in places}
     left = list(places)
     for attempt in range(view.routing.topology.storage_replicas):
         asked: dict[str, list[Place]] = {}
@@ -105,7 +96,7 @@ def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        answers = yield [patient_call(view, node, _query(its)) for node, its in asked.items()]
+        answers = yield [patient_call(view, node, _query(its, only_times)) for node, its in asked.items()]
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
             if not isinstance(answer, FoundEntries):
@@ -118,7 +109,8 @@ def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes
                 if one.entries or one.outcome == STALE:
                     found[place.timeline] = one
                 if not one.entries:
-                    problems.setdefault(place.timeline, "no replica has its next version yet")
+                    why = "has a timeline in quarantine" if one.outcome == QUARANTINED else "lacks a version so far"
+                    problems.setdefault(place.timeline, f"{node} {why}")
                     left.append(place)
             for place in its[len(answer.timelines) :]:  # a replica that was not asked may have a longer log
                 found.pop(place.timeline, None)
@@ -126,12 +118,12 @@ def read_entries(view: View, places: Sequence[Place]) -> Script[tuple[dict[bytes
     return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
 
 
-def _query(places: Sequence[Place]) -> AskEntries:
-    return AskEntries([place.timeline for place in places], pack_i64([place.position for place in places]))
+def _query(places: Sequence[Place], only_times: bool) -> AskEntries:
+    return AskEntries([one.timeline for one in places], pack_i64([one.position for one in places]), only_times)
 
 
-def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int]]:
-    """Return by bucket below which time items have expired: the log still has them. See "Expiry" in `watch.py`."""
+def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:
+    """Return by bucket below which time items have expired, or why that is unknown. See "Expiry" in `watch.py`."""
     if not found:
         return {}
     table = split_timeline(found[0].timeline)[1]
@@ -140,21 +132,24 @@ def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, 
     buckets = sorted({bucket_of(one.timeline) for one in found if has_retention or one.horizon != MIN_TIMESTAMP})
     if not buckets:
         return {}
-    keys = [horizon_key(table)] * len(buckets)
-    read = yield from read_stored(view, list(map(system_timeline, buckets)), keys, view.settings.timeout_s)
+    queries = ReadQueries(list(map(system_timeline, buckets)), [horizon_key(table)] * len(buckets))
+    read = yield from read_items(view, queries, shared_timeout_s(view), own=True)
     pairs = zip(buckets, read.items, strict=True)
-    return {bucket: int.from_bytes(item.value, "little", signed=True) for bucket, item in pairs if item is not None}
+    horizons = {bucket: int.from_bytes(item.value, "little", signed=True) for bucket, item in pairs if item is not None}
+    return horizons | {buckets[index]: error.message for index, error in read.errors.items()}
 
 
 def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
-    owner, version, size = place.owner, place.position, 0
+    owner, version, size = as_text(place.owner), place.position, 0
     changes: list[Change] = []
     for entry in found.entries:
         changes += changes_of(owner, entry, horizon)
-        version, size = entry.version, size + sum(map(length_of, entry.values))
+        version = entry.version
+        for value in entry.values:
+            size += length_of(value) if len(value) == HEAD_BYTES else len(value)
         if len(changes) >= BATCH_CHANGES or size >= BATCH_BYTES:
             break
-    return Batch(owner, place.position, version, changes)
+    return Batch(place.owner, place.position, version, changes, done_us=place.done_us)
 
 
 def _from_items(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
@@ -163,12 +158,12 @@ def _from_items(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
     batches = []
     for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
         if index in pages.errors:
-            batches.append(place.failed(pages.errors[index].message))
+            batches.append(unreadable(place.owner, place.position, pages.errors[index].message))
             continue
         later = sorted((item for item in reversed(items) if item.version > place.position), key=lambda one: one.version)
         is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > BATCH_BYTES
         changes = [] if is_long else as_changes(place.owner, later)
-        batches.append(Batch(place.owner, place.position, version, changes, missed_deletions=True, is_long=is_long))
+        batches.append(Batch(place.owner, place.position, version, changes, True, is_long, done_us=place.done_us))
     return batches
 
 

@@ -7,20 +7,21 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ...errors import Corrupt
+from ...errors import Corrupt, TooLarge, Unavailable
 from ...keys import timeline_key
 from ...scripting.effects import Script
 from ...timelines.heads import is_head
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
+from ..columns import has_head
 from ..group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..types import Item
 from ..watch_marks import WatchMark
-from .batches import BATCH_BYTES, Place, bytes_of, later_spans, read_batches
+from .batches import BATCH_BYTES, bytes_of, later_spans, read_batches, unreadable
 from .groups import Group
-from .positions import STATE_TABLE, OtherGeneration
+from .positions import STATE_TABLE, OtherGeneration, Place
 
 T = TypeVar("T")
 
@@ -64,18 +65,16 @@ class DirectGroup:
         return await self._run(self._group.positions.pending(generation, places))
 
     async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
-        standings = await self._run(self._group.positions.read(generation, [one.owner for one in owners]))
-        current, behind = [], []
-        for wanted, standing in zip(owners, standings, strict=True):
-            if standing.position >= wanted.version:
-                current.append(Batch(wanted.owner, standing.position, standing.position, []))
-            else:
-                behind.append(self._place(wanted.owner, standing.position))
+        wanted = {one.owner: one.version for one in owners}
+        places, problems = await self._run(self._group.positions.read(generation, list(wanted)))
+        current = [unreadable(owner, 0, problem) for owner, problem in problems.items()]
+        current += [Batch(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner]]
+        behind = [place for place in places if place.position < wanted[place.owner]]
         size = 0
         for batch in await self._run(read_batches(self._store.view, behind)) if behind else ():
             if size < 2 * BATCH_BYTES:
                 size += bytes_of(batch)
-                has_heads = any(is_head(change.value) for change in batch.changes)
+                has_heads = has_head([change.value for change in batch.changes])
                 current.append(await self._with_whole_values(batch) if has_heads else batch)
         return current
 
@@ -89,8 +88,8 @@ class DirectGroup:
             stored = Item(change.timestamp, change.value, change.id, change.version, change.written_us)
             try:
                 joined = await self._whole_values.join([(place.timeline, stored)])
-            except Corrupt as error:
-                return place.failed(error.message)
+            except (Corrupt, TooLarge, Unavailable) as error:
+                return unreadable(batch.owner, batch.position, error.message)
             if joined:
                 changes.append(change._replace(value=joined[0].value))
             elif change.is_last and changes:
@@ -104,7 +103,7 @@ class DirectGroup:
         await self._run(self._group.positions.save(generation, progress))
 
     def _place(self, owner: bytes, position: int) -> Place:
-        return Place(timeline_key(self._table, owner, self._store.buckets), position)
+        return Place(owner, timeline_key(self._table, owner, self._store.buckets), position)
 
     async def _run(self, script: Script[T]) -> T:
         try:

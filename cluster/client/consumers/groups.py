@@ -19,14 +19,14 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ...errors import InvalidRequest, Rejected, TooLarge, VersionConflict
-from ...keys import item_key, owner_bytes, timeline_key
+from ...keys import item_key, timeline_key
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, set_of
 from ..arguments import table_bytes
-from ..catalog.table_changes import changes_page, earliest_of, positions_in
-from ..group_calls import FAIR_TURNS, Lease, Progress, Renewal, Start, checked_group
+from ..catalog.table_changes import earliest_of, positions_in, read_changes
+from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
@@ -34,6 +34,7 @@ from .membership import Assignment, Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord, Positions
 
 MAX_GROUPS = 1_000  # of a cluster
+_SKIPPED_PAGES = 5  # in one step, which writes to each partition
 _KEY: Annotated[bytes, CONSUMERS] = item_key(0)
 _decode_membership = msgspec.msgpack.Decoder(Membership).decode
 
@@ -154,14 +155,14 @@ class Group:
             return
         if is_skipping:
             (assignment,) = membership.assignments
-            page = yield from changes_page(self._view, self.table.encode(), assignment.cursor)
-            reached = [Progress(owner_bytes(owner), done) for owner, done in page.changed]
+            before = yield from positions.states(range(positions.count))
+            page = yield from read_changes(self._view, self.table.encode(), assignment.cursor, pages=_SKIPPED_PAGES)
             try:
-                yield from positions.save(membership.generation, reached, is_skip=True)
+                yield from positions.skip(membership.generation, before, page)
             except OtherGeneration:
                 return
             assignment.cursor = page.cursor
-            if page.more:
+            if page.more or page.is_moving:
                 yield from self._write(membership, version)
                 return
             states = dict(enumerate((yield from positions.states(range(positions.count)))))
@@ -195,9 +196,7 @@ class Group:
         while True:
             state = yield from self.read()
             if state.membership is None:
-                raise InvalidRequest(
-                    f"table {self.table!r} has no group {self.name!r}: `timetier consumers` lists them"
-                )
+                raise self._not_found()
             if is_written and state.membership.is_ready:
                 break
             with suppress(VersionConflict):
@@ -207,6 +206,29 @@ class Group:
                     yield from self._write(fresh, state.version)
                     is_written = True
         yield from self._notify_workers()
+
+    def retry(self) -> Script[int]:
+        """End the pauses of all failed owners, and return their number. Raises InvalidRequest without such a group."""
+        owners = None
+        while True:
+            membership, version, *_ = yield from self.read()
+            if membership is None:
+                raise self._not_found()
+            if not membership.is_ready:
+                return 0
+            with suppress(VersionConflict, OtherGeneration):
+                if owners is None:
+                    pending = yield from self.positions.all_pending(membership.generation)
+                    owners = [one.owner for one in pending if one.failures or one.pause_s]
+                    yield from self.positions.end_pauses(membership.generation, owners)
+                for assignment in membership.workers:
+                    assignment.claim = version + 1  # so its worker reads the pending entries again
+                yield from self._write(membership, version)
+                yield from self._notify_workers()
+                return len(owners)
+
+    def _not_found(self) -> InvalidRequest:
+        return InvalidRequest(f"table {self.table!r} has no group {self.name!r}: `timetier consumers` lists them")
 
     def remove(self) -> Script[bool]:
         """Remove all state of the group. Return whether there was any."""

@@ -1,102 +1,162 @@
 """How far the consumer groups are behind. *Pure* (scripts, see `effects.py`).
 
-It is measured as a new worker would find its work: from the stored cursors and notes, and the positions. So it needs no
-worker, and believes none. The work is bounded, and the figures of a group that is far behind are lower bounds.
+It is measured as a new worker would find its work: from the stored cursors, pending entries and positions. So it needs
+no worker, and believes none. Unless the first waiting change of every owner was seen, the lag is unknown.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from ...keys import owner_bytes, timeline_key
+from ...errors import TimeTierError, Unavailable
+from ...keys import decode_token, timestamp_floor
+from ...scripting.bucket_ownership import await_move
 from ...scripting.effects import Script
 from ...scripting.view import View
-from ...status.consumers import FailingOwner, GroupLag
+from ...status.consumers import FailingOwner, GroupLag, unmeasured
 from ...timelines.partitions import CONSUMERS
-from ..catalog.table_changes import changes_page, earliest_of
-from ..group_calls import MOST_AT_ONCE, NotesPlace
-from .batches import Place, read_entries
+from ..catalog.table_changes import earliest_of, read_changes
+from ..group_calls import MOST_AT_ONCE, Noted
+from ..spans import TimelineSpan, read_span
+from .batches import later_spans, read_entries
 from .groups import Group, list_groups
 from .membership import Membership
-from .positions import OtherGeneration, Standing
+from .positions import OtherGeneration, Place
 
-MOST_PAGES = 5
-NAMED_FAILING = 10
-_SAMPLE = 50  # owners whose first waiting change is looked up
+MOST_OWNERS = 200_000  # that one measurement of a group looks up
+NAMED_OWNERS = 10
+_PAGE_COST, _SPAN_COST, _MOVE_COST = 10, 200, 10_000  # in owners
+
+Bookmarks = dict[str, tuple[str | None, str, dict[bytes, int]]]
+"""By generation: a stored cursor, a later one, and the versions of the owners between them that were behind."""
 
 
-def measure_groups(view: View, table: str | None = None) -> Script[list[GroupLag]]:
-    """Return the lag of all groups, or of those of a table. Raises the errors of reads."""
+def measure_groups(view: View, table: str | None = None, bookmarks: Bookmarks | None = None) -> Script[list[GroupLag]]:
+    """Return the lag of all groups, or of those of a table. Raises the error of listing them.
+
+    `bookmarks`: pass the same each time, and the journal is read only once for a group whose cursor stands still.
+    """
     if not CONSUMERS.is_open(view.routing.topology.cluster_version):
         return []
-    found = []
-    for its_table, name in (yield from list_groups(view)):
-        group = Group(view, its_table, name)
-        if table in (None, its_table) and (membership := (yield from group.read()).membership) is not None:
-            lag: GroupLag = {
-                "table": its_table,
-                "group": name,
-                "workers": len(membership.workers),
-                "owners": 0,
-                "versions": 0,
-                "lag_s": 0.0,
-                "is_exact": False,
-                "failing": 0,
-                "failing_owners": [],
-            }
-            with suppress(OtherGeneration):  # it is being created, reset or removed
-                if membership.is_ready:
-                    yield from _measure(view, group, membership, lag)
-            found.append(lag)
+    found, generations, bookmarks = [], set(), {} if bookmarks is None else bookmarks
+    for group in [Group(view, *names) for names in (yield from list_groups(view)) if table in (None, names[0])]:
+        lag = unmeasured(group.table, group.name)
+        try:
+            state = yield from group.read()
+            if (membership := state.membership) is None:
+                continue
+            generations.add(membership.generation)
+            yield from _Measurement(view, group, membership, lag).run(state.written_us, bookmarks)
+        except OtherGeneration:
+            lag["unknown"] = "the group is being created or reset; a worker finishes that"
+        except TimeTierError as error:
+            lag["unknown"] = error.message
+        found.append(lag)
+    for generation in bookmarks.keys() - generations:
+        del bookmarks[generation]
     return found
 
 
-def _measure(view: View, group: Group, membership: Membership, lag: GroupLag) -> Script[None]:
-    table, positions = group.table.encode(), group.positions
-    noted = yield from positions.pending(
-        membership.generation, [NotesPlace(partition) for partition in range(positions.count)]
-    )
-    notes = sorted(noted.notes, key=lambda note: -note.failures)
-    failing = [note for note in notes if note.failures]
-    wanted = {note.owner: note.wanted for note in notes}
-    cursor, more = (
-        earliest_of(view, table, [assignment.cursor for assignment in membership.assignments if assignment.partitions]),
-        True,
-    )
-    for _ in range(MOST_PAGES):
-        page = yield from changes_page(view, table, cursor)
-        for owner, version in page.changed:
-            wanted[owner_bytes(owner)] = max(version, wanted.get(owner_bytes(owner), 0))
-        cursor, more = page.cursor, page.more
-        if not more:
-            break
-    owners, behind = list(wanted), dict[bytes, Standing]()
-    for start in range(0, len(owners), MOST_AT_ONCE):
-        some = owners[start : start + MOST_AT_ONCE]
-        standings = yield from positions.read(membership.generation, some)
-        behind |= {owner: one for owner, one in zip(some, standings, strict=True) if one.position < wanted[owner]}
-    lag["owners"], lag["versions"] = len(behind), sum(wanted[owner] - one.position for owner, one in behind.items())
-    lag["is_exact"], lag["failing"] = not (more or noted.rest), len(failing)
-    lag["failing_owners"] = [
-        FailingOwner(owner=note.owner.decode(errors="backslashreplace"), failures=note.failures)
-        for note in failing[:NAMED_FAILING]
-    ]
-    if behind:
-        # The noted owners come first, and then those that the journal has told first.
-        names = list(behind)
-        sample = dict.fromkeys(names[:_SAMPLE] + names[len(notes) :][:_SAMPLE])
-        since_us = yield from _waiting_since_us(view, table, {owner: behind[owner] for owner in sample})
-        lag["lag_s"] = round(max(0.0, view.wall_s() - max(since_us, membership.created_us) / 1e6), 3)
+def _name_owners(lag: GroupLag, pending: list[Noted], too_long_s: float) -> None:
+    named = [(one.owner.decode(errors="backslashreplace"), one) for one in pending]
+    failing = sorted((-one.failures, name) for name, one in named if one.failures)
+    held = sorted((-one.held_s, name) for name, one in named if one.held_s > too_long_s)
+    lag["failing"] = len(failing)
+    lag["failing_owners"] = [{"owner": owner, "failures": -count} for count, owner in failing[:NAMED_OWNERS]]
+    lag["held_owners"] = [{"owner": owner, "held_s": round(-held_s, 3)} for held_s, owner in held[:NAMED_OWNERS]]
 
 
-def _waiting_since_us(view: View, table: bytes, behind: dict[bytes, Standing]) -> Script[int]:
-    """Return when the oldest waiting change was written. Beyond the log, take the time of the owner's last work."""
-    buckets = view.routing.topology.buckets
-    places = {Place(timeline_key(table, owner, buckets), one.position): one for owner, one in behind.items()}
-    found, _ = yield from read_entries(view, list(places))
-    times = [
-        changes.entries[0].written if changes.entries else standing.done_us
-        for place, standing in places.items()
-        if (changes := found.get(place.timeline)) is not None
-    ]
-    return min(times, default=int(view.wall_s() * 1e6))
+class _Measurement:
+    """Fills in the figures of one group. They are lower bounds at every step."""
+
+    def __init__(self, view: View, group: Group, membership: Membership, lag: GroupLag) -> None:
+        self._view, self._positions, self._membership, self._lag = view, group.positions, membership, lag
+        self._behind: dict[bytes, int] = {}  # by owner: the version that it has to reach
+        self._since_us = float("inf")
+        self._budget = MOST_OWNERS
+
+    def run(self, written_us: int, bookmarks: Bookmarks) -> Script[None]:
+        lag, membership, now_s = self._lag, self._membership, self._view.wall_s()
+        alive = [one for one in membership.workers if now_s - (one.renewed_us or written_us) / 1e6 < one.takeover_s]
+        lag["workers"] = len(alive)
+        if not membership.is_ready:
+            raise OtherGeneration
+        try:
+            pending = yield from self._positions.all_pending(membership.generation)
+            _name_owners(lag, pending, min((one.takeover_s for one in alive), default=0.0))
+            yield from self._add({one.owner: one.wanted for one in pending})
+            yield from self._follow(bookmarks)
+            lag["is_exact"] = True
+        except Unavailable as error:
+            lag["unknown"] = error.message
+        if self._since_us <= membership.created_us:  # nothing has waited for the group before it existed
+            self._since_us, lag["unknown"] = membership.created_us, ""
+        lag["lag_s"] = round(max(0.0, self._view.wall_s() - self._since_us / 1e6), 3)
+
+    def _follow(self, bookmarks: Bookmarks) -> Script[None]:
+        view, table, generation = self._view, self._lag["table"].encode(), self._membership.generation
+        cursor = earliest_of(view, table, [one.cursor for one in self._membership.assignments if one.partitions])
+        stored = cursor
+        if generation in bookmarks and bookmarks[generation][0] == stored:
+            _, cursor, behind = bookmarks[generation]
+            yield from self._add(behind)
+        while True:
+            found = yield from read_changes(view, table, cursor)
+            cursor = found.cursor
+            yield from self._add(found.versions)
+            if len(self._behind) <= MOST_AT_ONCE:
+                bookmarks[generation] = stored, cursor, dict(self._behind)
+            if found.more:
+                self._spend(_PAGE_COST + len(found.versions))
+            elif found.is_moving:
+                self._spend(_MOVE_COST, "buckets are being handed over to another storage group")
+                yield from await_move(view, 4)
+            else:
+                return
+
+    def _add(self, versions: dict[bytes, int]) -> Script[None]:
+        """Count those of some owners that are behind these versions."""
+        owners, lag = [owner for owner, version in versions.items() if version > self._behind.get(owner, 0)], self._lag
+        for start in range(0, len(owners), MOST_AT_ONCE):
+            some = owners[start : start + MOST_AT_ONCE]
+            places, problems = yield from self._positions.read(self._membership.generation, some)
+            places = [place for place in places if place.position < versions[place.owner]]
+            new = [place for place in places if place.owner not in self._behind]
+            for owner, _, position, _ in places:
+                lag["versions"] += versions[owner] - self._behind.get(owner, position)
+                self._behind[owner] = versions[owner]
+            lag["owners"] = len(self._behind)
+            yield from self._date(new)
+            if problems:
+                raise Unavailable(min(problems.values()))
+
+    def _date(self, places: list[Place]) -> Script[None]:
+        """Find out when the first change after each of these positions was written."""
+        while places and self._since_us > self._membership.created_us:
+            found, problems = yield from read_entries(self._view, places, only_times=True)
+            self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
+            self._since_us = min([self._since_us, *(one.entries[0].written for one in found.values() if one.entries)])
+            for place in [one for one in places if one.timeline in found and not found[one.timeline].entries]:
+                if self._since_us > self._membership.created_us:
+                    yield from self._date_by_items(place)
+            places = [place for place in places if place.timeline not in found and place.timeline not in problems]
+
+    def _date_by_items(self, place: Place) -> Script[None]:
+        """Do the same beyond the log: an item knows its version, and when that was written."""
+        self._spend(_SPAN_COST)
+        for first, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
+            span = TimelineSpan(place.timeline, timestamp_floor(first), b"", oldest=True)
+            while True:
+                page = yield from read_span(self._view, span, _SPAN_COST, self._view.settings.timeout_s)
+                written = {item.version: item.written_us for item in page.items if item.version > place.position}
+                self._since_us = min([self._since_us, *written.values()])
+                if place.position + 1 in written:
+                    return
+                self._spend(_SPAN_COST)
+                if page.next is None or (page.items and page.items[-1].timestamp > last):
+                    break
+                span = span.beyond(decode_token(page.next) + b"\x00")
+        self._lag["unknown"] = "the first change that waits for an owner has left the log, and no item has its time"
+
+    def _spend(self, cost: int, reason: str = "there are too many changes to look at") -> None:
+        self._budget -= cost
+        if self._budget < 0:
+            raise Unavailable(reason)

@@ -14,21 +14,24 @@ was replaced, and no position goes back. Only pending entries have names of owne
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import reduce
 from typing import Annotated, ClassVar, NamedTuple
 
 import msgspec
 
 from ...errors import TimeTierError, VersionConflict
 from ...gates import Gate
-from ...keys import item_key, timeline_key, timestamp_floor
+from ...keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
 from ...messages import DELETE, PUT, WIPE
+from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, PARTITIONS, partition_of
-from ..group_calls import FAIR_TURNS, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
+from ..catalog.table_changes import FoundChanges
+from ..group_calls import FAIR_TURNS, MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import WriteRequest, read_pages, write
+from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
 from ..transport.single_calls import read_stored
 
 STATE_TABLE: Annotated[bytes, CONSUMERS] = b"_consumers"
@@ -68,6 +71,15 @@ class OtherGeneration(Exception):
     """The positions are not those of the caller's generation: the group was reset or removed."""
 
 
+class Place(NamedTuple):
+    """An `owner`, its `timeline`, and the `position` of a group in it. `done_us`: see `Standing`."""
+
+    owner: bytes
+    timeline: bytes
+    position: int
+    done_us: int = 0
+
+
 class Standing(NamedTuple):
     """Where an owner stands. `done_us`: when its position was written, 0 if it has none."""
 
@@ -105,39 +117,39 @@ class Positions:
 
     # ------------------------------------------------------------ reading
 
-    def read(self, generation: str, owners: Sequence[bytes]) -> Script[list[Standing]]:
-        """Return where some owners stand, without their pending entries. Raises OtherGeneration."""
-        standings, _ = yield from self._read(generation, owners, with_pending=False)
-        return standings
+    def read(self, generation: str, owners: Sequence[bytes]) -> Script[tuple[list[Place], dict[bytes, str]]]:
+        """Return the positions of some owners, and by owner why the others can't be read. Raises OtherGeneration."""
+        timelines = {owner: timeline_key(self._table, owner, self._buckets) for owner in owners}
+        partitions = {owner: partition_of(timeline) for owner, timeline in timelines.items()}
+        standings, _, errors = yield from self._read(generation, partitions, with_pending=False)
+        places = [Place(owner, timelines[owner], one.position, one.done_us) for owner, one in standings.items()]
+        return places, {owner: errors[its].message for owner, its in partitions.items() if its in errors}
 
     def _read(
-        self, generation: str, owners: Sequence[bytes], *, with_pending: bool
-    ) -> Script[tuple[list[Standing], dict[int, PartitionState]]]:
-        partitions = list(map(self.partition_of, owners))
-        digests, involved = list(map(digest_of, owners)), sorted(set(partitions))
+        self, generation: str, partitions: dict[bytes, int], *, with_pending: bool
+    ) -> Script[tuple[dict[bytes, Standing], dict[int, PartitionState], dict[int, TimeTierError]]]:
+        """Return where the owners of the readable `partitions` stand, the states of these, and the others' errors."""
+        digests, involved = list(map(digest_of, partitions)), sorted(set(partitions.values()))
         kinds = (_POSITION, _PENDING) if with_pending else (_POSITION,)
-        asked = partitions * len(kinds) + involved
+        asked = [*partitions.values()] * len(kinds) + involved
         keys = [item_key(kind, digest) for kind in kinds for digest in digests] + [_RECORD_KEY] * len(involved)
-        found = yield from read_stored(self._view, [self._timelines[one] for one in asked], keys, self._timeout_s)
-        records = [item and _decode_record(item.value) for item in found.items[-len(involved) :]]
+        queries = ReadQueries([self._timelines[one] for one in asked], keys)
+        found = yield from read_items(self._view, queries, self._timeout_s, own=True)
+        errors = {asked[index]: error for index, error in found.errors.items()}
+        pairs = zip(involved, found.items[-len(involved) :], strict=True)
+        records = {one: item and _decode_record(item.value) for one, item in pairs if one not in errors}
         versions = sorted(set(zip(asked, found.versions, strict=True)), reverse=True)
         if len(versions) > len(involved):  # else a record could be from before a wipe, and a position from after it
-            records = [state.record for state in (yield from self.states(involved))]
-        if any(record is None or record.generation != generation for record in records):
+            records = {one: state.record for one, state in zip(records, (yield from self.states(records)), strict=True)}
+        if any(record is None or record.generation != generation for record in records.values()):
             raise OtherGeneration
-        earliest = dict(versions)
-        entries = found.items[len(owners) :] if with_pending else [None] * len(owners)
-        standings = [
-            Standing(
-                int.from_bytes(at.value) if at else 0,
-                at.written_us if at else 0,
-                pending and _decode_pending(pending.value),
-            )
-            for at, pending in zip(found.items[: len(owners)], entries, strict=False)
-        ]
-        return standings, {
-            one: PartitionState(record, earliest[one]) for one, record in zip(involved, records, strict=True)
-        }
+        earliest, entries = dict(versions), found.items[len(digests) :] if with_pending else [None] * len(digests)
+        standings = {}
+        for (owner, partition), at, pending in zip(partitions.items(), found.items, entries, strict=False):
+            if partition in records:
+                position, done_us = (int.from_bytes(at.value), at.written_us) if at else (0, 0)
+                standings[owner] = Standing(position, done_us, pending and _decode_pending(pending.value))
+        return standings, {one: PartitionState(record, earliest[one]) for one, record in records.items()}, errors
 
     def states(self, partitions: Iterable[int]) -> Script[list[PartitionState]]:
         """Return the records of some partitions."""
@@ -147,26 +159,34 @@ class Positions:
         return [PartitionState(item and _decode_record(item.value), version) for item, version in pairs]
 
     def pending(self, generation: str, places: Sequence[NotesPlace]) -> Script[NotesPage]:
-        """Return the next pending entries of some partitions. Raises OtherGeneration."""
+        """Return the next pending entries of those partitions that can be read, if any. Raises OtherGeneration."""
         page, end = NotesPage([], []), timestamp_floor(_PENDING + 1)
         places = [place for place in places if place.partition < self.count]
         if not places:
             return page
         timelines = [self._timelines[place.partition] for place in places]
-        queries = ReadQueries(
-            timelines, [min(one.before or end, end) for one in places], [_PENDING_A_PARTITION] * len(places)
-        )
+        befores = [min(place.before or end, end) for place in places]
+        queries = ReadQueries(timelines, befores, [_PENDING_A_PARTITION] * len(places))
         found = yield from read_pages(self._view, queries, self._timeout_s, own=True)
-        if found.errors:
-            raise found.errors[min(found.errors)]
-        states = yield from self.states([place.partition for place in places])
+        if len(found.errors) == len(places):
+            raise found.errors[0]
+        states = yield from self.states([place.partition for at, place in enumerate(places) if at not in found.errors])
         if any(state.record is None or state.record.generation != generation for state in states):
             raise OtherGeneration
-        for place, items, more in zip(places, found.items, found.more, strict=True):
+        for at, (place, items, more) in enumerate(zip(places, found.items, found.more, strict=True)):
             page.notes += [self._noted(_decode_pending(item.value)) for item in items]
-            if more:
-                page.rest.append(NotesPlace(place.partition, item_key(_PENDING, items[-1].id)))
+            if more or at in found.errors:
+                page.rest.append(NotesPlace(place.partition, item_key(_PENDING, items[-1].id)) if items else place)
         return page
+
+    def all_pending(self, generation: str) -> Script[list[Noted]]:
+        """Return the pending entries of all partitions. Raises OtherGeneration."""
+        found, places = [], list(map(NotesPlace, range(self.count)))
+        while places:
+            page = yield from self.pending(generation, places)
+            found += page.notes
+            places = page.rest
+        return found
 
     def _noted(self, pending: PendingEntry) -> Noted:
         now_s = self._view.wall_s()
@@ -182,31 +202,64 @@ class Positions:
 
         `is_skip`: it has no effect on a partition that has ended its skipping, where workers may have begun.
         """
-        conflicts = 0
-        while progress:
-            owners = list(dict.fromkeys(one.owner for one in progress))
-            found, states = yield from self._read(generation, owners, with_pending=not is_skip)
-            before = dict(zip(owners, found, strict=True))
-            after = dict(before)
-            for one in progress:
-                after[one.owner] = self._advanced(after[one.owner], one)
-            mutations: dict[int, list[_Mutation]] = {}
-            for owner in owners:
-                record = states[partition := self.partition_of(owner)].record
-                if after[owner] != before[owner] and (not is_skip or (record and record.is_skipping)):
-                    mutations.setdefault(partition, []).extend(_mutations(owner, before[owner], after[owner]))
-            failed = yield from self._write(
-                {partition: (states[partition], its) for partition, its in mutations.items()}
+        by_owner: dict[bytes, list[Progress]] = {}
+        for one in progress:
+            by_owner.setdefault(one.owner, []).append(one)
+        return self._update(
+            generation, list(by_owner), lambda at, its: reduce(self._advanced, by_owner[at], its), is_skip
+        )
+
+    def skip(self, generation: str, states: list[PartitionState], found: FoundChanges) -> Script[None]:
+        """Save the versions of a page that was read after the `states` of all partitions. Raises OtherGeneration."""
+        skipping, minority = PartitionRecord(generation, True), self._view.routing.topology.storage_replicas // 2
+        latest: dict[int, list[bytes]] = {n: [] for n, state in enumerate(states) if state.record == skipping}
+        others: list[bytes] = []
+        for owner in found.versions:
+            timeline = timeline_key(self._table, owner, self._buckets)
+            its = latest.get(partition_of(timeline), others)
+            # What a majority has reported is no lower than any position before it, so that need not be read.
+            (its if found.reports[timeline] > minority and len(its) < MAX_BATCH_ITEMS else others).append(owner)
+        writes = {n: (states[n], [_put(one, found.versions[one]) for one in its]) for n, its in latest.items() if its}
+        for partition in (yield from self._write(writes)):
+            others += latest[partition]
+        yield from self.save(generation, [Progress(owner, found.versions[owner]) for owner in others], is_skip=True)
+
+    def end_pauses(self, generation: str, owners: list[bytes]) -> Script[None]:
+        """Let the last failures of some owners lie long ago. Raises OtherGeneration."""
+
+        def rested(_: bytes, standing: Standing) -> Standing:
+            return standing._replace(
+                pending=standing.pending and msgspec.structs.replace(standing.pending, failed_us=0)
             )
-            progress = [one for one in progress if self.partition_of(one.owner) in failed] if failed else []
-            if progress and (conflicts := conflicts + 1) > 1:
+
+        return self._update(generation, owners, rested, False)
+
+    def _update(
+        self, generation: str, owners: list[bytes], change: Callable[[bytes, Standing], Standing], is_skip: bool
+    ) -> Script[None]:
+        """Change where some owners stand. The error of a partition is raised when the others are written."""
+        conflicts, errors = 0, dict[int, TimeTierError]()
+        while owners:
+            partitions = {owner: self.partition_of(owner) for owner in owners[:MOST_AT_ONCE]}
+            standings, states, unread = yield from self._read(generation, partitions, with_pending=not is_skip)
+            errors |= unread
+            mutations: dict[int, list[_Mutation]] = {}
+            for owner, before in standings.items():
+                after, record = change(owner, before), states[partitions[owner]].record
+                if after != before and (not is_skip or (record and record.is_skipping)):
+                    mutations.setdefault(partitions[owner], []).extend(_mutations(owner, before, after))
+            failed = yield from self._write({one: (states[one], its) for one, its in mutations.items()})
+            owners = [owner for owner, its in partitions.items() if its in failed] + owners[MOST_AT_ONCE:]
+            if failed and (conflicts := conflicts + 1) > 1:
                 yield Sleep(self._view.back_off_s(conflicts))
+        if errors:
+            raise errors[min(errors)]
 
     def _advanced(self, standing: Standing, progress: Progress) -> Standing:
         position, pending = max(standing.position, progress.done), standing.pending
         wanted = max(progress.wanted, pending.wanted if pending else 0)
         if wanted <= position:
-            return standing._replace(position=position, pending=None)
+            return Standing(position, standing.done_us, None)
         now_us, is_further = int(self._view.wall_s() * 1e6), position > standing.position
         part = b"" if pending is None or is_further else pending.part
         if progress.part and progress.done == position and (progress.part > part or progress.part[:8] != part[:8]):
@@ -232,31 +285,27 @@ class Positions:
     def _write(self, writes: dict[int, tuple[PartitionState, list[_Mutation]]]) -> Script[set[int]]:
         """Apply the mutations of each partition, unless it has changed. Return the partitions that have."""
         requests = []
-        for partition, (state, mutations) in writes.items():
+        for one, (state, mutations) in writes.items():
             kinds, keys, values = zip(*mutations, strict=True)
-            requests.append(
-                WriteRequest(self._timelines[partition], bytes(kinds), list(keys), list(values), state.version)
-            )
+            requests.append(WriteRequest(self._timelines[one], bytes(kinds), list(keys), list(values), state.version))
         outcomes = (yield from write(self._view, requests, self._timeout_s)) if requests else []
         for outcome in outcomes:
             if isinstance(outcome, TimeTierError) and not isinstance(outcome, VersionConflict):
                 raise outcome
-        return {
-            partition
-            for partition, outcome in zip(writes, outcomes, strict=True)
-            if isinstance(outcome, VersionConflict)
-        }
+        return {one for one, outcome in zip(writes, outcomes, strict=True) if isinstance(outcome, VersionConflict)}
 
     @property
     def _timeout_s(self) -> float:
-        return self._view.settings.timeout_s
+        return shared_timeout_s(self._view)
+
+
+def _put(owner: bytes, position: int) -> _Mutation:
+    return PUT, item_key(_POSITION, digest_of(owner)), position.to_bytes(8)
 
 
 def _mutations(owner: bytes, before: Standing, after: Standing) -> list[_Mutation]:
-    digest, mutations = digest_of(owner), []
-    if after.position != before.position:
-        mutations.append((PUT, item_key(_POSITION, digest), after.position.to_bytes(8)))
+    mutations = [] if after.position == before.position else [_put(owner, after.position)]
     if after.pending != before.pending:
-        key = item_key(_PENDING, digest)
+        key = item_key(_PENDING, digest_of(owner))
         mutations.append((DELETE, key, b"") if after.pending is None else (PUT, key, _encode(after.pending)))
     return mutations

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...errors import InvalidRequest
+from ...errors import InvalidRequest, Unavailable
 from ...keys import split_item_key
-from ...messages import OK, AskEntries, AskLaterRows, FoundEntries, LaterRows, TimelineChanges, unpack_i64
+from ...messages import OK, QUARANTINED, AskEntries, AskLaterRows, FoundEntries, LaterRows, TimelineChanges, unpack_i64
 from ..state.core import Core
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix, version_of
 from .slices import Slices
@@ -24,8 +24,12 @@ def later_entries(core: Core, message: AskEntries) -> Slices[tuple[FoundEntries,
     size, steps, slices = 0, 0.0, 0
     for key, version in zip(message.timelines, versions, strict=True):
         step = LogStep(core)  # one for each, so that a timeline's entries are not cut where another's have ended
-        core.set_subject(key)
-        found.append(step.read(key, version) or TimelineChanges(key, OK, version, []))
+        try:
+            core.set_subject(key)
+            one = step.read_time(key, version) if message.only_times else step.read(key, version, in_bulk=True)
+        except Unavailable:
+            one = TimelineChanges(key, QUARANTINED, version, [])
+        found.append(one or TimelineChanges(key, OK, version, []))
         core.subject = b""
         size += step.size
         steps += max(step.entries / ENTRIES_PER_STEP, step.size / BYTES_PER_STEP)

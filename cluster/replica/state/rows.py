@@ -152,6 +152,11 @@ def is_plain_meta(row: bytes) -> bool:
     return bool(chosen > 0 > entry)
 
 
+def chosen_in(row: bytes) -> int:
+    """Return `TimelineMeta.chosen` of a meta row."""
+    return abs(int(_SHORT.unpack_from(row)[0]))
+
+
 def meta_key(timeline: bytes) -> bytes:
     return META + timeline
 

@@ -23,6 +23,7 @@ from timetier.cluster.dashboard.timeline import timeline
 from timetier.cluster.status.backups import LoggedBackup
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.summary import headline
+from timetier.cluster.status.consumers import unmeasured
 from timetier.jobs.commands.status import status_text
 
 NASTY = "<script>alert(1)</script> \x1b[31m \u202e \"'&"
@@ -158,6 +159,15 @@ def test_nothing_that_an_alarm_is_about_has_a_tick() -> None:
         page = renderer.render("jobs.html", frame(found, **content, is_well=False))
         assert ("✓" not in page) == (subject in ("sink", "erasure cold"))
         assert re.findall(r"(?m)^(\S+) .*see the alarms", status_text(found)) == names
+
+
+def test_an_unknown_lag_and_held_work_are_shown() -> None:
+    found = cluster()
+    lag = {**unmeasured("t", "g"), "unknown": "no majority", "held_owners": [{"owner": "<ann>", "held_s": 90.0}]}
+    found["router"]["consumers"] = [lag]
+    content = jobs(found, [], {"state": "none"}, {"state": "none"}, 0.0)
+    page = Renderer().render("jobs.html", frame(found, **content, is_well=False))
+    assert "unknown: no majority" in page and "“&lt;ann&gt;” has not ended" in page
 
 
 def test_each_disk_has_its_latency() -> None:

@@ -72,6 +72,12 @@ BUGS = [
         schedule="test_suspects_go_last_and_one_at_a_time_and_are_counted_before_they_are_handed_out",
     ),
     _bug(
+        "lag is read from the first page",
+        "the lag is that of all changes after the cursor, or unknown",
+        Edit("_Measurement._follow", "if found.more:", "if False:"),
+        schedule="test_lag_is_that_of_the_oldest_change_wherever_it_is_listed",
+    ),
+    _bug(
         "a backlog skips cold blocks",
         "the items after a position are also looked for in the windows that have sunk",
         Edit("later_spans", "one.needed_version(owner_hash) > place.position", "False"),

@@ -24,6 +24,7 @@ from ..environment.loop import Life
 from ..histories.history import Expire, Recorder, Write, append, delete, key_of, wipe
 from ..plan import BASE_US, BUCKETS, TABLE, PlannedOperation, stream
 from ..world import World
+from .consumer_lag import LagObserver
 from .consumers import SimConsumers
 from .gateways import TwoGateways
 from .indexer import SimIndexer
@@ -58,6 +59,7 @@ class Workload:
         self.jobs = Jobs(world)
         self.watchers: list[SimWatcher | SimIndexer] = []
         self.consumers: SimConsumers | None = None
+        self.lag = LagObserver(world)
         self._world = world
         world.checks.expiry.on_chosen = self._expired
         world.clocks.on_wipe = self._wiped
@@ -89,6 +91,7 @@ class Workload:
             self.watchers.append(SimIndexer(self._world))
         if self._world.plan.shape.has_consumers:
             self.consumers = (FairConsumers if self._world.plan.shape.turns else SimConsumers)(self._world)
+            self.lag.start()
 
     def kill_client(self, name: str) -> None:
         """Kill a client and start another in its place; its pending operations may or may not take effect."""

@@ -208,6 +208,47 @@ def test_changes_go_on_while_buckets_move_and_one_restart_follows(tmp_path: Path
     run(tmp_path, body, RebalancingCluster)
 
 
+def test_a_paused_move_hides_no_change_in_either_direction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table_changes, "PAGE_TIMELINES", 8)
+
+    async def body(cluster: RebalancingCluster, follower: Follower) -> None:
+        written = await put(cluster, *owners(40))
+        await cluster.move(2, batches=1)
+        first, _ = await follower.page()
+        await cluster.move(2, batches=2)  # past the scan
+        assert first | await follower.news() == written
+        for groups in (2, 1):
+            await follower.quiet()
+            written = await put(cluster, *owners(40))
+            assert (await cluster.move(groups, batches=2)).is_under_way
+            assert (await follower.news(), follower.restarts) == (written, 1)
+        await follower.quiet()
+        await cluster.move(1, batches=1)
+        assert len(await follower.news()) < 20, "only the buckets around the batch are scanned"
+
+    run(tmp_path, body, RebalancingCluster)
+
+
+def test_a_storage_group_that_is_down_holds_up_only_its_owners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket_ownership, "_LONGEST_MOVE_PAUSE_S", 0.001)
+
+    async def body(cluster: ScriptedCluster, follower: Follower) -> None:
+        await follower.quiet()
+        written = await put(cluster, *owners(12))
+        await cluster.stop_nodes(*NODES[:2])
+        told, more = await follower.page()
+        groups = cluster.view.routing.storage_groups([cluster.key("t", owner) for owner in owners(12)])
+        assert more and set(told) == {owner for owner, group in zip(owners(12), groups, strict=True) if group}
+        with pytest.raises(Unavailable, match="no majority"):
+            await follower.news()
+        for number in range(2):
+            await cluster.start_storage(0, number)
+        await cluster.ready()
+        assert (told | await follower.news(), follower.restarts) == (written, 1)
+
+    run(tmp_path, body, lambda folder: ScriptedCluster(folder, groups=2))
+
+
 def test_bad_cursors_and_a_lost_majority_are_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket_ownership, "_LONGEST_MOVE_PAUSE_S", 0.001)
 

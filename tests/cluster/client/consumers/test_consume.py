@@ -299,6 +299,8 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
     table.delete("long", start + 700 * DAY_US)
     del expected["long"][0]
     local.sink(before=start + 703 * DAY_US, by_event_time=True)
+    spans = store._store.group_calls("t", "g").later_spans
+    eventually(lambda: len(store.run(spans(b"long", 1, 1))) >= 4)  # until they are evicted, the late rows make one span
 
     read, read_span = Counter[bytes](), type(store._store).read_span
 
