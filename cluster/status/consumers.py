@@ -49,7 +49,8 @@ def unmeasured(table: str, group: str) -> GroupLag:
         lag_s=0.0,
         is_exact=False,
         failing=0,
-        failing_owners=[], held_owners=[],
+        failing_owners=[],
+        held_owners=[],
         unknown="",
     )
 

@@ -11,7 +11,7 @@ from ...keys import decode_token, timestamp_floor
 from ...scripting.bucket_ownership import await_move
 from ...scripting.effects import Script
 from ...scripting.view import View
-from ...status.consumers import FailingOwner, GroupLag, unmeasured
+from ...status.consumers import GroupLag, unmeasured
 from ...timelines.partitions import CONSUMERS
 from ..catalog.table_changes import earliest_of, read_changes
 from ..group_calls import MOST_AT_ONCE, Noted

@@ -22,8 +22,8 @@ from timetier.cluster.dashboard.tiers import AGES, tiers, totals
 from timetier.cluster.dashboard.timeline import timeline
 from timetier.cluster.status.backups import LoggedBackup
 from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.status.summary import headline
 from timetier.cluster.status.consumers import unmeasured
+from timetier.cluster.status.summary import headline
 from timetier.jobs.commands.status import status_text
 
 NASTY = "<script>alert(1)</script> \x1b[31m \u202e \"'&"

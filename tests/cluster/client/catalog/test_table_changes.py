@@ -226,7 +226,7 @@ def test_a_paused_move_hides_no_change_in_either_direction(tmp_path: Path, monke
         await cluster.move(1, batches=1)
         assert len(await follower.news()) < 20, "only the buckets around the batch are scanned"
 
-    run(tmp_path, body, RebalancingCluster)
+    run(tmp_path, body, lambda folder: RebalancingCluster(folder, batch=8))
 
 
 def test_a_storage_group_that_is_down_holds_up_only_its_owners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,71 @@
+"""Measures the lag of the consumer group throughout a run, and compares it with what was chosen."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.client.consumers.lag import Bookmarks, measure_groups
+from timetier.cluster.client.consumers.positions import OtherGeneration
+from timetier.cluster.errors import Unavailable
+from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.effects import Script
+
+from ..environment.loop import Life
+from ..plan import BASE_US, TABLE, stream
+from ..world import World
+
+TRUE_LAG = "the lag is the age of the oldest change that waits"
+_NOW_US = 4 * BASE_US  # the observer's clock stands still beyond all others, so a lag names the time of a write
+_ROUNDING_US = 1_000
+
+
+class LagObserver:
+    """Changes come and go during a measurement, so it reads the positions before and after each."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = stream(world.plan.seed, "lag")
+        self._bookmarks: Bookmarks = {}
+        self._life: Life | None = None
+
+    def start(self) -> None:
+        self._life = self._world.new_life("observer", self._random)
+        self._world.loop.spawn(self._life, self._observe(self._life))
+
+    def end(self) -> None:
+        if self._life is not None:
+            self._world.end_life(self._life)
+
+    async def _observe(self, life: Life) -> None:
+        store = self._world.connect(life, self._random)
+        store.view.wall_s = lambda: _NOW_US / 1e6
+        while True:
+            await asyncio.sleep(self._random.uniform(0.2, 1.0) * max(1.0, self._world.loop.now / 5))
+            with suppress(Unavailable, OtherGeneration):
+                await drive(self._check(store.view), store.carrier)
+
+    def _check(self, view: Any) -> Script[None]:
+        world, group = self._world, Group(view, TABLE, "g")
+        if (membership := (yield from group.read()).membership) is None:
+            return
+        owners, truth = [owner.encode() for owner in world.plan.shape.owners], world.checks.truth
+        before, _ = yield from group.positions.read(membership.generation, owners)
+        chosen = [truth.of(place.timeline).version for place in before]
+        (lag,) = yield from measure_groups(view, TABLE, self._bookmarks)
+        after, _ = yield from group.positions.read(membership.generation, owners)
+        world.trace.note("observer", f"finds {lag['owners']} owners behind; unknown: {bool(lag['unknown'])}")
+        if not len(before) == len(after) == len(owners):
+            return
+        since_us, earliest_us = _NOW_US - lag["lag_s"] * 1e6, _NOW_US
+        for first, last, version in zip(before, after, chosen, strict=True):
+            entries = truth.of(first.timeline).entries
+            earliest_us = min([earliest_us, *(one.written for at, one in entries.items() if at > first.position)])
+            if last.position < version and not lag["unknown"]:  # it has waited all the time
+                latest_us = max(entries[at + 1].written for at in range(first.position, last.position + 1))
+                if since_us > max(latest_us, membership.created_us) + _ROUNDING_US:
+                    world.report(TRUE_LAG, f"{last} waits since {latest_us}, not {since_us:.0f}: {lag}")
+        if since_us < earliest_us - _ROUNDING_US:
+            world.report(TRUE_LAG, f"nothing waits from before {earliest_us}, as {since_us:.0f} says: {lag}")
