@@ -12,6 +12,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
 | `take.py` | takes a backup |
+| `group_dump.py`, `group_restore.py` | consumer groups, into a backup and out of it |
 | `reuse.py` | takes unchanged timelines from the backup before |
 | `survivors.py` | finds and reads the last replica of a group without a majority (script) |
 | `salvage.py` | makes a backup from survivors consistent, and says what it lacks |

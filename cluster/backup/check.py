@@ -12,7 +12,7 @@ from ..replica.state.rows import ROW_HEAD_BYTES
 from ..timelines.heads import MARKER, head_of
 from .cold_files import check_cold_file, spool_file
 from .format import REFERENCED, Manifest
-from .reader import ColdSource, links_of, read_part
+from .reader import ColdSource, links_of, read_group_rows, read_part
 from .salvage import describe_losses
 from .table_items import TableItems
 from .target import Target
@@ -90,6 +90,11 @@ def check_backup(
         report.add_error(
             Corrupt(f"the parts hold {report.timelines} timelines, but the manifest has {manifest.timelines}")
         )
+    for file in manifest.saved_groups.files:
+        try:
+            read_group_rows(target, file)
+        except TimeTierError as error:
+            report.add_error(error)
     try:
         _check_cold(target, manifest, elsewhere, blocks, report, lambda: progress(report.bytes, total))
         if with_large_values and report.ok and not report.files_not_checked:

@@ -4,6 +4,7 @@
     URI/NAME/timelines-00001.arrow    a row for each timeline (or piece of one): version, wiped, request ids
     URI/NAME/items-00001.arrow        the items of these timelines in the storage tier, in the same order
     URI/NAME/cold-files.arrow         the cold files that the links name
+    URI/NAME/groups-00001.arrow       positions of a consumer group, or records of erased owners
     URI/NAME/lease.*                  empty files, see `leases.py`
     URI/cold/FILE.arrow               unchanged cold files, shared by all backups of this folder
 
@@ -36,13 +37,15 @@ from ..timelines.erasures import Erasure
 from .target import BackupFile
 
 FORMAT = 3  # 2 had no large values, whose heads its readers would take for values; 1 had no deleted spans
+SAVED_GROUPS = Gate(4)
+GROUPS_FORMAT: Annotated[int, SAVED_GROUPS] = 4  # only with `consumers`, which an earlier reader would drop in silence
 MANIFEST = "manifest.json"
 COLD_FOLDER = "cold"
 WRITER_PREFIX = "writer."  # of the files of `writer.py`
 COPIED, REFERENCED = "copied", "referenced"
 RENUMBERED = -1  # as `first_cold_groups`: no cluster has this shape, so every restore rewrites the links
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,79}")
-PART_NAME = re.compile(r"(timelines|items)-[0-9]+\.arrow|cold-files\.arrow")
+PART_NAME = re.compile(r"(timelines|items|groups)-[0-9]+\.arrow|cold-files\.arrow")
 _BATCH_ROWS = 16_384
 _FINGERPRINTS_KEY: Annotated[bytes, FINGERPRINTS] = b"timetier.fingerprints"
 
@@ -76,6 +79,7 @@ ITEMS = pa.schema(
     ]
 )
 COLD_FILES = pa.schema([("file", pa.string()), ("size", pa.int64()), ("crc32c", pa.uint32()), ("group", pa.int32())])
+GROUP_ROWS = pa.schema([("partition", pa.uint8()), ("id", pa.binary()), ("value", pa.binary())])
 
 
 class BackupPart(msgspec.Struct, frozen=True):
@@ -135,6 +139,39 @@ class Losses(msgspec.Struct, frozen=True):
     behind: str
 
 
+class GroupRow(NamedTuple):
+    """An item of the groups' state. For a position, `id` is the digest of an owner, and `value` a big-endian int64."""
+
+    partition: int
+    id: bytes
+    value: bytes
+
+
+class SavedGroup(msgspec.Struct, frozen=True):
+    """A consumer group, and the files with its `positions`."""
+
+    gate: ClassVar[Gate] = SAVED_GROUPS
+
+    table: str
+    name: str
+    generation: str
+    created_us: int
+    positions: list[BackupFile]
+
+
+class SavedGroups(msgspec.Struct, frozen=True):
+    """The consumer `groups`, and the files with the records of `client/erased_owners.py`."""
+
+    gate: ClassVar[Gate] = SAVED_GROUPS
+
+    groups: list[SavedGroup]
+    erased: list[BackupFile]
+
+    @property
+    def files(self) -> list[BackupFile]:
+        return [file for group in self.groups for file in group.positions] + self.erased
+
+
 class Manifest(msgspec.Struct, frozen=True):
     """Description of one backup. Times: microseconds since 1970.
 
@@ -171,6 +208,11 @@ class Manifest(msgspec.Struct, frozen=True):
     expected_us: Annotated[int | msgspec.UnsetType, LASTING_JUMPS] = msgspec.UNSET  # left out: see `restore_name`
     without_chunks: Annotated[bool | msgspec.UnsetType, WITHOUT_CHUNKS] = msgspec.UNSET
     losses: Annotated[Losses | msgspec.UnsetType, SURVIVORS] = msgspec.UNSET
+    consumers: Annotated[SavedGroups | msgspec.UnsetType, SAVED_GROUPS] = msgspec.UNSET
+
+    @property
+    def saved_groups(self) -> SavedGroups:
+        return SavedGroups([], []) if self.consumers is msgspec.UNSET else self.consumers
 
     @property
     def is_from_survivors(self) -> bool:
@@ -218,8 +260,10 @@ def decode_manifest(data: bytes, file: str) -> Manifest:
         if int(google_crc32c.value(bytes(outer.backup))) != outer.crc32c:
             raise Corrupt(f"{file} is damaged: its checksum does not match")
         version = msgspec.json.decode(outer.backup, type=_Format).format
-        if version > FORMAT:
-            raise InvalidRequest(f"{file} has format {version}, this program reads up to {FORMAT}: use a later version")
+        if version > GROUPS_FORMAT:
+            raise InvalidRequest(
+                f"{file} has format {version}, this program reads up to {GROUPS_FORMAT}: use a later version"
+            )
         return msgspec.json.decode(outer.backup, type=Manifest)
     except msgspec.MsgspecError as error:
         raise Corrupt(f"{file} is damaged: {error}") from None
@@ -404,6 +448,19 @@ def encode_cold_files(files: Iterable[ColdFile]) -> bytes:
 def decode_cold_files(data: bytes, name: str) -> list[ColdFile]:
     """Decode a list of cold files. Raises Corrupt."""
     return [ColdFile(*row.values()) for row in _records(data, COLD_FILES, name)]
+
+
+# ---------------------------------------------------------------- consumer groups
+
+
+def encode_group_rows(rows: Sequence[GroupRow]) -> bytes:
+    """Encode some rows, at least one, as an Arrow file."""
+    return _encode(_table(dict(zip(GROUP_ROWS.names, map(list, zip(*rows, strict=True)), strict=True)), GROUP_ROWS))
+
+
+def decode_group_rows(data: bytes, name: str) -> list[GroupRow]:
+    """Decode such a file. Raises Corrupt."""
+    return [GroupRow(**row) for row in _records(data, GROUP_ROWS, name)]
 
 
 # ---------------------------------------------------------------- Arrow

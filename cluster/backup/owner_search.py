@@ -103,6 +103,7 @@ class _Searcher:
             self._covered.add(posixpath.join(posixpath.dirname(folder), COLD_FOLDER, file.name))
         self._covered.update([path, cold_list.name], [file.name for file in lists])
         self._covered.update(here(part.items).name for part in manifest.parts)
+        self._covered.update(here(file).name for file in manifest.saved_groups.files)  # they have no names
         return has_owner
 
     def _search_stray_file(self, path: str) -> None:

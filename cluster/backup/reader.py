@@ -16,13 +16,15 @@ from .format import (
     MANIFEST,
     BackupPart,
     ColdFile,
+    GroupRow,
     Manifest,
     check_backup_name,
     decode_cold_files,
+    decode_group_rows,
     decode_manifest,
     decode_part,
 )
-from .target import Target
+from .target import BackupFile, Target
 
 _OPEN_FILES = 16
 _AHEAD_BYTES = 4 << 20
@@ -79,6 +81,11 @@ def read_cold_files(target: Target, manifest: Manifest) -> list[ColdFile]:
     return decode_cold_files(target.read(manifest.cold_files), manifest.cold_files.name)
 
 
+def read_group_rows(target: Target, file: BackupFile) -> list[GroupRow]:
+    """Return the rows of one of `SavedGroups.files`. Raises Corrupt."""
+    return decode_group_rows(target.read(file), file.name)
+
+
 def read_part(target: Target, part: BackupPart, buckets: int) -> Iterator[TimelineState]:
     """Yield the states of a part, after reading and checking both of its files. Raises Corrupt."""
     timelines, items = target.read(part.timelines), target.read(part.items)
@@ -93,7 +100,8 @@ def read_part(target: Target, part: BackupPart, buckets: int) -> Iterator[Timeli
 def require_all(target: Target, manifest: Manifest) -> None:
     """Check that all parts exist, by name and size only. Raises Corrupt, naming the first that does not."""
     sizes = {f"{manifest.name}/{file}": size for file, size in target.entries(manifest.name)[1].items()}
-    for stored in (manifest.cold_files, *(file for part in manifest.parts for file in (part.timelines, part.items))):
+    of_parts = [file for part in manifest.parts for file in (part.timelines, part.items)]
+    for stored in (manifest.cold_files, *of_parts, *manifest.saved_groups.files):
         if stored.name not in sizes:
             raise Corrupt(f"{stored.name} of the backup is missing in {target.uri}")
         if sizes[stored.name] != stored.size:

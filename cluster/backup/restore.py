@@ -2,13 +2,14 @@
 
 1. Check that all parts exist, that the number of buckets is the same, and that every storage replica is empty.
    Claim the prefix, if the cold groups are in an object store: another cluster's is refused.
-   Record that version numbers will be reused (`client/watch_marks.py`).
+   Record that version numbers will be reused (`client/watch_marks.py`). Hold the consumer groups.
 2. The Router closes the cluster durably (`Topology.restoring`). Each replica confirms that it knows this and is still
    empty, and marks that durably. Only then does the phase `COPYING` begin.
 3. Cold files are sent to the cold nodes and verified on their disks. States are sent to *all* replicas of their group,
    the links of a bucket before its timelines, and are durable there.
 4. Each replica reports its content by bucket, read back from its engine: counts and digest must match the backup.
 5. The replicas learn the time that the backup's cluster had reached (`data_time.py`). The Router opens the cluster.
+6. Release the consumer groups (`group_restore.py`).
 
 If interrupted, the cluster stays closed; run the same command again to resume. It compares what is already there.
 """
@@ -58,6 +59,7 @@ from ..sink.settings import SinkSettings
 from .cold_files import ColdTier, RateLimiter, rate_limiter
 from .data_time import time_to_expect, warning_of
 from .format import Manifest, has_plain_groups
+from .group_restore import hold_groups, release_groups, remove_held_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
 from .reader import ColdSource, read_part, require_all
 from .salvage import describe_losses
@@ -112,6 +114,7 @@ class RestoreReport:
     seconds: float = 0.0
     mb_per_s: float = 0.0
     warnings: list[str] = field(default_factory=list)
+    groups: list[str] = field(default_factory=list)  # of consumers, as TABLE/NAME
 
 
 async def restore_backup(
@@ -154,6 +157,8 @@ async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl)
             "stop this one by `timetier down`, remove its data folders, and start it again"
         )
     await control.set_restoring(restoring.restore, "")
+    await nodes.wait_for_phase("")
+    await drive(remove_held_groups(view, restoring.restore), carrier)
     return restoring.restore
 
 
@@ -206,6 +211,24 @@ class _RestoreRun:
         await asyncio.to_thread(require_all, self.target, self.manifest)
         source = await asyncio.to_thread(ColdSource, self.target, self.manifest, self.elsewhere)
         await asyncio.to_thread(source.require_all)
+        if not await self._release_if_copied():
+            await self._restore(source)
+            await drive(release_groups(self.view, self.manifest), self.carrier)
+        self.report.groups = [f"{one.table}/{one.name}" for one in self.manifest.saved_groups.groups]
+        self.report.seconds = self.view.now() - began_s
+        self.report.mb_per_s = self.report.bytes / 1e6 / max(self.report.seconds, 1e-9)
+        return self.report
+
+    async def _release_if_copied(self) -> bool:
+        """Take the last step of a run that was interrupted after it had opened the cluster. Return whether it was."""
+        if not self.manifest.saved_groups.groups:
+            return False
+        facts = (await self.nodes.ask_all(AskRestore(), RestoreFacts)).values()
+        if any(one.restore for one in facts) or not any(one.begun == self.restore and not one.empty for one in facts):
+            return False
+        return await drive(release_groups(self.view, self.manifest), self.carrier)
+
+    async def _restore(self, source: ColdSource) -> None:
         await self._close()
         try:
             await self._copy(source)
@@ -216,9 +239,6 @@ class _RestoreRun:
         await self.control.set_restoring(self.restore, "")
         await self.nodes.wait_for_phase("")
         await self._request_file_check()
-        self.report.seconds = self.view.now() - began_s
-        self.report.mb_per_s = self.report.bytes / 1e6 / max(self.report.seconds, 1e-9)
-        return self.report
 
     async def _pass_on_time(self) -> None:
         """Keep the restored items from expiring by a time that nobody has confirmed."""
@@ -296,6 +316,7 @@ class _RestoreRun:
             await drive(compare_all_next(self.view, self.settings.calls, now_us), self.carrier)
             doubt = distrust_versions_request(self.manifest.buckets, self.restore)
             await _record(self.view, self.carrier, doubt, self.settings.max_wait_s)
+            await hold_groups(self.view, self.carrier, self.target, self.manifest)
         await self.control.set_restoring(self.restore, BEGINNING)
         phase = await self.nodes.wait_for_phase(BEGINNING, COPYING)
         try:
@@ -303,6 +324,7 @@ class _RestoreRun:
         except InvalidRequest:
             if phase == BEGINNING:
                 await self.control.set_restoring(self.restore, "")  # nothing was restored anywhere
+                await drive(remove_held_groups(self.view, self.restore), self.carrier)
             raise
         self.progress("closing", 0, 1)
         await self._get_tokens(tokens_while_closed)  # a run of the sink may have advanced them meanwhile

@@ -41,13 +41,19 @@ _SCHEMA = """
 PRAGMA journal_mode = OFF;
 CREATE TABLE timelines (timeline BLOB PRIMARY KEY, wiped INTEGER, erasures BLOB, floor BLOB, has_parts INTEGER);
 CREATE TABLE items (timeline BLOB, key BLOB, version INTEGER, value BLOB, UNIQUE (timeline, key));
+CREATE INDEX history ON items (timeline, version, key);
 """
 _ADD = (
     "INSERT INTO items VALUES (?, ?, ?, ?) ON CONFLICT (timeline, key) DO UPDATE "
     "SET version = excluded.version, value = excluded.value WHERE excluded.version > version"
 )
 _BETWEEN = (
-    "SELECT key, version, value FROM items WHERE timeline = ? AND key BETWEEN ? AND ? AND version > ? ORDER BY key DESC"
+    "SELECT key, version, value FROM items WHERE timeline = ? AND key BETWEEN ? AND ? AND +version > ? "
+    "ORDER BY key DESC"
+)
+_HISTORY = (
+    "SELECT key, version, value FROM items INDEXED BY history WHERE timeline = ? AND key BETWEEN ? AND ? "
+    "AND version > ? ORDER BY version, key"
 )
 _ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)
 
@@ -108,12 +114,19 @@ class TableItems:
 
     def items(self, timeline: bytes, low: bytes = b"", high: bytes = _ABOVE_ALL) -> Iterator[tuple[bytes, bytes]]:
         """Yield key and stored value of the visible items with low <= key <= high, newest first."""
+        return ((key, value) for key, value, _ in self._visible(_BETWEEN, timeline, low, high))
+
+    def history(self, timeline: bytes) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield key, stored value and version of the visible items, in the order in which they were written."""
+        return self._visible(_HISTORY, timeline, b"", _ABOVE_ALL)
+
+    def _visible(self, select: str, timeline: bytes, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes, int]]:
         query = "SELECT wiped, erasures, floor FROM timelines WHERE timeline = ?"
         for wiped, encoded, floor in self._rows.execute(query, (timeline,)).fetchall():
             erasures = decode_erasures(encoded)
-            for key, version, value in self._rows.execute(_BETWEEN, (timeline, max(low, floor), high, wiped)):
+            for key, version, value in self._rows.execute(select, (timeline, max(low, floor), high, wiped)):
                 if value is not None and not is_erased(erasures, key, version):
-                    yield key, value
+                    yield key, value, version
 
     def large_value(self, timeline: bytes, head: Head) -> bytes:
         """Join the parts of a head that `items` has yielded. Raises Corrupt."""

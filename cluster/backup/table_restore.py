@@ -5,14 +5,20 @@ version at which the timeline was compared, so nothing that a client writes mean
 
 A long timeline takes several writes, of chunks that are the same in every run. A timeline that holds exactly the first
 chunks, one in each of its last versions, was left by an interrupted restore, and is continued. So no record is needed.
+
+Items are written in their original order, since consumers and watches get them by version, and within a version by key.
+So a chunk ends before an item with a lower key, and at the position of each consumer group.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
 from dataclasses import dataclass, field
+from hashlib import blake2b
 
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
@@ -32,6 +38,7 @@ from ..timelines.packed_items import Item
 from .cold_files import rate_limiter
 from .contents import latest_with_items
 from .format import Manifest
+from .group_restore import TableGroups
 from .reader import ColdSource, require_all
 from .salvage import describe_losses
 from .table_items import TableItems
@@ -46,7 +53,7 @@ _TIMEOUT_S = 60.0
 _PAUSE_S = 0.2
 _EXAMPLES = 10
 
-_Chunk = list[tuple[bytes, bytes]]
+_Chunk = list[tuple[bytes, bytes, int]]  # key, stored value, and version in the backup
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +77,7 @@ class TableRestoreReport:
 
     Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
     `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since the table's retention
-    has passed them since the backup.
+    has passed them since the backup. `groups`: the consumer groups that have come back, as TABLE/NAME.
     """
 
     name: str
@@ -85,21 +92,31 @@ class TableRestoreReport:
     items_expired: int = 0
     seconds: float = 0.0
     warnings: list[str] = field(default_factory=list)
+    groups: list[str] = field(default_factory=list)
 
 
 @dataclass(slots=True)
 class _Timeline:
-    """A timeline that is being restored. `chunk`: the next one, [] at the end. `version`: as last seen or written."""
+    """A timeline that is being restored. `chunk`: the next one, [] at the end. `version`: as last seen or written.
+
+    `positions`: of each consumer group in the backup. `done`: the new versions that these stand for.
+    """
 
     owner: bytes
     key: bytes
     rest: Generator[_Chunk, None, None]
     chunk: _Chunk
+    positions: list[int]
+    done: list[int]
     version: int = 0
     wipes: bool = False
 
     def advance(self) -> None:
         self.chunk = next(self.rest, [])
+
+    def note_written(self, old: int, new: int) -> None:
+        """Record that the backup's items up to the version `old` are there at the version `new`."""
+        self.done = [new if old <= position else done for position, done in zip(self.positions, self.done, strict=True)]
 
 
 async def restore_table(
@@ -128,16 +145,20 @@ async def restore_table(
             "with the same unit"
         )
     await asyncio.to_thread(require_all, target, manifest)
+    saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
+    groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
     report = TableRestoreReport(manifest.name, choice.table, into)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, report, bytes_per_s)
+        run = _TableRestore(view, carrier, choice, items, groups, report, bytes_per_s)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
             for start in range(0, len(owners), _GROUP_TIMELINES):
                 await run.restore(owners[start : start + _GROUP_TIMELINES])
                 progress(items.parts_done, len(manifest.parts))
+    await drive(groups.release(), carrier)
+    report.groups = sorted(f"{into}/{group.name}" for group in groups.held.values())
     if not run.has_seen_items and not report.items_expired:
         whose = "" if owner is None else f" of {owner_text(owner)}"
         lack = f"backup {manifest.name} has no {'item' if is_found else 'timeline'}{whose} in table {choice.table!r}"
@@ -165,6 +186,7 @@ class _TableRestore:
         carrier: Carrier,
         choice: TableChoice,
         items: TableItems,
+        consumers: TableGroups,
         report: TableRestoreReport,
         bytes_per_s: float,
     ) -> None:
@@ -172,6 +194,7 @@ class _TableRestore:
         self.carrier = carrier
         self.choice = choice
         self.items = items
+        self.consumers = consumers
         self.report = report
         self.has_seen_items = False  # in the backup
         self.limiter = rate_limiter(bytes_per_s, view.now)
@@ -182,7 +205,8 @@ class _TableRestore:
         group: list[_Timeline] = []
         count = size = 0
         for owner, key in zip(owners, keys, strict=True):
-            one = _Timeline(owner, key, self._chunks(owner, floors[key]), [])
+            positions = self.consumers.positions_of(owner)
+            one = _Timeline(owner, key, self._chunks(owner, floors[key]), [], positions, [0] * len(positions))
             one.advance()
             self.has_seen_items |= bool(one.chunk)
             group.append(one)
@@ -195,7 +219,9 @@ class _TableRestore:
         choice, report = self.choice, self.report
         pages = await self._read([one.key for one in group], b"", [len(one.chunk) + 1 for one in group])
         deleted = await self._deleted_in_the_original([one.owner for one in group])
-        wanted = []
+        if self.has_seen_items:
+            await drive(self.consumers.hold(), self.carrier)
+        wanted = deque[_Timeline]()
         for at, one in enumerate(group):
             one.version, has_items = pages.versions[at], bool(pages.items[at])
             is_deleted = one.owner in deleted or (one.version > 0 and not (has_items or pages.more[at]))
@@ -216,47 +242,72 @@ class _TableRestore:
             else:
                 report.changed += 1
                 self._leave_out(one)
-        for one in await self._write(wanted):
-            while await self._write([one]):
-                pass
+        while wanted:
+            # Those that have begun come first, so that few of them hold a long chunk.
+            some, count, size = [], 0, 0
+            while wanted and count < _GROUP_ITEMS and size < _GROUP_BYTES:
+                some.append(one := wanted.popleft())
+                count, size = count + len(one.chunk), size + _size(one.chunk)
+            wanted.extendleft(await self._write(some))
+        await drive(self.consumers.save((one.owner, one.done) for one in group), self.carrier)
 
     def _chunks(self, owner: bytes, floor: bytes, *, counts: bool = True) -> Generator[_Chunk, None, None]:
-        """Yield a timeline's items in the backup from `floor` on, newest first. `counts`: note those below it."""
+        """Yield a timeline's items in the backup from `floor` on. `counts`: note those below it.
+
+        These count towards the length of a chunk, so that a later run, with a higher floor, cuts at the same places.
+        """
+        positions = sorted(self.consumers.positions_of(owner))
         chunk: _Chunk = []
-        size = 0
-        for key, value in self.items.items(self._in_backup(owner)):
+        count = size = last_passed = 0
+        last_key = b""
+        for key, value, version in self.items.history(self._in_backup(owner)):
+            passed = bisect_left(positions, version)
+            if count >= CHUNK_ITEMS or size >= _CHUNK_BYTES or key < last_key or passed != last_passed:
+                if chunk:
+                    yield chunk
+                chunk, count, size = [], 0, 0
+            count, size, last_key, last_passed = count + 1, size + len(key) + length_of(value), key, passed
             if key < floor:
                 self.report.items_expired += counts
-                continue
-            if len(chunk) >= CHUNK_ITEMS or size >= _CHUNK_BYTES:
-                yield chunk
-                chunk, size = [], 0
-            chunk.append((key, value))
-            size += len(key) + length_of(value)
+            else:
+                chunk.append((key, value, version))
         if chunk:
             yield chunk
 
     async def _skip_what_is_there(self, one: _Timeline, page: PageResults) -> bool:
-        """Advance past the chunks that the timeline has. Return whether it has nothing else, and may get the rest."""
-        held: list[Item] = page.items[0]
-        versions: list[set[int]] = []  # of the items of each chunk
-        before = _key_of(held[-1]) if held else b""
+        """Advance past the chunks that the timeline has. Return whether it has nothing else, and may get the rest.
+
+        The timeline is read by key and the backup by version, so sums of hashes are compared. In a second sum each hash
+        is multiplied by its item's version.
+        """
+        count = total = weighted = 0
         while True:
-            while page.more[0] and len(held) <= len(one.chunk):
-                page = await self._read([one.key], before, [len(one.chunk) + 1])
-                if page.versions[0] != one.version or (page.more[0] and not page.items[0]):
-                    return False
-                held += page.items[0]
-                before = _key_of(held[-1]) if held else before
-            if not held:
-                first = one.version - len(versions) + 1
-                return not one.chunk or all(found == {first + at} for at, found in enumerate(versions))
-            count = len(one.chunk)
-            if not 0 < count <= len(held) or not all(map(_is_same, held, one.chunk)):
+            for item in (items := page.items[0]):
+                hashed = _hash(_key_of(item), item.value)
+                count, total, weighted = count + 1, total + hashed, weighted + hashed * item.version
+            if not page.more[0]:
+                break
+            if not items:
                 return False
-            versions.append({item.version for item in held[:count]})
-            held = held[count:]
+            page = await self._read([one.key], _key_of(items[-1]), [CHUNK_ITEMS])
+            if page.versions[0] != one.version:
+                return False
+        sums, reached = [], []  # of each chunk
+        while count > 0 and one.chunk:
+            count -= len(one.chunk)
+            sums.append(sum(_hash(key, value) for key, value, _ in one.chunk))
+            reached.append(one.chunk[-1][2])
             one.advance()
+        if count or total != sum(sums):
+            return False
+        first = one.version - len(sums) + 1
+        if weighted == sum(version * hashed for version, hashed in enumerate(sums, first)):
+            for version, old in enumerate(reached, first):
+                one.note_written(old, version)
+            return True
+        if not one.chunk:
+            one.note_written(reached[-1], one.version)
+        return not one.chunk
 
     async def _deleted_in_the_original(self, owners: list[bytes]) -> set[bytes]:
         """Return the owners that a copy of the table would bring back: they had items, and have none now."""
@@ -274,13 +325,11 @@ class _TableRestore:
 
     async def _write(self, timelines: list[_Timeline]) -> list[_Timeline]:
         """Write the next chunk of each timeline. Return those that have more."""
-        if not timelines:
-            return []
         requests = []
         for one in timelines:
-            rows = [(b"", b"")] * one.wipes + one.chunk  # the old items go in the same write as the first new ones come
+            rows = [(b"", b"", 0)] * one.wipes + one.chunk  # the old items go as the first new ones come
             kinds = bytes([WIPE] * one.wipes + [PUT] * len(one.chunk))
-            keys, values = [key for key, _ in rows], [self._whole(one.owner, value) for _, value in rows]
+            keys, values = [row[0] for row in rows], [self._whole(one.owner, row[1]) for row in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
         await drive(write_notes(self.view, ANNOUNCED, to_announce(requests), _TIMEOUT_S), self.carrier)
@@ -295,6 +344,8 @@ class _TableRestore:
             else:
                 self.report.items += len(one.chunk)
                 one.version, one.wipes = outcome, False
+                if one.chunk:
+                    one.note_written(one.chunk[-1][2], outcome)
                 one.advance()
                 self.report.restored += not one.chunk
                 going_on += [one] * bool(one.chunk)
@@ -355,16 +406,11 @@ def _key_of(item: Item) -> bytes:
     return item_key(item.timestamp, item.id)
 
 
-def _is_same(item: Item, row: tuple[bytes, bytes]) -> bool:
-    """Compare a stored item with one of the backup. Equal values may have different heads, or only one of them any."""
-    key, value = row
-    return _key_of(item) == key and (item.value == value or _checksum(item.value) == _checksum(value))
-
-
-def _checksum(stored: bytes) -> bytes:
+def _hash(key: bytes, stored: bytes) -> int:
+    """Return the same for equal items. Their values may have different heads, or only one of them any."""
     head = head_of(stored)
-    return checksum_of(stored) if head is None else head.checksum
+    return int.from_bytes(blake2b(key + (checksum_of(stored) if head is None else head.checksum)).digest())
 
 
 def _size(chunk: _Chunk) -> int:
-    return sum(len(key) + length_of(value) for key, value in chunk)
+    return sum(len(key) + length_of(value) for key, value, _ in chunk)

@@ -41,13 +41,16 @@ from .format import (
     COLD_FOLDER,
     COPIED,
     FORMAT,
+    GROUPS_FORMAT,
     MANIFEST,
     PART_NAME,
     REFERENCED,
     RENUMBERED,
+    SAVED_GROUPS,
     BackupPart,
     ColdFile,
     Manifest,
+    SavedGroups,
     StoredState,
     check_backup_name,
     encode_cold_files,
@@ -55,6 +58,7 @@ from .format import (
     encode_part,
     has_plain_groups,
 )
+from .group_dump import GroupsWriter
 from .leases import BACKUP, Lease, is_being_pruned, is_lease
 from .reader import complete_backups, links_of, read_cold_files
 from .reuse import EarlierBackup
@@ -243,6 +247,7 @@ class _BackupRun:
         began_s, began_us = self.view.now(), time.time_ns() // 1_000
         await self._inspect_target()
         groups = self.view.routing.topology.all_cold_groups
+        consumers = await self._take_consumers()
         await self._take_all()
         expected_us = await drive(time_for_manifest(self.view), self.carrier)
         if self.survey.expected_us:  # only a replica that votes answers the usual question
@@ -263,7 +268,7 @@ class _BackupRun:
             bool(self.files) and not self.survey.lone and await drive(never_had_chunks(self.view), self.carrier)
         )
         manifest = Manifest(
-            format=FORMAT,
+            format=GROUPS_FORMAT if consumers else FORMAT,
             name=self.name,
             program=__version__,
             cluster_id=topology.cluster_id,
@@ -289,6 +294,7 @@ class _BackupRun:
             first_cold_groups=topology.first_cold_groups if has_all and has_plain_groups(topology) else RENUMBERED,
             expected_us=expected_us,
             without_chunks=without_chunks or msgspec.UNSET,
+            consumers=consumers or msgspec.UNSET,
         )
         if self.survey.lone or self.gone:
             manifest = await asyncio.to_thread(self._salvage, manifest)
@@ -297,6 +303,22 @@ class _BackupRun:
         await self._write(MANIFEST, [encode_manifest(manifest)])
         report.seconds = self.view.now() - began_s
         report.mb_per_s = (report.storage_bytes + report.copied_bytes) / 1e6 / max(report.seconds, 1e-9)
+
+    async def _take_consumers(self) -> SavedGroups | None:
+        topology, lone, calls = self.view.routing.topology, self.survey.lone, self.settings.calls
+        if not SAVED_GROUPS.is_open(topology.cluster_version):
+            return None
+        try:
+            return await GroupsWriter(
+                self.view, self.carrier, self.target, self.name, lone, calls, self.limiter
+            ).write()
+        except Unavailable as error:
+            if lone or topology.storage_replicas == 1:
+                raise
+            raise Unavailable(
+                f"{error.message}; if two replicas of a storage group are lost for good, run "
+                "`timetier backup --from-survivors`"
+            ) from None
 
     def _salvage(self, draft: Manifest) -> Manifest:
         survivors, report = {one.group: one.node for one in self.survey.lone}, self.report

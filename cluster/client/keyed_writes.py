@@ -238,7 +238,7 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     is_in_doubt = False
     try:
         if key.former_scope:
-            await key.join_former_attempts(partial(_write_only, write), [attempt])
+            await key.join_former_attempts(partial(outcome_of_one, write), [attempt])
         try:
             version = await write(attempt)
         except UnsureConflict:
@@ -252,7 +252,8 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     return version
 
 
-async def _write_only(write: WriteOne, requests: Sequence[WriteRequest]) -> Outcomes:
+async def outcome_of_one(write: WriteOne, requests: Sequence[WriteRequest]) -> Outcomes:
+    """Be a `WriteAll` for a single request. Errors other than a conflict are raised."""
     try:
         return [await write(*requests)]
     except VersionConflict as conflict:

@@ -459,8 +459,12 @@ def _restore_text(report: RestoreReport) -> str:
     return (
         f"restored backup {report.name}: the storage tier and {count(report.files, 'cold file')} "
         f"({report.files_written:,} written); every replica was read back and compared\n"
-        f"{size(report.bytes)} in {report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s"
+        f"{size(report.bytes)} in {report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s{_groups_text(report.groups)}"
     )
+
+
+def _groups_text(groups: list[str]) -> str:
+    return f"\nconsumer groups that go on where they were: {', '.join(groups)}" if groups else ""
 
 
 def _table_text(report: TableRestoreReport) -> str:
@@ -482,7 +486,7 @@ def _table_text(report: TableRestoreReport) -> str:
     if report.left_out:
         more = ", ..." if report.changed + report.deleted > len(report.left_out) else ""
         lines.append(f"owners left out: {', '.join(map(repr, report.left_out))}{more}")
-    return "\n".join(lines)
+    return "\n".join(lines) + _groups_text(report.groups)
 
 
 def _check_text(report: CheckReport) -> str:

@@ -108,13 +108,23 @@ async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[
 
 
 async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, int]:
-    """Delete the owner's timelines, also in tables that are no longer configured. Return their versions."""
+    """Delete the owner's timelines, also in tables that are no longer configured. Return their versions.
+
+    It returns when no worker of a consumer group can hand out their items any more.
+    """
     from ...actors.client.connection import connect_async
+    from ...cluster.admin.group_erasure import await_recalls, recall_work
     from ...cluster.client.arguments import wipe_request
+    from ...cluster.scripting.drive import drive
 
     async with await connect_async(namespace=namespace) as store:
         buckets = store.view.routing.topology.buckets
-        return {name: await store.write_one(wipe_request(name.encode(), buckets, owner, None), None) for name in tables}
+        versions = {name: await store.write_one(wipe_request(name.encode(), buckets, owner, None)) for name in tables}
+        if recalls := await drive(recall_work(store.view, owner, versions), store.carrier):
+            most = formatting.seconds(max(end for one in recalls for end in one.ends_s.values()) - store.view.now())
+            note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
+            await drive(await_recalls(store.view, recalls), store.carrier)
+        return versions
 
 
 def _look_again(namespace: str, owner: bytes, deleted: dict[str, int]) -> list[str]:

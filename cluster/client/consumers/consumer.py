@@ -6,12 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import cached_property
-from hashlib import sha256
 from numbers import Real
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
-
-import msgspec
 
 from ...errors import InvalidRequest, OutcomeUnknown
 from ...timelines.packed_items import V
@@ -19,6 +16,7 @@ from ..catalog.table_changes import as_text
 from ..changes import Change, checked_timeout
 from ..group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ..keyed_writes import OnceKey
+from ..work_keys import work_key
 from .state import Delivery, Options, Outcome
 from .worker import Worker
 
@@ -100,15 +98,14 @@ class BaseWork(Generic[V]):
 
         `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new.
         """
-        place = change.version, change.kind, change.timestamp, change.id, change.end
-        meant = (
+        return work_key(
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
             self._delivery.batch.owner,
-            place,
+            change,
+            part,
         )
-        return OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
 
     def retry(self) -> None:
         """Give the work up. It comes again after a pause, which doubles from half a second to five minutes.

@@ -14,6 +14,7 @@ from ...timelines.heads import is_head
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
 from ..columns import has_head
+from ..erased_owners import without_erased
 from ..group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
@@ -76,7 +77,7 @@ class DirectGroup:
                 size += bytes_of(batch)
                 has_heads = has_head([change.value for change in batch.changes])
                 current.append(await self._with_whole_values(batch) if has_heads else batch)
-        return current
+        return await self._run(without_erased(self._store.view, self._group.table, self._group.name, current))
 
     async def _with_whole_values(self, batch: Batch) -> Batch:
         """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""

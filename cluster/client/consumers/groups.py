@@ -18,7 +18,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from ...errors import InvalidRequest, Rejected, TooLarge, VersionConflict
+from ...errors import InvalidRequest, Rejected, TooLarge, Unavailable, VersionConflict
 from ...keys import item_key, timeline_key
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
@@ -30,6 +30,7 @@ from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
+from ..work_keys import RESTORED
 from .membership import Assignment, Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord, Positions
 
@@ -51,7 +52,7 @@ class GroupState(NamedTuple):
 
 def list_groups(view: View) -> Script[list[tuple[str, str]]]:
     """Return the table and the name of each group, sorted. Some may have no membership, after an interruption."""
-    span = TimelineSpan(_list_timeline(view), b"", b"", oldest=True)
+    span = TimelineSpan(list_timeline(view), b"", b"", oldest=True)
     page = yield from read_span(view, span, 2 * MAX_GROUPS, view.settings.timeout_s)
     return sorted((table, name) for table, _, name in (item.id.decode().partition("/") for item in page.items))
 
@@ -64,7 +65,7 @@ def remove_groups_of(view: View, table: str) -> Script[None]:
                 yield from Group(view, table, name).remove()
 
 
-def _list_timeline(view: View) -> bytes:
+def list_timeline(view: View) -> bytes:
     return timeline_key(STATE_TABLE, b"groups", view.routing.topology.buckets)
 
 
@@ -78,7 +79,7 @@ class Group:
         self._view = view
         path, buckets = f"{table}/{name}".encode(), view.routing.topology.buckets
         self.rebalance_timeline = timeline_key(STATE_TABLE, path + b"/bell", buckets)
-        self._membership_timeline = timeline_key(STATE_TABLE, path + b"/roster", buckets)
+        self.membership_timeline = timeline_key(STATE_TABLE, path + b"/roster", buckets)
         self._list_key = item_key(0, path)
 
     def read(self) -> Script[GroupState]:
@@ -87,9 +88,9 @@ class Group:
         if not CONSUMERS.is_open(view.routing.topology.cluster_version):
             raise InvalidRequest("consumers need the upgrade to be finished: run `timetier upgrade --finish`")
         # The notification first: it is sent after a change of the membership, so none can fall between the two unheard.
-        timelines = [self.rebalance_timeline, _list_timeline(view)]
+        timelines = [self.rebalance_timeline, list_timeline(view)]
         first = yield from read_stored(view, timelines, [_KEY, self._list_key], view.settings.timeout_s)
-        found = yield from read_stored(view, [self._membership_timeline], [_KEY], view.settings.timeout_s)
+        found = yield from read_stored(view, [self.membership_timeline], [_KEY], view.settings.timeout_s)
         membership = None if found.items[0] is None else _decode_membership(found.items[0].value)
         written_us = 0 if found.items[0] is None else found.items[0].written_us
         return GroupState(membership, found.versions[0], first.versions[0], first.items[1] is not None, written_us)
@@ -103,7 +104,7 @@ class Group:
     def _gone(self) -> InvalidRequest:
         return InvalidRequest(
             f"table {self.table!r} has no group {self.name!r} any more: it was removed, its table was dropped, or the "
-            "cluster was restored from a backup. A new consume() creates it again"
+            "cluster was restored from a backup without it. A new consume() creates it again"
         )
 
     # ------------------------------------------------------------ workers
@@ -120,10 +121,10 @@ class Group:
             if membership is None and (renewal.generation or renewal.leaves):
                 raise self._gone()
             if not state.is_listed:  # also after a removal that has overlapped the creation
-                yield from self._add_to_list()
+                yield from self.add_to_list()
             try:
                 if membership is None:
-                    yield from self._write(self._new_membership(renewal.start), state.version)
+                    yield from self.write(self.new_membership(renewal.start), state.version)
                     continue
                 if not membership.is_ready:
                     yield from self._prepare(membership, state.version)
@@ -132,17 +133,17 @@ class Group:
                 written_us = state.written_us * FAIR_TURNS.is_open(view.routing.topology.cluster_version)
                 earliest = partial(earliest_of, view, table)
                 lease = membership.renew(renewal, state.version + 1, written_us, in_flight, earliest)
-                yield from self._write(membership, state.version)
+                yield from self.write(membership, state.version)
             except VersionConflict:
                 conflicts += 1
                 yield Sleep(view.back_off_s(conflicts))
                 continue
             lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
-            if membership.arrangement() != before and (yield from self._notify_workers()) == state.rebalance + 1:
+            if membership.arrangement() != before and (yield from self.notify_workers()) == state.rebalance + 1:
                 lease.rebalance += 1  # nobody else has notified meanwhile
             return lease
 
-    def _new_membership(self, start: Start) -> Membership:
+    def new_membership(self, start: Start) -> Membership:
         view, partitions = self._view, set_of(range(self.positions.count))
         return Membership(
             view.random.randbytes(8).hex(), start, int(view.wall_s() * 1e6), [Assignment(partitions, None)]
@@ -150,8 +151,13 @@ class Group:
 
     def _prepare(self, membership: Membership, version: int) -> Script[None]:
         """Take the next step towards a ready group. Raises VersionConflict if somebody else has taken one."""
+        if RESTORED in membership.generation:
+            raise Unavailable(
+                f"group {self.name!r} of table {self.table!r} waits for `timetier restore`: if that was interrupted, "
+                "run it again, or `timetier consumers remove` the group"
+            )
         positions, is_skipping = self.positions, membership.start == "now"
-        if not (yield from self._align_partitions(membership, version)):
+        if not (yield from self.align_partitions(membership, version)):
             return
         if is_skipping:
             (assignment,) = membership.assignments
@@ -163,7 +169,7 @@ class Group:
                 return
             assignment.cursor = page.cursor
             if page.more or page.is_moving:
-                yield from self._write(membership, version)
+                yield from self.write(membership, version)
                 return
             states = dict(enumerate((yield from positions.states(range(positions.count)))))
             skipping = {
@@ -172,9 +178,9 @@ class Group:
             if not (yield from positions.replace(skipping, PartitionRecord(membership.generation))):
                 return
         membership.is_ready = True
-        yield from self._write(membership, version)
+        yield from self.write(membership, version)
 
-    def _align_partitions(self, membership: Membership | None, version: int) -> Script[bool]:
+    def align_partitions(self, membership: Membership | None, version: int) -> Script[bool]:
         """Empty the partitions of other generations. False if the membership or a partition has changed meanwhile."""
         record = None if membership is None else PartitionRecord(membership.generation, membership.start == "now")
         states = yield from self.positions.states(range(self.positions.count))
@@ -192,7 +198,7 @@ class Group:
 
     def reset(self, start: Start) -> Script[None]:
         """Begin anew, with the same workers. Raises InvalidRequest if there is no such group."""
-        fresh, is_written = self._new_membership(start), False
+        fresh, is_written = self.new_membership(start), False
         while True:
             state = yield from self.read()
             if state.membership is None:
@@ -203,9 +209,9 @@ class Group:
                 if is_written:
                     yield from self._prepare(state.membership, state.version)
                 else:
-                    yield from self._write(fresh, state.version)
+                    yield from self.write(fresh, state.version)
                     is_written = True
-        yield from self._notify_workers()
+        yield from self.notify_workers()
 
     def retry(self) -> Script[int]:
         """End the pauses of all failed owners, and return their number. Raises InvalidRequest without such a group."""
@@ -223,8 +229,8 @@ class Group:
                     yield from self.positions.end_pauses(membership.generation, owners)
                 for assignment in membership.workers:
                     assignment.claim = version + 1  # so its worker reads the pending entries again
-                yield from self._write(membership, version)
-                yield from self._notify_workers()
+                yield from self.write(membership, version)
+                yield from self.notify_workers()
                 return len(owners)
 
     def _not_found(self) -> InvalidRequest:
@@ -241,27 +247,27 @@ class Group:
             if state.membership is not None:
                 with suppress(VersionConflict):
                     yield from write_one(
-                        view, wipe_of(self._membership_timeline, state.version), view.settings.timeout_s
+                        view, wipe_of(self.membership_timeline, state.version), view.settings.timeout_s
                     )
-            elif (yield from self._align_partitions(None, state.version)):
+            elif (yield from self.align_partitions(None, state.version)):
                 break
         yield from write_one(view, wipe_of(self.rebalance_timeline, -1), view.settings.timeout_s)  # which also notifies
-        unlisting = WriteRequest(_list_timeline(view), bytes((DELETE,)), [self._list_key], [b""])
+        unlisting = WriteRequest(list_timeline(view), bytes((DELETE,)), [self._list_key], [b""])
         yield from write_one(view, unlisting, view.settings.timeout_s)
         return True
 
     # ------------------------------------------------------------ writes
 
-    def _add_to_list(self) -> Script[None]:
+    def add_to_list(self) -> Script[None]:
         if len((yield from list_groups(self._view))) >= MAX_GROUPS:
             message = f"the cluster has {MAX_GROUPS} groups, which is the limit: `timetier consumers remove` some"
             raise TooLarge(message, limit=MAX_GROUPS)
-        yield from self._put(_list_timeline(self._view), self._list_key, b"")
+        yield from self._put(list_timeline(self._view), self._list_key, b"")
 
-    def _write(self, membership: Membership, if_version: int) -> Script[int]:
-        return self._put(self._membership_timeline, _KEY, msgspec.msgpack.encode(membership), if_version)
+    def write(self, membership: Membership, if_version: int) -> Script[int]:
+        return self._put(self.membership_timeline, _KEY, msgspec.msgpack.encode(membership), if_version)
 
-    def _notify_workers(self) -> Script[int]:
+    def notify_workers(self) -> Script[int]:
         return self._put(self.rebalance_timeline, _KEY, b"")
 
     def _put(self, timeline: bytes, key: bytes, value: bytes, if_version: int = -1) -> Script[int]:

@@ -35,8 +35,8 @@ from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, w
 from ..transport.single_calls import read_stored
 
 STATE_TABLE: Annotated[bytes, CONSUMERS] = b"_consumers"
-_PENDING, _POSITION, _RECORD = range(3)
-_RECORD_KEY: Annotated[bytes, CONSUMERS] = item_key(_RECORD)
+_PENDING, POSITION, RECORD = range(3)
+_RECORD_KEY: Annotated[bytes, CONSUMERS] = item_key(RECORD)
 _PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
@@ -109,7 +109,7 @@ class Positions:
         self._buckets = buckets = view.routing.topology.buckets
         self.count = min(PARTITIONS, buckets)
         names = [b"%b/%b/%d" % (table, group.encode(), partition) for partition in range(PARTITIONS)]
-        self._timelines = [timeline_key(STATE_TABLE, name, buckets) for name in names]
+        self.timelines = [timeline_key(STATE_TABLE, name, buckets) for name in names]
 
     def partition_of(self, owner: bytes) -> int:
         """Return the number of an owner's partition."""
@@ -130,10 +130,10 @@ class Positions:
     ) -> Script[tuple[dict[bytes, Standing], dict[int, PartitionState], dict[int, TimeTierError]]]:
         """Return where the owners of the readable `partitions` stand, the states of these, and the others' errors."""
         digests, involved = list(map(digest_of, partitions)), sorted(set(partitions.values()))
-        kinds = (_POSITION, _PENDING) if with_pending else (_POSITION,)
+        kinds = (POSITION, _PENDING) if with_pending else (POSITION,)
         asked = [*partitions.values()] * len(kinds) + involved
         keys = [item_key(kind, digest) for kind in kinds for digest in digests] + [_RECORD_KEY] * len(involved)
-        queries = ReadQueries([self._timelines[one] for one in asked], keys)
+        queries = ReadQueries([self.timelines[one] for one in asked], keys)
         found = yield from read_items(self._view, queries, self._timeout_s, own=True)
         errors = {asked[index]: error for index, error in found.errors.items()}
         pairs = zip(involved, found.items[-len(involved) :], strict=True)
@@ -153,7 +153,7 @@ class Positions:
 
     def states(self, partitions: Iterable[int]) -> Script[list[PartitionState]]:
         """Return the records of some partitions."""
-        timelines = [self._timelines[partition] for partition in partitions]
+        timelines = [self.timelines[partition] for partition in partitions]
         found = yield from read_stored(self._view, timelines, [_RECORD_KEY] * len(timelines), self._timeout_s)
         pairs = zip(found.items, found.versions, strict=True)
         return [PartitionState(item and _decode_record(item.value), version) for item, version in pairs]
@@ -164,7 +164,7 @@ class Positions:
         places = [place for place in places if place.partition < self.count]
         if not places:
             return page
-        timelines = [self._timelines[place.partition] for place in places]
+        timelines = [self.timelines[place.partition] for place in places]
         befores = [min(place.before or end, end) for place in places]
         queries = ReadQueries(timelines, befores, [_PENDING_A_PARTITION] * len(places))
         found = yield from read_pages(self._view, queries, self._timeout_s, own=True)
@@ -270,6 +270,16 @@ class Positions:
             pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
         return standing._replace(position=position, pending=msgspec.structs.replace(pending, wanted=wanted))
 
+    def forget(self, generation: str, owner: bytes, version: int) -> Script[None]:
+        """Remove an owner's pending entry, unless it wants this `version`: until then no cursor has passed that."""
+
+        def forgotten(_: bytes, standing: Standing) -> Standing:
+            return (
+                standing._replace(pending=None) if standing.pending and standing.pending.wanted < version else standing
+            )
+
+        return self._update(generation, [owner], forgotten, False)
+
     def replace(self, states: dict[int, PartitionState], record: PartitionRecord | None) -> Script[bool]:
         """Give partitions another record, or none. Return False if one has changed since its state was read.
 
@@ -287,7 +297,7 @@ class Positions:
         requests = []
         for one, (state, mutations) in writes.items():
             kinds, keys, values = zip(*mutations, strict=True)
-            requests.append(WriteRequest(self._timelines[one], bytes(kinds), list(keys), list(values), state.version))
+            requests.append(WriteRequest(self.timelines[one], bytes(kinds), list(keys), list(values), state.version))
         outcomes = (yield from write(self._view, requests, self._timeout_s)) if requests else []
         for outcome in outcomes:
             if isinstance(outcome, TimeTierError) and not isinstance(outcome, VersionConflict):
@@ -300,7 +310,7 @@ class Positions:
 
 
 def _put(owner: bytes, position: int) -> _Mutation:
-    return PUT, item_key(_POSITION, digest_of(owner)), position.to_bytes(8)
+    return PUT, item_key(POSITION, digest_of(owner)), position.to_bytes(8)
 
 
 def _mutations(owner: bytes, before: Standing, after: Standing) -> list[_Mutation]:

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from ...errors import InvalidRequest, Unavailable
 from ...keys import split_item_key
-from ...messages import OK, QUARANTINED, AskEntries, AskLaterRows, FoundEntries, LaterRows, TimelineChanges, unpack_i64
+from ...messages import (
+    OK,
+    QUARANTINED,
+    STALE,
+    AskEntries,
+    AskLaterRows,
+    FoundEntries,
+    LaterRows,
+    TimelineChanges,
+    unpack_i64,
+)
 from ..state.core import Core
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix, version_of
 from .slices import Slices
@@ -27,6 +37,8 @@ def later_entries(core: Core, message: AskEntries) -> Slices[tuple[FoundEntries,
         try:
             core.set_subject(key)
             one = step.read_time(key, version) if message.only_times else step.read(key, version, in_bulk=True)
+            if one and one.entries and not message.only_times and version < (wiped := core.read_only(key).wiped):
+                one = TimelineChanges(key, STALE, wiped, [])  # the values are deleted, though their rows are still here
         except Unavailable:
             one = TimelineChanges(key, QUARANTINED, version, [])
         found.append(one or TimelineChanges(key, OK, version, []))

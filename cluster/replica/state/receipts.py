@@ -24,12 +24,12 @@ from itertools import islice
 
 import msgspec
 
-from ...messages import DELETE
+from ...messages import DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
 from .row_kinds import POPPED, RECEIPT, RECEIPT_INDEX
-from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, version_of
+from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, row_head_of, version_of
 from .settings import ReplicaSettings
 from .timeline import PlainEntry, Timeline
 
@@ -124,6 +124,25 @@ class Receipts:
         """Write a receipt that another replica has sent."""
         self._index(name, decode_receipt(row).request_ids)
         self._engine.put(name, row)
+
+    def restore(
+        self, timeline: bytes, request_ids: Iterable[tuple[int, list[bytes]]], rows: Iterable[tuple[bytes, bytes]]
+    ) -> None:
+        """Make receipts from a piece of a backup's state, for its last entries that have aliases and still have items.
+
+        Work that was under way during the backup comes again, and its `OnceKey` must find what it wrote then.
+        """
+        aliased = {entry: ids for entry, ids in request_ids if ids and keyed_id_of(ids[-1]) and not is_keyed(ids[-1])}
+        puts: dict[int, list[bytes]] = {}
+        for name, row in rows if aliased else ():
+            if version_of(name) in aliased and row_head_of(row)[1] == PUT:
+                puts.setdefault(version_of(name), []).append(name[:-VERSION_BYTES])
+        for entry, keys in puts.items():
+            appended = {key for key in keys if _APPENDED.search(key, TIMESTAMP_BYTES)}
+            if of_earlier_pieces := self.get(timeline, entry):
+                appended.update(of_earlier_pieces.appended)
+            receipt = Receipt(self._wall_us(), WROTE, aliased[entry], sorted(appended))
+            self.put_copy(receipt_key(timeline, entry), encode_receipt(receipt))
 
     def note_moved(self, names: list[bytes], rows: list[bytes]) -> None:
         """Index the receipts among the rows of a bucket that were copied from another group."""

@@ -6,8 +6,8 @@ client is answered, and so nothing is proposed. From then on they are like repli
 together and trimmed them all. No life is the origin of entry V, so none has the right to round 0 of entry V+1: the
 first write of a timeline runs Prepare.
 
-Timelines of the store's own tables (`keys.is_internal`) are in no backup, and a cluster keeps those that it has: they
-describe this cluster's runs of the sink, not data.
+Timelines of the store's own tables (`keys.is_internal`) are in no part of a backup, and a cluster keeps those that it
+has: they describe this cluster's runs of the sink, not data.
 
 A replica that holds anything other than the backup's state refuses it. So a restore can be repeated at any time: what
 is there is compared, what is missing is installed.
@@ -188,6 +188,7 @@ class Restores:
     def _write(self, timeline: Timeline, state: IncomingState, rows: list[_Row], *, is_last: bool) -> None:
         """Put rows straight in their places: they are invisible until the last piece gives the timeline its version."""
         _require_unused(timeline)
+        self._core.receipts.restore(timeline.key, state.request_ids, rows)
         add_rows(timeline.key, state, rows)
         if is_last:
             assert state.version > 0, "a state has a version"

@@ -69,6 +69,7 @@ def disaster(folder: Path, before: Steps, after: Steps, settings: BackupSettings
         assert cluster.storage[SURVIVOR].status()["state"] == "joining", "it still takes part in nothing"
 
     async def new(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         target = target_of(cluster)
         manifest = find_backup(target, None)
         checked = check_backup(target, manifest)
@@ -140,6 +141,42 @@ def test_timelines_that_lag_behind_their_links_can_be_read_and_written(
         assert [await cluster.values(owner) for owner in owners] == [[b"new", b"hot"], [b"new"], [b"new"]]
 
     assert disaster(tmp_path, before, after, settings)["behind"] == "night"
+
+
+def test_no_position_of_a_consumer_group_lies_beyond_what_has_survived(tmp_path: Path) -> None:
+    async def handed_out(cluster: ClockedCluster) -> list[bytes]:
+        async with cluster.table.consume("g", timeout_s=60) as consumer:
+            work = await anext(consumer)
+            await work.done()
+        return [change.value for change in work.changes]
+
+    async def before(cluster: ClockedCluster) -> None:
+        (owner,) = owners_of_the_lost(cluster, 1)
+        await cluster.table.put(owner, 1, b"done")
+        await asyncio.sleep(1.0)
+        await handed_out(cluster)
+        cluster.withhold(SURVIVOR, lambda timeline: timeline == timeline_of(cluster, owner))
+        await cluster.table.put(owner, 2, b"done, and lost")
+        await handed_out(cluster)
+
+    async def after(cluster: ClockedCluster) -> None:
+        (owner,) = owners_of_the_lost(cluster, 1)
+        assert await cluster.table.put(owner, 3, b"new") == 2
+        assert await handed_out(cluster) == [b"new"]
+
+    disaster(tmp_path, before, after, ROW_BY_ROW)
+
+
+def test_groups_are_in_no_backup_that_the_earlier_release_has_to_read(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        for version in (3, 4):
+            cluster.change_topology(cluster_version=version)
+            async with cluster.table.consume("g"):
+                await back_up(cluster, f"at-{version}")
+            manifest = find_backup(target_of(cluster), f"at-{version}")
+            assert (manifest.format, len(manifest.saved_groups.groups)) == (version, version - 3)
+
+    play(tmp_path / "old", steps)
 
 
 @pytest.mark.parametrize("way", ["removed", "damaged", "no node"])

@@ -160,7 +160,7 @@ def test_timelines_in_quarantine_hold_up_only_their_owners(tmp_path: Path, monke
 
         positions = Group(scene.store.view, "t", "g").positions
         for core in scene.cores():
-            core.isolate(positions._timelines[positions.partition_of(b"unplaced")], ZeroDivisionError())
+            core.isolate(positions.timelines[positions.partition_of(b"unplaced")], ZeroDivisionError())
         batches = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in owners])
         found = {one.owner: (len(one.changes), "quarantine" in one.problem) for one in batches}
         assert found == {b"bad": (0, True), b"good": (1, False), b"unplaced": (0, True)}

@@ -1,0 +1,85 @@
+"""Takes an erased owner out of the consumer groups and out of their workers' memory. *Pure* (scripts).
+
+Workers read ahead, and hand out work without asking again. But they need a lease for it, and drop what they have read
+when its claim changes. So each member gets a new claim, and the erasure waits until it has renewed its lease, or the
+lease has run out. That costs a delivery nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import NamedTuple
+
+from ..client.consumers.groups import Group, list_groups
+from ..client.consumers.positions import OtherGeneration
+from ..client.erased_owners import ErasedOwner, record_erasure
+from ..errors import VersionConflict
+from ..scripting.effects import Script, Sleep
+from ..scripting.view import View
+from ..timelines.partitions import CONSUMERS
+
+_LEASE = 0.51  # of `takeover_s`: half, and a margin for the rates of clocks
+_POLL_S = 0.1
+
+
+class Recall(NamedTuple):
+    """The leases of a group from before the `claim`. `ends_s`: by worker, when it runs out, by `View.now`."""
+
+    table: str
+    group: str
+    generation: str
+    claim: int
+    ends_s: dict[str, float]
+
+
+def recall_work(view: View, owner: bytes, versions: Mapping[str, int]) -> Script[list[Recall]]:
+    """Begin, once the owner's timelines were deleted, as these `versions` by table. Raises the store's errors."""
+    if not CONSUMERS.is_open(view.routing.topology.cluster_version):
+        return []
+    listed, recalls = (yield from list_groups(view)), []
+    for table, version in versions.items():
+        names = [name for its_table, name in listed if its_table == table]
+        yield from record_erasure(view, table, owner, ErasedOwner(version, names))
+        for name in names:
+            group = Group(view, table, name)
+            if membership := (yield from group.read()).membership:
+                with suppress(OtherGeneration):  # then all entries go
+                    yield from group.positions.forget(membership.generation, owner, version)
+            if recall := (yield from _change_claims(view, group)):
+                recalls.append(recall)
+    return recalls
+
+
+def _change_claims(view: View, group: Group) -> Script[Recall | None]:
+    for conflicts in count(1):
+        state = yield from group.read()
+        if (membership := state.membership) is None or not membership.workers:
+            break
+        for member in membership.workers:
+            member.claim = state.version + 1
+        try:
+            claim = yield from group.write(membership, state.version)
+        except VersionConflict:
+            yield Sleep(view.back_off_s(conflicts))
+            continue
+        ends_s = {member.worker: view.now() + member.takeover_s * _LEASE for member in membership.workers}
+        yield from group.notify_workers()
+        return Recall(group.table, group.name, membership.generation, claim, ends_s)
+    return None
+
+
+def await_recalls(view: View, recalls: Sequence[Recall]) -> Script[None]:
+    """Wait until no worker hands out what it had read before. Raises the errors of reads."""
+    for recall in recalls:
+        group, waiting = Group(view, recall.table, recall.group), set(recall.ends_s)
+        while True:
+            membership = (yield from group.read()).membership
+            beats = {member.worker: member.beat for member in membership.workers} if membership else {}
+            if membership is not None and membership.generation == recall.generation:
+                waiting &= beats.keys()  # the others have left, or their leases have run out
+            waiting = {one for one in waiting if beats.get(one, 0) < recall.claim and view.now() < recall.ends_s[one]}
+            if not waiting:
+                break
+            yield Sleep(_POLL_S)

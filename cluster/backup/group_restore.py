@@ -1,0 +1,166 @@
+"""Brings the consumer groups of a backup back.
+
+A group is *held* before its data come: it exists, but is not ready, so workers neither create it anew nor use positions
+whose data are missing. It is *released* when the data are there. Each step can be repeated.
+
+Its generation is that of the backup, and a mark of this restore. So its keys stay the same, while a worker that has
+outlived the old cluster can't record a version that the new one will give to another write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from hashlib import sha256
+
+from ..carriers.base import Carrier
+from ..client.consumers.groups import Group, list_groups
+from ..client.consumers.positions import POSITION, OtherGeneration
+from ..client.erased_owners import erased_timeline
+from ..client.group_calls import Progress, digest_of
+from ..client.transport.single_calls import write_one
+from ..client.transport.write_requests import WriteRequest
+from ..client.work_keys import RESTORED
+from ..errors import VersionConflict
+from ..keys import item_key
+from ..messages import PUT
+from ..scripting.drive import drive
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..timelines.partitions import CONSUMERS
+from .format import GroupRow, Manifest, SavedGroup, timelines_in
+from .reader import read_group_rows
+from .target import Target
+
+_WRITE_ITEMS = 5_000
+
+
+async def hold_groups(view: View, carrier: Carrier, target: Target, manifest: Manifest) -> None:
+    """Write all groups to an empty cluster. They replace those that workers have created there. Raises Corrupt."""
+    mark = _mark(view, manifest.restore_name)
+    for saved in manifest.saved_groups.groups:
+        group = Group(view, saved.table, saved.name)
+        generation = saved.generation.partition(RESTORED)[0] + mark
+        await drive(_hold(group, saved, generation, replaces=True), carrier)
+        # A survivor may lack changes that were done, and their versions will be used again.
+        limits = await asyncio.to_thread(_versions, target, manifest, saved) if manifest.is_from_survivors else None
+        for file in saved.positions:
+            by_partition: dict[int, list[GroupRow]] = {}
+            for row in await asyncio.to_thread(read_group_rows, target, file):
+                value = row.value if limits is None else min(row.value, limits.get(row.id, 0).to_bytes(8))
+                by_partition.setdefault(row.partition, []).append(row._replace(value=value))
+            for partition, rows in by_partition.items():
+                await drive(_put(view, group.positions.timelines[partition], POSITION, rows), carrier)
+    for file in manifest.saved_groups.erased:
+        rows = await asyncio.to_thread(read_group_rows, target, file)
+        await drive(_put(view, erased_timeline(view), 0, rows), carrier)
+
+
+def release_groups(view: View, manifest: Manifest) -> Script[bool]:
+    """Let the groups of `hold_groups` work. Return whether any was held."""
+    was_held, mark = False, _mark(view, manifest.restore_name)
+    for saved in manifest.saved_groups.groups:
+        was_held |= yield from _release(Group(view, saved.table, saved.name), mark)
+    return was_held
+
+
+def remove_held_groups(view: View, restore: str) -> Script[None]:
+    """Remove the groups of a restore that was abandoned."""
+    if CONSUMERS.is_open(view.routing.topology.cluster_version):
+        for table, name in (yield from list_groups(view)):
+            group = Group(view, table, name)
+            membership = (yield from group.read()).membership
+            if membership is not None and membership.generation.endswith(_mark(view, restore)):
+                yield from group.remove()
+
+
+class TableGroups:
+    """The groups of one table, whose items are restored `into` a table under new versions. Creating it blocks.
+
+    A group that exists there stays as it is. `held`: the others, by their place in `saved`.
+    """
+
+    def __init__(self, view: View, target: Target, manifest: Manifest, saved: Sequence[SavedGroup], into: str) -> None:
+        self.held: dict[int, Group] = {}
+        self._waiting = [(at, one, Group(view, into, one.name)) for at, one in enumerate(saved)]
+        mark = _mark(view, f"{manifest.restore_name}/{saved[0].table}") if saved else ""
+        self._generation = mark.removeprefix(RESTORED) + mark  # with other versions, the old keys mean nothing
+        self._positions = [
+            {row.id: int.from_bytes(row.value) for file in one.positions for row in read_group_rows(target, file)}
+            for one in saved
+        ]
+
+    def positions_of(self, owner: bytes) -> list[int]:
+        """Return the position of each group in the backup."""
+        return [positions.get(digest_of(owner), 0) for positions in self._positions]
+
+    def hold(self) -> Script[None]:
+        """Create the groups, unless that is done."""
+        while self._waiting:
+            at, saved, group = self._waiting.pop()
+            if (yield from _hold(group, saved, self._generation, replaces=False)):
+                self.held[at] = group
+
+    def save(self, done: Iterable[tuple[bytes, Sequence[int]]]) -> Script[None]:
+        """Store for some owners the new position of each group."""
+        done = list(done)
+        for at, group in self.held.items():
+            progress = [Progress(owner, versions[at]) for owner, versions in done if versions[at]]
+            with suppress(OtherGeneration):  # an operator has reset or removed it
+                yield from group.positions.save(self._generation, progress)
+
+    def release(self) -> Script[None]:
+        """Let the groups work."""
+        for group in self.held.values():
+            yield from _release(group, self._generation)
+
+
+def _mark(view: View, restore: str) -> str:
+    return RESTORED + sha256(f"{view.routing.topology.cluster_id}/{restore}".encode()).hexdigest()[:16]
+
+
+def _hold(group: Group, saved: SavedGroup, generation: str, *, replaces: bool) -> Script[bool]:
+    """Return whether the group is held now. Unless it `replaces` any, it takes only the place of another held one."""
+    while True:
+        state = yield from group.read()
+        found = state.membership
+        if found is not None and not replaces and (found.is_ready or RESTORED not in found.generation):
+            return False
+        if not state.is_listed:
+            yield from group.add_to_list()
+        fresh = group.new_membership("all")
+        fresh.generation, fresh.created_us = generation, saved.created_us
+        with suppress(VersionConflict):
+            if (yield from group.align_partitions(fresh, (yield from group.write(fresh, state.version)))):
+                return True
+
+
+def _release(group: Group, mark: str) -> Script[bool]:
+    while True:
+        state = yield from group.read()
+        if (found := state.membership) is None or found.is_ready or not found.generation.endswith(mark):
+            return False
+        found.is_ready = True
+        with suppress(VersionConflict):
+            yield from group.write(found, state.version)
+            yield from group.notify_workers()
+            return True
+
+
+def _put(view: View, timeline: bytes, timestamp: int, rows: Sequence[GroupRow]) -> Script[None]:
+    for start in range(0, len(rows), _WRITE_ITEMS):
+        some = rows[start : start + _WRITE_ITEMS]
+        keys, values = [item_key(timestamp, row.id) for row in some], [row.value for row in some]
+        request = WriteRequest(timeline, bytes((PUT,)) * len(some), keys, values)
+        yield from write_one(view, request, view.settings.timeout_s)
+
+
+def _versions(target: Target, manifest: Manifest, group: SavedGroup) -> dict[bytes, int]:
+    """Return the versions of the timelines of a group's table, by the digests of their owners."""
+    return {
+        digest_of(one["owner"]): one["version"]
+        for part in manifest.parts
+        for one in timelines_in(target.read(part.timelines), part.timelines.name)
+        if one["table"] == group.table
+    }

@@ -1,0 +1,135 @@
+"""After a restore, a consumer group neither does again what was done, nor skips what was waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import timetier
+from timetier import Unavailable, VersionConflict
+from timetier.cluster.backup import restore, table_restore, take
+from timetier.cluster.backup.check import check_backup
+from timetier.cluster.backup.owner_search import search_owner
+from timetier.cluster.backup.reader import find_backup, read_group_rows
+from timetier.cluster.backup.target import Target
+from timetier.cluster.client.consumers.groups import list_groups
+from timetier.cluster.client.consumers.lag import measure_groups
+from timetier.cluster.client.group_calls import Progress
+from timetier.cluster.client.sync_store import run_script
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
+
+pytestmark = pytest.mark.long
+CONFIG = {"buckets": 64, "default_table": {"cold_after": "1d", "window": "1d"}}
+DAY_US = 86_400_000_000
+START = 19_000 * DAY_US
+
+
+@pytest.fixture
+def old(monkeypatch: pytest.MonkeyPatch) -> Iterator[timetier.LocalStore]:
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    with timetier.local(config=CONFIG) as store:
+        yield store
+
+
+def command(store: timetier.LocalStore, *words: object) -> int:
+    return run_command(commands, [*map(str, words), "--data-dir", str(store.folder)])
+
+
+def answer_all(store: timetier.LocalStore, table: str = "t", group: str = "g") -> dict[Any, list[bytes]]:
+    """Copy all that waits to the table `answers`, and return it by owner."""
+    found: dict[Any, list[bytes]] = {}
+    with store.table(table).consume(group, timeout_s=0.05) as consumer:
+        while any(
+            one["owners"] for one in run_script(store, measure_groups) if (one["table"], one["group"]) == (table, group)
+        ):
+            with suppress(TimeoutError, Unavailable):
+                work = next(consumer)
+                found.setdefault(work.owner, []).extend(change.value for change in work.changes)
+                for change in work.changes:
+                    store.table("answers").append(work.owner, change.value, idempotency_key=work.key(change))
+                work.done()
+    return found
+
+
+def killed(*_: object) -> None:
+    raise Unavailable("killed")
+
+
+def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_all
+    table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])
+    assert command(old, "backup", tmp_path) == 0 and find_backup(target, None).format == 3
+    assert command(old, "erase", "erased", "--yes", "--no-purge") == 0
+    answer_all(old)
+    table.put("waits", START + 1, b"cold")
+    old.sink(before=START + DAY_US, by_event_time=True)
+    assert command(old, "backup", tmp_path) == 0
+
+    async def beside_a_worker(run: Any) -> None:
+        answer_all(old)  # its answer is in the backup, and its position is not
+        table.append("waits", b"3")
+        await take_all(run)
+        answer_all(old)
+
+    monkeypatch.setattr(take._BackupRun, "_take_all", beside_a_worker)
+    assert command(old, "backup", tmp_path, "--keep", 1) == 0
+    manifest = find_backup(target, None)
+    files, (saved,) = manifest.saved_groups.files, manifest.saved_groups.groups
+    assert manifest.format == 4 and check_backup(target, manifest).ok and not search_owner(target, b"x").unchecked
+    assert len(list(tmp_path.glob("*/groups-*"))) == len(files) == 2
+    assert "erased" not in repr([read_group_rows(target, file) for file in files])
+
+    with timetier.local(config=CONFIG) as new:
+        with monkeypatch.context() as patch:
+            patch.setattr(restore._RestoreRun, "_copy", killed)
+            assert command(new, "restore", tmp_path) == 1
+        assert command(new, "restore", "--abandon") == 0 and not run_script(new, list_groups)
+        new.table("t").consume("g", start="now").close()  # a worker that was started too early
+        with monkeypatch.context() as patch:
+            patch.setattr(restore, "release_groups", killed)
+            assert command(new, "restore", tmp_path) == 1
+        with pytest.raises(Unavailable, match="waits for `timetier restore`"):
+            new.table("t").consume("g")
+        assert command(new, "restore", tmp_path) == 0
+        with pytest.raises(VersionConflict):  # a worker of the old store
+            new.run(new._store.group_calls("t", "g").save(saved.generation, [Progress(b"waits", 9)]))
+        assert answer_all(new) == {"waits": [b"cold", b"3"]}
+        assert [item.value for item in new.table("answers").iterate("waits")] == [b"3", b"cold", b"1"]
+        assert answer_all(new, group="later").keys() == {"done", "waits"}
+
+    (tmp_path / files[0].name).write_bytes(bytes(files[0].size))
+    assert files[0].name in check_backup(target, manifest).errors[0]
+
+
+def test_a_restored_table_has_its_order_and_its_groups(
+    old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table, write = old.table("t"), table_restore._TableRestore._write
+    table.append("done", b"1")
+    for at in (2, 3, 1, 4):
+        table.put("late", START + at, b"%d" % at)
+    answer_all(old)
+    for at in (5, 0):
+        table.put("late", START + at, b"%d" % at)
+    old.sink(before=START + DAY_US, by_event_time=True)
+    everything, waiting = answer_all(old, group="all"), {"late": [b"5", b"0"]}
+    assert command(old, "backup", tmp_path) == 0
+
+    async def write_and_die(run: Any, timelines: list[Any]) -> None:
+        killed(await write(run, timelines))
+
+    with timetier.local(config={**CONFIG, "buckets": 128}) as new, monkeypatch.context() as patch:
+        patch.setattr(table_restore._TableRestore, "_write", write_and_die)
+        ends = [command(new, "restore", tmp_path, "--table", "t", "--as", "copy") for _ in range(5)]
+        assert ends == [1, 1, 1, 1, 0]
+        assert [answer_all(new, "copy", group) for group in ("g", "all", "new")] == [waiting, {}, everything]
+
+    old.drop_table("t")
+    assert command(old, "restore", tmp_path, "--table", "t", "--undelete") == 0
+    assert answer_all(old) == waiting
+    assert command(old, "restore", tmp_path, "--table", "t") == 0
+    assert answer_all(old) == {}, "a group that exists stays as it is"
