@@ -84,8 +84,8 @@ class TableGroups:
     def __init__(self, view: View, target: Target, manifest: Manifest, saved: Sequence[SavedGroup], into: str) -> None:
         self.held: dict[int, Group] = {}
         self._waiting = [(at, one, Group(view, into, one.name)) for at, one in enumerate(saved)]
-        mark = _mark(view, f"{manifest.restore_name}/{saved[0].table}") if saved else ""
-        self._generation = mark.removeprefix(RESTORED) + mark  # with other versions, the old keys mean nothing
+        marks = [_mark(view, f"{manifest.restore_name}/{one.table}/{one.name}/{into}") for one in saved]
+        self._generations = [mark.removeprefix(RESTORED) + mark for mark in marks]  # new versions need new keys
         self._positions = [
             {row.id: int.from_bytes(row.value) for file in one.positions for row in read_group_rows(target, file)}
             for one in saved
@@ -99,7 +99,7 @@ class TableGroups:
         """Create the groups, unless that is done."""
         while self._waiting:
             at, saved, group = self._waiting.pop()
-            if (yield from _hold(group, saved, self._generation, replaces=False)):
+            if (yield from _hold(group, saved, self._generations[at], replaces=False)):
                 self.held[at] = group
 
     def save(self, done: Iterable[tuple[bytes, Sequence[int]]]) -> Script[None]:
@@ -108,12 +108,12 @@ class TableGroups:
         for at, group in self.held.items():
             progress = [Progress(owner, versions[at]) for owner, versions in done if versions[at]]
             with suppress(OtherGeneration):  # an operator has reset or removed it
-                yield from group.positions.save(self._generation, progress)
+                yield from group.positions.save(self._generations[at], progress)
 
     def release(self) -> Script[None]:
         """Let the groups work."""
-        for group in self.held.values():
-            yield from _release(group, self._generation)
+        for at, group in self.held.items():
+            yield from _release(group, self._generations[at])
 
 
 def _mark(view: View, restore: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -42,16 +41,11 @@ def command(store: timetier.LocalStore, *words: object) -> int:
 def answer_all(store: timetier.LocalStore, table: str = "t", group: str = "g") -> dict[Any, list[bytes]]:
     """Copy all that waits to the table `answers`, and return it by owner."""
     found: dict[Any, list[bytes]] = {}
-    with store.table(table).consume(group, timeout_s=0.05) as consumer:
-        while any(
-            one["owners"] for one in run_script(store, measure_groups) if (one["table"], one["group"]) == (table, group)
-        ):
-            with suppress(TimeoutError, Unavailable):
-                work = next(consumer)
-                found.setdefault(work.owner, []).extend(change.value for change in work.changes)
-                for change in work.changes:
-                    store.table("answers").append(work.owner, change.value, idempotency_key=work.key(change))
-                work.done()
+    for work in store.table(table).consume(group, drain=True, timeout_s=120):
+        found.setdefault(work.owner, []).extend(change.value for change in work.changes)
+        for change in work.changes:
+            store.table("answers").append(work.owner, change.value, idempotency_key=work.key(change))
+        work.done()
     return found
 
 
@@ -126,6 +120,7 @@ def test_a_restored_table_has_its_order_and_its_groups(
         patch.setattr(table_restore._TableRestore, "_write", write_and_die)
         ends = [command(new, "restore", tmp_path, "--table", "t", "--as", "copy") for _ in range(5)]
         assert ends == [1, 1, 1, 1, 0]
+        assert [one["owners"] for one in run_script(new, measure_groups)] == [0, 1]
         assert [answer_all(new, "copy", group) for group in ("g", "all", "new")] == [waiting, {}, everything]
 
     old.drop_table("t")

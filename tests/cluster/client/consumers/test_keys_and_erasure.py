@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -124,10 +123,7 @@ def test_only_the_groups_that_may_know_an_erased_owner_get_its_name(local: timet
     assert state("old") == ([], 0)
     with table.consume("old", timeout_s=PATIENCE_S) as consumer:
         assert next(consumer).owner == "ann"
-    with table.consume("new", timeout_s=0.05) as consumer:
-        while state("new") != ([], 2):
-            with suppress(TimeoutError, timetier.Unavailable):
-                pytest.fail(f"it was handed {next(consumer)}")
+    assert list(table.consume("new", drain=True, timeout_s=PATIENCE_S)) == [] and state("new") == ([], 2)
     table.append("ann", b"back")
     with table.consume("newer", timeout_s=PATIENCE_S) as consumer:
         assert [change.value for change in next(consumer).changes] == [b"back"]
