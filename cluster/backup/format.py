@@ -79,7 +79,9 @@ ITEMS = pa.schema(
     ]
 )
 COLD_FILES = pa.schema([("file", pa.string()), ("size", pa.int64()), ("crc32c", pa.uint32()), ("group", pa.int32())])
-GROUP_ROWS = pa.schema([("partition", pa.uint8()), ("id", pa.binary()), ("value", pa.binary())])
+GROUP_ROWS: Annotated[Any, SAVED_GROUPS] = pa.schema(
+    [("partition", pa.uint8()), ("id", pa.binary()), ("value", pa.binary())]
+)
 
 
 class BackupPart(msgspec.Struct, frozen=True):

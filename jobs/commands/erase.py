@@ -113,8 +113,8 @@ async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, 
     It returns when no worker of a consumer group can hand out their items any more.
     """
     from ...actors.client.connection import connect_async
-    from ...cluster.admin.group_erasure import await_recalls, recall_work
     from ...cluster.client.arguments import wipe_request
+    from ...cluster.client.group_erasure import await_recalls, recall_work
     from ...cluster.scripting.drive import drive
 
     async with await connect_async(namespace=namespace) as store:

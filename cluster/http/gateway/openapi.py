@@ -43,16 +43,13 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         **_TEXT,
         "pattern": KEY_PATTERN,
         "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours. "
-        f"With `;once` after the key, so does one with other content; its response has `{DIFFERED_HEADER}: true`.",
+        f"With `;once` after the key, so does one with other content; its response has `{DIFFERED_HEADER}: true`. "
+        f"The Python client adds `{ORIGIN_HEADER}` to a `work.key`, which shows the key's consumer group.",
     },
     DIGEST_HEADER: {
         **_TEXT,
         "pattern": DIGEST_PATTERN,
         "description": "Requests with the same key and the same digest count as one, even if their bytes differ.",
-    },
-    ORIGIN_HEADER: {
-        **_TEXT,
-        "description": "The Python client sends it with a `work.key`, to show which consumer group the key belongs to.",
     },
 }
 _RANGE_HEADERS = {

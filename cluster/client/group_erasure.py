@@ -12,13 +12,13 @@ from contextlib import suppress
 from itertools import count
 from typing import NamedTuple
 
-from ..client.consumers.groups import Group, list_groups
-from ..client.consumers.positions import OtherGeneration
-from ..client.erased_owners import ErasedOwner, record_erasure
 from ..errors import VersionConflict
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from ..timelines.partitions import CONSUMERS
+from .consumers.groups import Group, list_groups
+from .consumers.positions import OtherGeneration
+from .erased_owners import ErasedOwner, record_erasure
 
 _LEASE = 0.51  # of `takeover_s`: half, and a margin for the rates of clocks
 _POLL_S = 0.1
