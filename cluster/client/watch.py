@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ..blocks.link import horizon_key
 from ..errors import Unavailable
 from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
-from ..messages import DELETE, ERASE, PUT, WIPE, WatchedEntry
+from ..messages import DELETE, ERASE, WIPE, WatchedEntry
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..timelines.erasures import bound_position, span_of
@@ -383,11 +383,6 @@ async def _update_horizons(store: TableStore, cursors: Sequence[WatchCursor]) ->
 
 def changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[Change]:
     """Return the changes of an entry, without items that have expired."""
-    if len(entry.kinds) == 1 and entry.kinds[0] == PUT:  # the usual entry
-        timestamp, item_id = split_item_key(entry.keys[0])
-        if timestamp >= horizon and entry.keys[0] != NO_ITEM_KEY:
-            fields = owner, entry.version, "put", timestamp, item_id, entry.values[0], entry.written, True, None
-            return [tuple.__new__(Change, fields)]
     changes = []
     for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
         if key == NO_ITEM_KEY:

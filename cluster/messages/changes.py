@@ -11,7 +11,7 @@ from .base import Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
 
-ENTRY_TIMES = Gate(4)
+ENTRY_FORMS = Gate(4)  # entries can be asked for in columns, or without their items
 
 
 class WatchChanges(Message):
@@ -40,13 +40,23 @@ class WatchedEntry(Part, gc=False):
     values: list[bytes]
 
 
+class SinglePuts(Part, gc=False):
+    """Consecutive entries that put one item each, in columns."""
+
+    gate: ClassVar[Gate] = ENTRY_FORMS
+
+    written: list[int]
+    keys: list[bytes]
+    values: list[bytes]
+
+
 class TimelineChanges(Part):
     """What is new in a timeline.
 
     `outcome`: OK: the next entries, in order, maybe not all; STALE: the log begins after version `version`, later than
     the watcher needs; MISPLACED: the replica does not serve the timeline. Except for OK, the node no longer counts it
     among the watched ones. `horizon`: items below it have expired, and maybe more; the entries still have them. None:
-    it may be changing.
+    it may be changing. `puts`: in the place of `entries`, see `AskEntries`.
     """
 
     timeline: bytes
@@ -54,6 +64,7 @@ class TimelineChanges(Part):
     version: int
     entries: list[WatchedEntry]
     horizon: int | None = MIN_TIMESTAMP
+    puts: Annotated[SinglePuts | None, ENTRY_FORMS] = None
 
 
 class WatchedChanges(Message):
@@ -70,14 +81,15 @@ class WatchedChanges(Message):
 class AskEntries(Message):
     """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any.
 
-    `only_times`: the first entry of each is enough, without its items.
+    `only_times`: the first entry of each is enough, without its items. `in_columns`: the caller knows `puts`.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
 
     timelines: list[bytes]
     versions: bytes
-    only_times: Annotated[bool, ENTRY_TIMES] = False
+    only_times: Annotated[bool, ENTRY_FORMS] = False
+    in_columns: Annotated[bool, ENTRY_FORMS] = False
 
 
 class FoundEntries(Message):

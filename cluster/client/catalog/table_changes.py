@@ -19,11 +19,13 @@ from __future__ import annotations
 
 import base64
 import zlib
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from itertools import chain
+from operator import itemgetter
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -87,7 +89,7 @@ class ChangesPage(NamedTuple):
 
 
 class FoundChanges(NamedTuple):
-    """A page, with `versions` by owner. `reports`: by timeline, how many replicas have named it.
+    """A page, with `versions` by owner. `seen`: what each replica has reported.
 
     `is_moving`: buckets are being handed over, and their changes may come later, even without `more`.
     """
@@ -96,8 +98,13 @@ class FoundChanges(NamedTuple):
     cursor: str
     more: bool
     restart: bool
-    reports: Counter[bytes]
+    seen: dict[str, list[_Seen]]
     is_moving: bool
+
+    def named_by(self, replicas: int) -> list[bytes]:
+        """Return the timelines that so many replicas have reported, or more."""
+        counts = Counter(chain.from_iterable({row[0]: 0 for row in rows if row[1]} for rows in self.seen.values()))
+        return [timeline for timeline, count in counts.items() if count >= replicas]
 
 
 class _Place(msgspec.Struct, array_like=True, frozen=True):
@@ -188,9 +195,8 @@ def read_changes(
         if not is_first:  # else it has only taken positions
             owner_at = len(timeline_key(table, b"", topology.buckets))
             versions = {key[owner_at:]: version for key, version in told.items() if version}
-            reports = Counter(chain.from_iterable({row[0] for row in rows if row[1]} for rows in found.seen.values()))
             more = found.more or is_behind_move or bool(found.problem)
-            return FoundChanges(versions, _encoded(cursor), more, restart, reports, found.is_moving)
+            return FoundChanges(versions, _encoded(cursor), more, restart, found.seen, found.is_moving)
 
 
 def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
@@ -282,10 +288,10 @@ def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int
         place = places[node] if answer.is_whole else _Place()
         found.seen[node], scan = answer.changed, place.scan
         if (listed := answer.listed) is not None and (is_covered or len(scanned) < majority):
-            opens = [bool(flags & IS_OPEN) for flags in listed.flags]
-            rows = zip(listed.timelines, unpack_i64(listed.versions), opens, strict=True)
             end = bucket_prefix(place.scan_end) if place.scan_end else b"\xff"
-            found.seen[node] += [row for row in rows if (row[2] or not is_covered) and row[0] < end]
+            opens = [flags & IS_OPEN != 0 for flags in listed.flags[: bisect_left(listed.timelines, end)]]
+            rows = zip(listed.timelines, unpack_i64(listed.versions), opens, strict=False)
+            found.seen[node] += filter(itemgetter(2), rows) if is_covered else rows
             scan = listed.next if listed.next < end else b""
         unread = place.unread if answer.unread is None else answer.unread
         places[node] = _Place(answer.reached, scan, place.scan_end if scan else 0, unread)

@@ -8,17 +8,37 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
+from itertools import count, repeat
 from typing import Annotated
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
-from ...keys import MIN_TIMESTAMP, bucket_of, split_timeline, system_timeline, timeline_hash, timestamp_floor
-from ...messages import QUARANTINED, STALE, AskEntries, AskLaterRows, FoundEntries, LaterRows, TimelineChanges, pack_i64
-from ...messages.changes import ENTRY_TIMES
+from ...keys import (
+    MIN_TIMESTAMP,
+    bucket_of,
+    split_item_keys,
+    split_timeline,
+    system_timeline,
+    timeline_hash,
+    timestamp_floor,
+)
+from ...messages import (
+    PUT,
+    QUARANTINED,
+    STALE,
+    AskEntries,
+    AskLaterRows,
+    FoundEntries,
+    LaterRows,
+    TimelineChanges,
+    WatchedEntry,
+    pack_i64,
+)
+from ...messages.changes import ENTRY_FORMS
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
-from ...timelines.heads import HEAD_BYTES, length_of
+from ...timelines.heads import length_of
 from ...timelines.partitions import CONSUMERS
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
@@ -49,7 +69,7 @@ def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
     Large values are heads.
     """
     found, problems = yield from read_entries(view, places)
-    logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.entries]
+    logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.outcome != STALE]
     horizons = yield from _horizons(view, [one for _, one in logged])
     batches = []
     for place, entries in logged:
@@ -57,7 +77,7 @@ def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
             batches.append(unreadable(place.owner, place.position, horizon))
         else:
             batches.append(_from_log(place, entries, horizon))
-    beyond = [place for place in places if (one := found.get(place.timeline)) and not one.entries]
+    beyond = [place for place in places if (one := found.get(place.timeline)) and one.outcome == STALE]
     size = sum(map(bytes_of, batches)) if beyond else 0
     while beyond and size < BATCH_BYTES:
         some = yield from _from_items(view, beyond[:_PAGES_AT_ONCE])
@@ -86,7 +106,6 @@ def read_entries(
     """
     found: dict[bytes, TimelineChanges] = {}
     problems: dict[bytes, str] = {}
-    only_times &= ENTRY_TIMES.is_open(view.routing.topology.cluster_version)
     is_suspect = cache(view.is_suspect)
     orders = {place: sorted(view.routing.storage_order(place.timeline), key=is_suspect) for place in places}
     left = list(places)
@@ -96,7 +115,7 @@ def read_entries(
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        answers = yield [patient_call(view, node, _query(its, only_times)) for node, its in asked.items()]
+        answers = yield [patient_call(view, node, _query(view, its, only_times)) for node, its in asked.items()]
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
             if not isinstance(answer, FoundEntries):
@@ -106,9 +125,9 @@ def read_entries(
                 left += its
                 continue
             for place, one in zip(its, answer.timelines, strict=False):
-                if one.entries or one.outcome == STALE:
+                if one.entries or one.puts or one.outcome == STALE:
                     found[place.timeline] = one
-                if not one.entries:
+                if not (one.entries or one.puts):
                     why = "has a timeline in quarantine" if one.outcome == QUARANTINED else "lacks a version so far"
                     problems.setdefault(place.timeline, f"{node} {why}")
                     left.append(place)
@@ -118,8 +137,9 @@ def read_entries(
     return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
 
 
-def _query(places: Sequence[Place], only_times: bool) -> AskEntries:
-    return AskEntries([one.timeline for one in places], pack_i64([one.position for one in places]), only_times)
+def _query(view: View, places: Sequence[Place], only_times: bool) -> AskEntries:
+    forms = (only_times, not only_times) if ENTRY_FORMS.is_open(view.routing.topology.cluster_version) else ()
+    return AskEntries([one.timeline for one in places], pack_i64([one.position for one in places]), *forms)
 
 
 def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:
@@ -142,11 +162,19 @@ def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, 
 def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
     owner, version, size = as_text(place.owner), place.position, 0
     changes: list[Change] = []
-    for entry in found.entries:
+    entries: Iterable[WatchedEntry] = found.entries
+    if (puts := found.puts) is not None:
+        (timestamps, ids), versions = split_item_keys(puts.keys), count(version + 1)
+        if min(timestamps) < horizon or has_head(puts.values):
+            rows = zip(versions, puts.written, puts.keys, puts.values, strict=False)
+            entries = (WatchedEntry(at, written, bytes((PUT,)), [key], [value]) for at, written, key, value in rows)
+        else:
+            columns = repeat(owner, BATCH_CHANGES), versions, repeat("put"), timestamps, ids, puts.values, puts.written
+            changes += map(tuple.__new__, repeat(Change), zip(*columns, repeat(True), repeat(None), strict=False))
+            version += len(changes)
+    for entry in entries:
         changes += changes_of(owner, entry, horizon)
-        version = entry.version
-        for value in entry.values:
-            size += length_of(value) if len(value) == HEAD_BYTES else len(value)
+        version, size = entry.version, size + sum(map(length_of, entry.values))
         if len(changes) >= BATCH_CHANGES or size >= BATCH_BYTES:
             break
     return Batch(place.owner, place.position, version, changes, done_us=place.done_us)

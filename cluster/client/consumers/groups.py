@@ -35,7 +35,8 @@ from .membership import Assignment, Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord, Positions
 
 MAX_GROUPS = 1_000  # of a cluster
-_SKIPPED_PAGES = 5  # in one step, which writes to each partition
+_SKIPPED_PAGES = 5  # at once, since that takes a write to each partition
+_STEP_S = 2.0  # after which the preparation of a group responds, although it is not ready
 _KEY: Annotated[bytes, CONSUMERS] = item_key(0)
 _decode_membership = msgspec.msgpack.Decoder(Membership).decode
 
@@ -161,16 +162,20 @@ class Group:
             return
         if is_skipping:
             (assignment,) = membership.assignments
-            before = yield from positions.states(range(positions.count))
-            page = yield from read_changes(self._view, self.table.encode(), assignment.cursor, pages=_SKIPPED_PAGES)
-            try:
-                yield from positions.skip(membership.generation, before, page)
-            except OtherGeneration:
-                return
-            assignment.cursor = page.cursor
-            if page.more or page.is_moving:
-                yield from self.write(membership, version)
-                return
+            view, before = self._view, (yield from positions.states(range(positions.count)))
+            deadline = view.now() + _STEP_S
+            while True:
+                page = yield from read_changes(view, self.table.encode(), assignment.cursor, pages=_SKIPPED_PAGES)
+                try:
+                    yield from positions.skip(membership.generation, before, page)
+                except OtherGeneration:
+                    return
+                assignment.cursor = page.cursor
+                if not (page.more or page.is_moving):
+                    break
+                version = yield from self.write(membership, version)
+                if view.now() >= deadline:
+                    return
             states = dict(enumerate((yield from positions.states(range(positions.count)))))
             skipping = {
                 n: one for n, one in states.items() if one.record == PartitionRecord(membership.generation, True)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
+from itertools import starmap
 from typing import Annotated, ClassVar, NamedTuple
 
 import msgspec
@@ -210,19 +211,24 @@ class Positions:
         )
 
     def skip(self, generation: str, states: list[PartitionState], found: FoundChanges) -> Script[None]:
-        """Save the versions of a page that was read after the `states` of all partitions. Raises OtherGeneration."""
-        skipping, minority = PartitionRecord(generation, True), self._view.routing.topology.storage_replicas // 2
-        latest: dict[int, list[bytes]] = {n: [] for n, state in enumerate(states) if state.record == skipping}
-        others: list[bytes] = []
-        for owner in found.versions:
-            timeline = timeline_key(self._table, owner, self._buckets)
-            its = latest.get(partition_of(timeline), others)
-            # What a majority has reported is no lower than any position before it, so that need not be read.
-            (its if found.reports[timeline] > minority and len(its) < MAX_BATCH_ITEMS else others).append(owner)
-        writes = {n: (states[n], [_put(one, found.versions[one]) for one in its]) for n, its in latest.items() if its}
-        for partition in (yield from self._write(writes)):
-            others += latest[partition]
-        yield from self.save(generation, [Progress(owner, found.versions[owner]) for owner in others], is_skip=True)
+        """Save the versions of a page that was read after the `states`, and update these. Raises OtherGeneration."""
+        skipping, others = PartitionRecord(generation, True), dict(found.versions)
+        latest: list[dict[bytes, int]] = [{} for _ in states]
+        owner_at = len(timeline_key(self._table, b"", self._buckets))
+        # What a majority has reported is no lower than any position before it, so that need not be read.
+        for timeline in found.named_by(self._view.routing.topology.storage_replicas // 2 + 1):
+            if len(its := latest[partition_of(timeline)]) < MAX_BATCH_ITEMS:
+                its[timeline[owner_at:]] = others.pop(timeline[owner_at:])
+        involved = [one for one, state in enumerate(states) if latest[one] and state.record == skipping]
+        failed = yield from self._write({one: (states[one], [*starmap(_put, latest[one].items())]) for one in involved})
+        for one in involved:
+            if one in failed:
+                others |= latest[one]
+            else:
+                states[one] = PartitionState(skipping, states[one].version + 1)
+        if others:
+            yield from self.save(generation, list(starmap(Progress, others.items())), is_skip=True)
+            states[:] = yield from self.states(range(self.count))
 
     def end_pauses(self, generation: str, owners: list[bytes]) -> Script[None]:
         """Let the last failures of some owners lie long ago. Raises OtherGeneration."""

@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import islice
+
 from ...errors import InvalidRequest, Unavailable
-from ...keys import split_item_key
+from ...keys import bucket_of, split_item_key
 from ...messages import (
     OK,
+    PUT,
     QUARANTINED,
-    STALE,
     AskEntries,
     AskLaterRows,
     FoundEntries,
     LaterRows,
     TimelineChanges,
+    WatchedEntry,
     unpack_i64,
 )
+from ...messages.changes import SinglePuts
+from ...timelines.fences import NO_ITEM_KEY
 from ..state.core import Core
-from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix, version_of
+from ..state.engine import Seek
+from ..state.row_kinds import ITEM, LOG, end_of
+from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
 from .slices import Slices
-from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, LogStep
+from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, horizon_of
 
 STEPS_PER_ANSWER = 16
 BYTES_PER_ANSWER = 4 << 20
 SLICES_PER_ANSWER = 80
+_LEAST_SCANNED = 2  # entries: a single one is found sooner by its key
 
 
 def later_entries(core: Core, message: AskEntries) -> Slices[tuple[FoundEntries, int]]:
@@ -31,26 +40,78 @@ def later_entries(core: Core, message: AskEntries) -> Slices[tuple[FoundEntries,
     if len(versions) != len(message.timelines):
         raise InvalidRequest(f"malformed AskEntries: {len(message.timelines)} timelines, {len(versions)} versions")
     found: list[TimelineChanges] = []
-    size, steps, slices = 0, 0.0, 0
-    for key, version in zip(message.timelines, versions, strict=True):
+    size, steps = 0, 0.0
+    while len(found) < len(versions) and size < BYTES_PER_ANSWER and steps < STEPS_PER_ANSWER:
+        if found:
+            yield
+        its_size, its_steps = _add_slice(core, message, versions, found)
+        size, steps = size + its_size, steps + its_steps
+    return FoundEntries(found), 0
+
+
+def _add_slice(
+    core: Core, message: AskEntries, versions: Sequence[int], found: list[TimelineChanges]
+) -> tuple[int, float]:
+    """Add the next timelines to an answer. Return their bytes, and their cost in steps."""
+    size, steps, seek = 0, 0.0, core.engine.seeker(end_of(max(LOG, ITEM)))
+    while len(found) < len(versions) and steps < 1:
+        key, version, one = message.timelines[len(found)], versions[len(found)], None
         step = LogStep(core)  # one for each, so that a timeline's entries are not cut where another's have ended
         try:
             core.set_subject(key)
-            one = step.read_time(key, version) if message.only_times else step.read(key, version, in_bulk=True)
-            if one and one.entries and not message.only_times and version < (wiped := core.read_only(key).wiped):
-                one = TimelineChanges(key, STALE, wiped, [])  # the values are deleted, though their rows are still here
+            if message.only_times and bucket_of(key) in core.owned:
+                one = _first_time(core, step, key, version)
+            elif message.in_columns and bucket_of(key) in core.owned:
+                one = _single_puts(core, step, seek, key, version)
+            found.append(one or step.read(key, version) or TimelineChanges(key, OK, version, []))
         except Unavailable:
-            one = TimelineChanges(key, QUARANTINED, version, [])
-        found.append(one or TimelineChanges(key, OK, version, []))
+            found.append(TimelineChanges(key, QUARANTINED, version, []))
         core.subject = b""
         size += step.size
         steps += max(step.entries / ENTRIES_PER_STEP, step.size / BYTES_PER_STEP)
-        if size >= BYTES_PER_ANSWER or steps >= STEPS_PER_ANSWER:
+    return size, steps
+
+
+def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> TimelineChanges | None:
+    """Return the next entry without its items, which its record may outlast. None if there is no such record."""
+    timeline = core.read_only(key)
+    row = core.engine.get(log_key(key, version + 1)) if timeline.log_low <= version + 1 <= timeline.chosen else None
+    if row is None or not (written := decode_record(row).written):
+        return None
+    step.entries += 2
+    return TimelineChanges(key, OK, timeline.chosen, [WatchedEntry(version + 1, written, b"", [], [])])
+
+
+def _single_puts(core: Core, step: LogStep, seek: Seek, key: bytes, version: int) -> TimelineChanges | None:
+    """Return the next entries in columns, None unless each puts one item. Those of appends take two seeks in all."""
+    timeline, one_put = core.timeline(key), bytes((PUT,))
+    count = min(timeline.chosen - version, ENTRIES_PER_STEP)
+    if count < _LEAST_SCANNED or version < timeline.floor:
+        return None
+    puts, prefix, names, size = SinglePuts([], [], []), rows_prefix(key), [], 0
+    last = log_key(key, version + count)
+    for name, row in islice(seek(log_key(key, version + 1)), count):
+        if name > last or (record := decode_record(row)).kinds != one_put:
+            return None
+        puts.written.append(record.written)
+        puts.keys += record.keys
+        names.append(prefix + record.keys[0] + name[-VERSION_BYTES:])
+    if len(names) < count or NO_ITEM_KEY in puts.keys:
+        return None
+    rows = seek(names[0])
+    for wanted in names:
+        name, row = next(rows, (b"", b""))
+        if name != wanted:
+            rows = iter(())
+            if not (row := core.engine.get(wanted) or b""):
+                return None
+        puts.values.append(row[ROW_HEAD_BYTES:])
+        if (size := size + len(row)) >= BYTES_PER_STEP:
+            count = len(puts.values)
+            del puts.written[count:], puts.keys[count:]
             break
-        if int(steps) > slices:
-            slices = int(steps)
-            yield
-    return FoundEntries(found), 0
+    step.entries, step.size = 2 + count // 2, size + ENTRY_BYTES * count
+    return TimelineChanges(key, OK, timeline.chosen, [], horizon_of(core, key), puts)
 
 
 def later_rows(core: Core, message: AskLaterRows) -> Slices[tuple[LaterRows, int]]:

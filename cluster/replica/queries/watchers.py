@@ -23,7 +23,6 @@ from ...messages import (
     MISPLACED,
     NOT_WATCHED,
     OK,
-    PUT,
     STALE,
     WIPE,
     TimelineChanges,
@@ -34,16 +33,7 @@ from ...messages import (
 )
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
-from ..state.rows import (
-    ROW_HEAD_BYTES,
-    VERSION_BYTES,
-    decode_record,
-    decode_row,
-    keys_with_rows,
-    log_key,
-    row_key,
-    rows_prefix,
-)
+from ..state.rows import decode_record, decode_row, keys_with_rows, log_key, row_key
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import Timeline
 
@@ -57,7 +47,6 @@ _PASS_PAUSE_S = 0.02  # between two passes over the watchers, for each thousand 
 ENTRIES_PER_STEP = 250  # entries sent in one step of the replica, which other requests wait for
 BYTES_PER_STEP = 1 << 20
 ENTRY_BYTES = 100  # size of an entry and of an item in an answer, apart from keys and values
-_BULK_ENTRIES = 16  # read at once, before their size is known
 
 
 class _Watcher:
@@ -285,11 +274,8 @@ class LogStep:
         """Whether the step may continue."""
         return self.entries < ENTRIES_PER_STEP and self.size < BYTES_PER_STEP
 
-    def read(self, key: bytes, version: int, *, in_bulk: bool = False) -> TimelineChanges | None:
-        """Return what follows a version of a timeline: some entries at least, None if there are none.
-
-        `in_bulk`: nobody else reads these entries in this step, so they need not be kept.
-        """
+    def read(self, key: bytes, version: int) -> TimelineChanges | None:
+        """Return what follows a version of a timeline: some entries at least, None if there are none."""
         core = self._core
         self.entries += 1
         if bucket_of(key) not in core.owned:
@@ -299,50 +285,16 @@ class LogStep:
             return None
         if version < timeline.floor:
             return TimelineChanges(key, STALE, timeline.floor, [])
-        horizon = _horizon_of(core, key)
-        entries = self._single_puts(key, version, timeline.chosen) if in_bulk else []
-        for number in range(version + 1, timeline.chosen + 1)[len(entries) :]:
-            if entries and not self.has_time:
-                break
+        horizon = horizon_of(core, key)
+        entries: list[WatchedEntry] = []
+        for number in range(version + 1, timeline.chosen + 1):
             entry = self._entry(key, number)
             if entry is None:  # as if the log began later: another replica, or a page, has what is missing
                 return TimelineChanges(key, OK if entries else STALE, number, entries, horizon)
             entries.append(entry)
-        return TimelineChanges(key, OK, timeline.chosen, entries, horizon)
-
-    def read_time(self, key: bytes, version: int) -> TimelineChanges | None:
-        """Return only the next entry, without items. Its record may outlast these."""
-        self.entries += 2
-        if bucket_of(key) not in self._core.owned:
-            return TimelineChanges(key, MISPLACED, 0, [])
-        timeline = self._core.read_only(key)
-        if version >= timeline.chosen:
-            return None
-        row = self._core.engine.get(log_key(key, version + 1)) if version + 1 >= timeline.log_low else None
-        if row is None or not (written := decode_record(row).written):
-            return TimelineChanges(key, STALE, timeline.floor, [])
-        return TimelineChanges(key, OK, timeline.chosen, [WatchedEntry(version + 1, written, b"", [], [])])
-
-    def _single_puts(self, key: bytes, version: int, chosen: int) -> list[WatchedEntry]:
-        """Return the next entries by two reads for several, as long as each of them puts one item."""
-        get_many, rows_at, log_at = self._core.engine.get_many, rows_prefix(key), log_key(key, 0)[:-VERSION_BYTES]
-        entries: list[WatchedEntry] = []
-        one_put = bytes((PUT,))
-        while version < chosen and self.has_time:
-            numbers = range(version + 1, min(chosen, version + _BULK_ENTRIES) + 1)
-            tails = [number.to_bytes(VERSION_BYTES) for number in numbers]
-            records = list(map(decode_record, filter(None, get_many([log_at + tail for tail in tails]))))
-            pairs = zip(records, tails, strict=False)
-            names = [rows_at + record.keys[0] + tail for record, tail in pairs if record.kinds == one_put]
-            if len(names) < len(numbers) or len(rows := list(filter(None, get_many(names)))) < len(numbers):
+            if not self.has_time:
                 break
-            for number, record, row in zip(numbers, records, rows, strict=True):
-                entries.append(WatchedEntry(number, record.written, one_put, record.keys, [row[ROW_HEAD_BYTES:]]))
-                self.size += len(row) + 2 * ENTRY_BYTES
-                if self.size >= BYTES_PER_STEP:
-                    break
-            version, self.entries = entries[-1].version, self.entries + len(rows)
-        return entries
+        return TimelineChanges(key, OK, timeline.chosen, entries, horizon)
 
     def _entry(self, key: bytes, number: int) -> WatchedEntry | None:
         """Return an entry of the log, None if a part of it is missing."""
@@ -356,7 +308,7 @@ class LogStep:
         return entry
 
 
-def _horizon_of(core: Core, key: bytes) -> int | None:
+def horizon_of(core: Core, key: bytes) -> int | None:
     """Return the horizon of a timeline as far as this replica knows it without a read, None if it may be changing."""
     if bucket_of(key) in core.summaries.stale:
         return None

@@ -57,7 +57,7 @@ def test_an_item_that_is_written_with_an_expired_time_does_not_come(
     retention: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if retention != "set unnoticed":  # as if the replica that sends the log had not heard of any horizon
-        monkeypatch.setattr(node_changes, "_horizon_of", lambda core, key: MIN_TIMESTAMP)
+        monkeypatch.setattr(node_changes, "horizon_of", lambda core, key: MIN_TIMESTAMP)
 
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table

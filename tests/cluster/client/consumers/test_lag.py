@@ -17,6 +17,7 @@ from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.router.lag_watch import LagWatch
 from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.client.consumers import groups
 from timetier.cluster.client.consumers import lag as lag_module
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.client.consumers.lag import Bookmarks, measure_groups
@@ -182,6 +183,7 @@ def test_an_interrupted_start_from_now_is_continued_by_anybody(tmp_path: Path, m
 
     async def body(scene: Scene) -> None:
         await scene.write(OWNERS)
+        monkeypatch.setattr(groups, "_STEP_S", 0.0)
         for _ in range(3):
             assert not (await scene.calls.renew(Renewal("interrupted", start="now"))).is_ready
         assert "being created" in (await scene.lag())["unknown"]
@@ -189,11 +191,29 @@ def test_an_interrupted_start_from_now_is_continued_by_anybody(tmp_path: Path, m
         await scene.write(OWNERS[::2])
         await scene.calls.renew(Renewal("another", start="all"))
         await scene.cluster.start_storage(0, 0)
+        monkeypatch.setattr(groups, "_STEP_S", 60.0)
         lease, _ = await asyncio.gather(scene.create(), scene.create())
         await scene.write(OWNERS)
         batches = await scene.calls.read(lease.generation, [Wanted(owner, 1) for owner in OWNERS])
         assert {one.owner: one.position for one in batches} == {owner: 2 - at % 2 for at, owner in enumerate(OWNERS)}
         assert (await scene.lag())["versions"] == len(OWNERS)
+
+    play(tmp_path, body)
+
+
+def test_single_puts_are_read_in_order_wherever_they_lie_and_however_large(tmp_path: Path) -> None:
+    async def body(scene: Scene) -> None:
+        lease, now_s = await scene.create(), int(time.time())
+        written = [(now_s + at, b"\0id", bytes([at]) * 300_000) for at in (5, 6, 2, 9, 3, 10)]
+        for timestamp, item_id, value in written:
+            await scene.table.put("a", timestamp, value, id=item_id)
+        changes: list[Any] = []
+        while len(changes) < len(written):
+            (batch,) = await scene.calls.read(lease.generation, [Wanted(b"a", len(written))])
+            changes += batch.changes
+            assert batch.version == len(changes) and len(batch.changes) <= 4
+            await scene.calls.save(lease.generation, [Progress(b"a", batch.version)])
+        assert [(one.version, (one.timestamp, one.id, one.value)) for one in changes] == list(enumerate(written, 1))
 
     play(tmp_path, body)
 
