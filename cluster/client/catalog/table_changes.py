@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import reduce
-from itertools import chain
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Annotated, NamedTuple
 
@@ -103,6 +103,9 @@ class FoundChanges(NamedTuple):
 
     def named_by(self, replicas: int) -> list[bytes]:
         """Return the timelines that so many replicas have reported, or more."""
+        first, *others = self.seen.values()
+        if len(others) + 1 >= replicas and all(rows == first for rows in others):  # as in the scan of a quiet table
+            return list({row[0]: 0 for row in first if row[1]})
         counts = Counter(chain.from_iterable({row[0]: 0 for row in rows if row[1]} for rows in self.seen.values()))
         return [timeline for timeline, count in counts.items() if count >= replicas]
 
@@ -326,7 +329,7 @@ def _counting(view: View, replies: dict[str, object], placed: int | None, least:
 def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[bytes, int]]:
     """Return for each timeline a chosen version that is not below any open entry. Raises Unavailable."""
     versions: dict[bytes, int] = {}
-    for rows in seen.values():
+    for rows, _ in groupby(seen.values()):  # replicas mostly agree
         for key, chosen, _ in rows:
             if chosen > versions.setdefault(key, chosen):
                 versions[key] = chosen

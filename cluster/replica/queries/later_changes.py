@@ -76,10 +76,10 @@ def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> Timeline
     """Return the next entry without its items, which its record may outlast. None if there is no such record."""
     timeline = core.read_only(key)
     row = core.engine.get(log_key(key, version + 1)) if timeline.log_low <= version + 1 <= timeline.chosen else None
-    if row is None or not (written := decode_record(row).written):
+    if row is None or not (record := decode_record(row)).keys:  # one with only ids may have the time of its copying
         return None
     step.entries += 2
-    return TimelineChanges(key, OK, timeline.chosen, [WatchedEntry(version + 1, written, b"", [], [])])
+    return TimelineChanges(key, OK, timeline.chosen, [WatchedEntry(version + 1, record.written, b"", [], [])])
 
 
 def _single_puts(core: Core, step: LogStep, seek: Seek, key: bytes, version: int) -> TimelineChanges | None:

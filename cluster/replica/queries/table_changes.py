@@ -66,11 +66,13 @@ class _Versions:
 
     def of_meta_rows(self, rows: dict[bytes, bytes]) -> list[tuple[bytes, int, bool]]:
         """Do the same for many. A meta row may lag, but then the log has the next entry, as for an open one."""
-        core = self._core
-        saved = {key: chosen_in(row) for key, row in rows.items() if not core.holds(key)}
-        later = core.engine.get_many([log_key(key, chosen + 1) for key, chosen in saved.items()])
-        current = {key for key, record in zip(saved, later, strict=True) if record is None}
-        return [(key, saved[key], False) if key in current else self.of(key) for key in rows]
+        holds = self._core.holds
+        saved = [(key, chosen_in(row), False) for key, row in rows.items() if not holds(key)]
+        later = self._core.engine.get_many([log_key(key, chosen + 1) for key, chosen, _ in saved])
+        if len(saved) == len(rows) and not any(later):
+            return saved
+        current = {row[0]: row for row, record in zip(saved, later, strict=True) if record is None}
+        return [current.get(key) or self.of(key) for key in rows]
 
 
 def _scan(core: Core, message: AskTableChanges, versions: _Versions) -> Slices[OwnersList]:
