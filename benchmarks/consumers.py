@@ -59,10 +59,11 @@ Figures = dict[str, float]
 
 
 class Options(NamedTuple):
-    """What to measure. Without `workers`, each row has its own numbers of them."""
+    """What to measure. Without `workers` or `owners`, each row has its own numbers of them."""
 
     ways: tuple[str, ...]
     workers: tuple[int, ...]
+    owners: int | None
     quick: bool
 
 
@@ -173,7 +174,7 @@ class Bench:
     """A method for each row, on running systems. `pids`: of the servers, by system."""
 
     def __init__(self, place: Place, store: Store, pids: dict[str, list[int]], options: Options) -> None:
-        self._place, self._store, self._pids = place, store, pids
+        self._place, self._store, self._pids, self._options = place, store, pids, options
         self._counts, self._is_quick = options.workers or ((1,) if options.quick else ()), options.quick
         self._owners = [f"owner-{number}" for number in range(200 if options.quick else 10_000)]
         self._groups = 0
@@ -244,7 +245,7 @@ class Bench:
 
     def now(self) -> Figures:
         """Return what it takes to begin "now"."""
-        return self._skip(_large("now", self._is_quick).owners)
+        return self._skip(_large("now", self._options).owners)
 
     def _skip(self, owners: int) -> Figures:
         pids = [*self._pids["no_wait"], os.getpid()]
@@ -296,7 +297,7 @@ class Bench:
 
     def million(self) -> Figures:
         """Return what it takes to begin "now" in a large table, to come back for 100 changes, and to do them all."""
-        owners = _large("million", self._is_quick).names
+        owners = _large("million", self._options).names
         found = self._skip(len(owners))
         self._write("no_wait", "large", owners[:: len(owners) // 100])
         with _workers(self._place, "no_wait", "large", "now", 1) as (tally, _):
@@ -306,8 +307,9 @@ class Bench:
         return found | self._work_off("no_wait", "large", 1, len(owners) + 100)
 
 
-def _large(row: str, quick: bool) -> Dataset:
-    return Dataset("owner-", 1_000 if quick else _LARGE[row], time.time_ns() // 1_000, 1, per_owner=1, value_bytes=100)
+def _large(row: str, options: Options) -> Dataset:
+    owners = options.owners or (1_000 if options.quick else _LARGE[row])
+    return Dataset("owner-", owners, time.time_ns() // 1_000, 1, per_owner=1, value_bytes=100)
 
 
 def _named(prefix: str, figures: Figures) -> Figures:
@@ -327,7 +329,7 @@ def _figures(row: str, options: Options) -> Figures:
         config = Config.from_json(json.dumps({"data_dir": str(folder), "default_table": {}}))
         config = with_one_replica(config) if options.quick else config
         if row in _LARGE:
-            data, replicas = _large(row, options.quick), config.storage.replicas
+            data, replicas = _large(row, options), config.storage.replicas
             fill(folder, topology_in(folder, config), config, "large", data, replicas=replicas)
         nodes = stack.enter_context(NodeProcesses(folder, config, tiers=("storage", "cache")))
         pids, redis = {"no_wait": list(nodes.pids.values())}, Redis(unix=True)
@@ -354,6 +356,7 @@ def _earlier_figures(row: str, options: Options, checkout: Path) -> Figures:
         command = [sys.executable, "-m", "benchmarks.consumers", "--json", "--rounds=1", f"--row={row}"]
         command += [f"--way={way}" for way in options.ways if way != "redis"]
         command += [f"--workers={count}" for count in options.workers] + ["--quick"] * options.quick
+        command += [f"--owners={options.owners}"] if options.owners else []
         environment = {**os.environ, "PYTHONPATH": str(code)}
         ended = subprocess.run(command, cwd=code, env=environment, stdout=subprocess.PIPE, check=False)
     if ended.returncode:
@@ -389,6 +392,7 @@ def text_of(report: Report) -> str:
 @click.option("--row", "rows", type=click.Choice(ROWS), multiple=True, help="Only this; repeat it.")
 @click.option("--way", "ways", type=click.Choice(list(WAYS)), multiple=True, help="Only this way to end work.")
 @click.option("--workers", type=click.IntRange(1), multiple=True, help="Only so many. Default: 1 and 4; 16 if slow.")
+@click.option("--owners", type=click.IntRange(100), help="Of the rows `now` and `million`.")
 @click.option("--rounds", default=3, show_default=True, type=click.IntRange(1), help="Of each row; the median counts.")
 @click.option(
     "--earlier",
@@ -399,7 +403,7 @@ def text_of(report: Report) -> str:
 @click.option("--quick", is_flag=True, help="Small sizes and one replica, as a smoke test.")
 @output_options()
 def main(rows: tuple[str, ...], rounds: int, earlier: Path | None, million: bool, output: Output, **given: Any) -> None:
-    options = Options(given["ways"] or tuple(WAYS), given["workers"], given["quick"])
+    options = Options(given["ways"] or tuple(WAYS), given["workers"], given["owners"], given["quick"])
     named = (*(rows or (ROWS if options.quick else ROWS[:-1])), *["million"] * million)
     output.run("consumers", lambda: measure(tuple(dict.fromkeys(named)), options, rounds, earlier), text_of)
 
