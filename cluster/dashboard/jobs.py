@@ -14,6 +14,7 @@ from ..status.router import RouterStatus
 from ..status.scaling import BlockMoveStatus, BucketMoveStatus
 from ..status.sink_runs import SinkRun
 from ..support import formatting
+from ..support.formatting import duration
 
 
 def jobs(
@@ -34,7 +35,7 @@ def jobs(
         "next": next_sink(router, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
-        "consumers": [{**lag, "text": lag_text(lag)} for lag in router.get("consumers", [])],
+        "consumers": [{**lag, "text": lag_text(lag, duration)} for lag in router.get("consumers", [])],
         "moves": [
             {"what": f"{tier} groups", "to": goal, **move}
             for tier, goal, move in moves

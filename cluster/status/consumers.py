@@ -1,8 +1,7 @@
 """How far the consumer groups are behind."""
 
+from collections.abc import Callable
 from typing import NotRequired, TypedDict
-
-from ..support.formatting import duration
 
 LAG_ALARM_S = 600.0
 
@@ -55,8 +54,8 @@ def unmeasured(table: str, group: str) -> GroupLag:
     )
 
 
-def lag_text(lag: GroupLag) -> str:
-    """Return a lag for people."""
+def lag_text(lag: GroupLag, duration: Callable[[float], str]) -> str:
+    """Return a lag for people. `duration`: formats seconds."""
     if lag.get("unknown", not lag["is_exact"]):  # an earlier release gives no reason
         return f"unknown, at least {duration(lag['lag_s'])}" if lag["lag_s"] else "unknown"
     return duration(lag["lag_s"]) if lag["owners"] else "none"

@@ -50,7 +50,8 @@ def consumers(table: str | None, cluster: ClusterOptions) -> None:
 
 def _row(lag: GroupLag) -> list[str]:
     counts = [f"{count:,}{'' if lag['is_exact'] else '+'}" for count in (lag["owners"], lag["versions"])]
-    return [lag["table"], lag["group"], str(lag["workers"]), *counts, lag_text(lag), f"{lag['failing']:,}"]
+    waited = lag_text(lag, formatting.duration)
+    return [lag["table"], lag["group"], str(lag["workers"]), *counts, waited, f"{lag['failing']:,}"]
 
 
 @consumers.command()

@@ -163,7 +163,8 @@ def test_nothing_that_an_alarm_is_about_has_a_tick() -> None:
 
 def test_an_unknown_lag_and_held_work_are_shown() -> None:
     found = cluster()
-    lag = {**unmeasured("t", "g"), "unknown": "no majority", "held_owners": [{"owner": "<ann>", "held_s": 90.0}]}
+    lag = unmeasured("t", "g")
+    lag["unknown"], lag["held_owners"] = "no majority", [{"owner": "<ann>", "held_s": 90.0}]
     found["router"]["consumers"] = [lag]
     content = jobs(found, [], {"state": "none"}, {"state": "none"}, 0.0)
     page = Renderer().render("jobs.html", frame(found, **content, is_well=False))

@@ -83,7 +83,7 @@ def test_lag_is_that_of_the_oldest_change_wherever_it_is_listed(tmp_path: Path) 
 
         patch.setattr(lag_module, "MOST_OWNERS", 30)
         bookmarks: Bookmarks = {}
-        assert lag_text(await scene.lag(bookmarks)) == "unknown"
+        assert lag_text(await scene.lag(bookmarks), str) == "unknown"
         while (continued := await scene.lag(bookmarks))["unknown"]:
             pass
         assert continued == lag
@@ -110,7 +110,7 @@ def test_beyond_the_log_the_lag_is_that_of_the_items_or_unknown() -> None:
         deadline = time.monotonic() + 120
         while not (lag := run_script(store, measure_groups)[0])["unknown"]:  # until the log is trimmed
             assert lag["lag_s"] > 3_599 and time.monotonic() < deadline
-        assert lag_text(lag).startswith("unknown, at least ") and lag["owners"] == 1
+        assert lag_text(lag, str).startswith("unknown, at least ") and lag["owners"] == 1
 
 
 def test_a_lag_that_stays_unknown_is_an_alarm(tmp_path: Path) -> None:
