@@ -20,7 +20,15 @@ class Consumers(Session):
 
     def _begin(self, shape: Shape) -> None:
         super()._begin(shape)
-        self._done: dict[tuple[str, bytes], int] = {}  # a restored cluster has no groups
+        self._done: dict[tuple[str, bytes], int] = {}
+
+    def backup(self) -> None:
+        super().backup()
+        self._done_at_backup = dict(self._done)
+
+    def restore(self, **changes: Any) -> None:
+        super().restore(**changes)
+        self._done = dict(self._done_at_backup)
 
     def consume(self, table: str) -> None:
         """Join the table's group, do all its work, and leave."""

@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain
 from numbers import Real
+from operator import attrgetter
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -21,6 +23,8 @@ from .state import Delivery, Options, Outcome
 from .worker import Worker
 
 T = TypeVar("T")
+
+_place_of = attrgetter("version", "kind", "timestamp", "id", "end")
 
 Decode = Callable[[Any, Any], Any]
 """See `Codec.decode`."""
@@ -136,10 +140,9 @@ class BaseWork(Generic[V]):
         delivery = self._delivery
         if isinstance(change, Change) and change.owner == self.owner:
             # A version can change one item twice, so the very object counts first.
-            given, first = vars(self).get("changes", ()), self._reached - delivery.start
-            is_next = first < len(given) and given[first] is change
-            for index in range(self._reached if is_next else delivery.start, delivery.end):
-                if delivery.batch.changes[index][1:5] == change[1:5]:
+            same = (at for at, one in enumerate(vars(self).get("changes", ()), delivery.start) if one is change)
+            for index in chain(same, indexes := range(delivery.start, delivery.end)):
+                if index in indexes and _place_of(delivery.batch.changes[index]) == _place_of(change):
                     return index
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 

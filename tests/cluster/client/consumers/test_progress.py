@@ -66,6 +66,10 @@ def test_what_is_done_of_a_piece_of_work_stays_done_also_within_a_version(store)
         work.done(through=work.changes[0], wait=False)
     assert (handled, [*failures, work.failures]) == ([0, 1, 2, 3], [0, 1, 1])
     assert drained(table, max_changes=2) == [[5, 6], [7]]
+    store.table("t").apply("a", timetier.Batch().delete_range(before=5).delete_range(before=9))
+    with consume(table) as consumer, next(consumer) as work:
+        work.done(through=work.changes[1])  # it begins where the first one does
+    assert drained(table) == []
 
 
 def test_a_worker_knows_in_which_partitions_its_work_waits(store):
