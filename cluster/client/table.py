@@ -37,7 +37,8 @@ from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.timeline_listing import list_timelines
 from .changes import BaseWatch, OwnersLike, checked_timeout, checked_wait, watched_timelines
 from .consumers.consumer import AsyncConsumer, checked_options
-from .consumers.worker import Options, Worker
+from .consumers.state import Options
+from .consumers.worker import Worker
 from .feeds import Feed, FeedQuery, to_feed
 from .item_conditions import item_exists, write_if
 from .keyed_writes import IdempotencyKey

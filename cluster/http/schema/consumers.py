@@ -111,7 +111,9 @@ class Saved(Struct):
 
 def portion_as_json(portion: calls.Batch) -> Portion:
     """Convert a portion, for a `large_json.Document`. Its changes don't repeat the owner."""
-    return Portion(*portion[:3], list(map(_change_as_json, portion.changes)), *portion[4:])
+    return Portion(
+        portion.owner, portion.position, portion.version, list(map(_change_as_json, portion.changes)), *portion[4:]
+    )
 
 
 def _change_as_json(change: Change) -> events.Change:

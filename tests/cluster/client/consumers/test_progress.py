@@ -57,7 +57,7 @@ def test_what_is_done_of_a_piece_of_work_stays_done_also_within_a_version(store)
             failures.append(work.failures)
             for wrong in (3, work.changes[0]._replace(owner="b"), work.changes[0]._replace(version=9)):
                 with pytest.raises(InvalidRequest, match="one of the `changes`"):
-                    work.done(through=wrong)
+                    work.done(through=wrong)  # type: ignore[arg-type]
             for change in work.changes[:2]:
                 handled.append(change.value)
                 work.done(through=change)
@@ -96,7 +96,7 @@ def test_many_pieces_of_work_are_taken_and_done_at_once(store):
         while works := consumer.take_many():
             for wrong in (works * 2, works[0], [*works, None]):
                 with pytest.raises(InvalidRequest, match="this consumer's work"):
-                    consumer.done_many(wrong)
+                    consumer.done_many(wrong)  # type: ignore[arg-type]
             consumer.done_many(works)
             owners.append([work.owner for work in works])
     assert list(map(len, owners)) == [10, 10, 5] and drained(table) == []
@@ -199,7 +199,7 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 def test_workers_of_the_previous_release_share_a_group_with_a_new_one_and_its_gateway_serves_one(local, tmp_path):
     unpack("1a7beb9d", tmp_path / "timetier", "local_store")
     table, log, owners = local.table("t", values="text"), local.table("log", values="text"), list(map(str, range(20)))
-    written = []
+    written = list[str]()
 
     def handle(work):
         with work:
