@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import split_item_key
 from ..timelines.heads import is_head
-from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of, outcome_of_one
+from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
 from .large.whole_values import WholeValues
 from .store_interface import TableStore
 from .transport.batch import describe_timeline
@@ -114,7 +113,6 @@ async def _attempt_once(
     key.applied_to([request])
     is_in_doubt = False
     try:
-        await key.join_former_attempts(partial(outcome_of_one, store.write_one), [request])
         if key.refusal is not None:
             return await send(nothing_instead_of(request))
         for _ in range(ROUNDS):

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from functools import partial
 from hashlib import sha256
 from typing import Annotated, Any, Self
 from uuid import UUID
@@ -99,18 +98,6 @@ class IdempotencyKey(str):
                 request.if_version = ONLY_REPLAY
         return each
 
-    async def join_former_attempts(self, write: WriteAll, requests: Sequence[WriteRequest]) -> None:
-        """After `applied_to`: give the ids of the former scope to those requests that were applied under them."""
-        if not self.former_scope:
-            return
-        former = self.with_(scope=self.former_scope).applied_to([replace(one) for one in requests])
-        outcomes = await write([nothing_instead_of(replace(one, if_version=ONLY_REPLAY)) for one in former])
-        for request, attempt, outcome in zip(requests, former, outcomes, strict=True):
-            if isinstance(outcome, int):
-                request.request_id, request.alias = attempt.request_id, attempt.alias
-            elif not isinstance(outcome, VersionConflict):
-                raise outcome
-
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self.request_id_for(_content_of(requests))
 
@@ -175,7 +162,8 @@ class OnceKey(IdempotencyKey):
         return self.request_id_for(("once", self.digest or _content_of(requests)))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
-        return self.request_id_for("once")
+        alias = self.request_id_for("once")
+        return alias + self.with_(scope=self.former_scope).request_id_for("once") if self.former_scope else alias
 
     def require_support(self, cluster_version: int) -> None:
         if not ALIASES.is_open(cluster_version):
@@ -237,8 +225,6 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     (attempt,) = key.applied_to([request])
     is_in_doubt = False
     try:
-        if key.former_scope:
-            await key.join_former_attempts(partial(outcome_of_one, write), [attempt])
         try:
             version = await write(attempt)
         except UnsureConflict:
@@ -252,19 +238,10 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     return version
 
 
-async def outcome_of_one(write: WriteOne, requests: Sequence[WriteRequest]) -> Outcomes:
-    """Be a `WriteAll` for a single request. Errors other than a conflict are raised."""
-    try:
-        return [await write(*requests)]
-    except VersionConflict as conflict:
-        return [conflict]
-
-
 async def write_all_once(write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey) -> Outcomes:
     """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
     try:
-        await key.join_former_attempts(write, attempts := key.applied_to(requests))
-        outcomes = await write(attempts)
+        outcomes = await write(attempts := key.applied_to(requests))
     except TimeTierError as error:
         raise key.error_for(error) from None
     key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))

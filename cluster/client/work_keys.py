@@ -2,7 +2,8 @@
 
 A key is the hash of its *origin*, which names table, group and change. Over HTTP the origin goes with the key. So a
 gateway can tell without any state whose key it is, and lets the tokens that may work in that group share the scope of
-direct clients. No token reaches any other key of that scope: it would need an origin with the same hash.
+direct clients. No token reaches any other key of that scope: it would need an origin with the same hash. The write
+also has the alias of the token's own scope, which is all that a worker of release 0.5 looks for.
 """
 
 from __future__ import annotations
@@ -13,11 +14,9 @@ from typing import Any
 import msgspec
 
 from ..errors import InvalidRequest
-from ..gates import Gate
 from .changes import Change
 from .keyed_writes import OnceKey
 
-GROUP_KEYS = Gate(4)  # an earlier gateway would look for the key in the token's scope only
 RESTORED = "."  # in the generation of a restored group, between that in the backup and the restore's mark
 _LONGEST_PART = 500  # characters: the origin has to fit in a header
 

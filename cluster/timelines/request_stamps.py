@@ -6,7 +6,8 @@ is safe with any clock. A wrong clock only makes requests look old, which costs 
 
 The id of a request with an idempotency key is a hash, without a stamp. Replicas look it up among their receipts.
 Such a request may have a second id of that kind, its *alias*. An entry then has only requests with aliases, and lists
-the aliases after the ids, in the same order and with another prefix.
+the aliases after the ids, in the same order and with another prefix. An alias may be two ids in one string: then
+those of all its entry's requests are, and the second ones follow the first ones.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from typing import Annotated
 
 from ..gates import Gate
 
-ALIASES = Gate(3)
+ALIASES, TWO_ALIASES = Gate(3), Gate(4)
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
 _ALIAS: Annotated[bytes, ALIASES] = b"\xf7\x04"  # begins an alias in an entry
+_ID_BYTES = 16
 _STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 
@@ -43,9 +45,19 @@ def any_keyed(request_ids: Collection[bytes]) -> bool:
     return bool(request_ids) and max(request_ids) >= KEYED and any(map(is_keyed, request_ids))
 
 
-def listed_alias(alias: bytes) -> bytes:
-    """Return an alias as an entry lists it."""
-    return _ALIAS + alias[len(KEYED) :]
+def ids_in(alias: bytes) -> list[bytes]:
+    """Return the ids of which an alias consists; none for b""."""
+    return [alias[at : at + _ID_BYTES] for at in range(0, len(alias), _ID_BYTES)]
+
+
+def is_alias(alias: bytes) -> bool:
+    """Return whether bytes have the form of an alias."""
+    return len(alias) in (_ID_BYTES, 2 * _ID_BYTES) and all(map(is_keyed, ids_in(alias)))
+
+
+def listed_aliases(aliases: Iterable[bytes]) -> list[bytes]:
+    """Return the aliases of an entry's requests as it lists them."""
+    return [_ALIAS + one[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for one in ids]
 
 
 def keyed_id_of(listed: bytes) -> bytes:
@@ -56,9 +68,10 @@ def keyed_id_of(listed: bytes) -> bytes:
 def applied_id(listed: list[bytes], request_id: bytes, alias: bytes) -> bytes:
     """Return which of the requests that an entry lists was an attempt of the same call as this one."""
     if request_id not in listed:
+        own = request_id, *ids_in(alias)
         for place, one in enumerate(listed):
-            if one and keyed_id_of(one) in (request_id, alias):
-                return one if is_keyed(one) else listed[place - len(listed) // 2]
+            if one and keyed_id_of(one) in own:
+                return one if is_keyed(one) else listed[place % sum(map(is_keyed, listed))]
     return request_id
 
 

@@ -21,7 +21,7 @@ from ...messages import (
 )
 from ...timelines.erasures import MAX_ERASURES, Erasure, span_of, with_erasure
 from ...timelines.fences import NO_ITEM_KEY, is_fence
-from ...timelines.request_stamps import any_keyed, applied_id, is_keyed, listed_alias
+from ...timelines.request_stamps import any_keyed, applied_id, ids_in, is_keyed, listed_aliases
 from ..state.core import Core
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -90,7 +90,7 @@ class EntryValues:
         kinds, keys, values = _merge(taken) if keep is None else self.shortening.shorten(timeline, keep, _merge(taken))
         ids = [waiter.request_id for waiter in taken]
         if taken[0].alias:
-            ids += [listed_alias(waiter.alias) for waiter in taken]
+            ids += listed_aliases(waiter.alias for waiter in taken)
         return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped)
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
@@ -169,7 +169,7 @@ class EntryValues:
         versions = self.core.receipts.find([(timeline.key, request_id) for request_id in keyed])
         for index, request_id in enumerate(keyed):
             if not versions[index] and (alias := timeline.waiting[request_id].alias):
-                (versions[index],) = self.core.receipts.find([(timeline.key, alias)])
+                versions[index] = max(self.core.receipts.find([(timeline.key, one) for one in ids_in(alias)]))
         if any(versions):
             self.core.counters.add("requests_replayed", len(versions) - versions.count(0))
         return dict(zip(keyed, versions, strict=True))
@@ -220,9 +220,10 @@ class EntryValues:
 
 def _may_join(waiter: Waiter, taken: list[Waiter]) -> bool:
     """Return whether a request has an alias as those of an entry do, and is no attempt of the same call as one."""
-    if not (waiter.alias and taken[0].alias) or 2 * len(taken) >= MAX_IDS_PER_ENTRY:
+    ids = [waiter.request_id, *ids_in(waiter.alias)]
+    if len(waiter.alias) != len(taken[0].alias) or len(ids) * (len(taken) + 1) > MAX_IDS_PER_ENTRY:
         return False
-    return all({waiter.request_id, waiter.alias}.isdisjoint((one.request_id, one.alias)) for one in taken)
+    return not any(own == one.request_id or own in one.alias for one in taken for own in ids)
 
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:

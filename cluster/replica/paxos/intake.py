@@ -37,7 +37,7 @@ from ...messages import (
 )
 from ...timelines.erasures import MAX_BATCH_SPANS, is_span_key, span_of
 from ...timelines.fences import NO_GUARD, NO_ITEM_KEY
-from ...timelines.request_stamps import LAST_STAMP, any_keyed, is_keyed, stamp_at
+from ...timelines.request_stamps import LAST_STAMP, any_keyed, is_alias, is_keyed, stamp_at
 from ..state.core import Core
 from ..state.link_index import is_record
 from ..state.native import loops
@@ -375,9 +375,7 @@ class Intake:
         system = is_system(key)
         if waiter.kinds.count(ERASE) > MAX_BATCH_SPANS or (waiter.by_item and waiter.kinds not in _ALONE):
             return INVALID
-        if waiter.alias and not (
-            is_keyed(waiter.request_id) and is_keyed(waiter.alias) and len(waiter.alias) == REQUEST_ID_BYTES
-        ):
+        if waiter.alias and not (is_keyed(waiter.request_id) and is_alias(waiter.alias)):
             return INVALID
         if waiter.popped and not (waiter.kinds == _ALONE[DELETE] and waiter.if_version >= 0):
             return INVALID

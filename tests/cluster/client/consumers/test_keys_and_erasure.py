@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -76,6 +77,12 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
         assert table.append("old", b"no", idempotency_key=key) == first and key.differed
         table.append_many([("old", b"no"), ("new", b"yes")], idempotency_key=key)
         assert (table.count("old"), table.count("new")) == (1, 1)
+        first = table.append("later", b"yes", idempotency_key=key)
+        assert table.append("later", b"no", idempotency_key=earlier) == first and table.count("later") == 1
+        keys = [work.key(work.changes[0], str(part)) for part in range(12)]
+        with ThreadPoolExecutor(len(keys)) as threads:  # so that some share an entry
+            firsts = list(threads.map(lambda one: table.append("many", b"yes", idempotency_key=one), keys))
+        assert [table.append("many", b"no", idempotency_key=OnceKey(str(one))) for one in keys] == firsts
         table.append("popped", b"item")
         (item,) = table.iterate("popped")
         for attempt in (earlier, key):
