@@ -57,12 +57,12 @@ def checked_options(
 class BaseWork(Generic[V]):
     """What `Work` and `AsyncWork` share."""
 
-    def __init__(self, worker: Worker, delivery: Delivery, decode: Decode | None) -> None:
+    def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None) -> None:
         self._worker = worker
-        self._delivery = delivery
+        self._delivery = turn
         self._decode = decode
-        self._failures = delivery.owner.failures
-        self._reached = delivery.start  # the index in the batch up to which it is done
+        self._failures = turn.owner.failures
+        self._reached = turn.start  # the index in the batch up to which it is done
         self._ended_by = ""
 
     @property
@@ -288,8 +288,8 @@ class Work(BaseWork[V]):
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
     """
 
-    def __init__(self, worker: Worker, delivery: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:
-        super().__init__(worker, delivery, decode)
+    def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:
+        super().__init__(worker, turn, decode)
         self._run = run
 
     def done(self, *, through: Change[Any] | None = None, wait: bool = True) -> None:
