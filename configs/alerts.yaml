@@ -133,8 +133,8 @@ groups:
         annotations:
           summary: A node is much slower than its peers, or has a slow disk
           description: >-
-            `timetier status` names the node, and whether its disk, its processors or its network are the cause. Calls
-            go round one such node, but have to wait if a second node of its group is slow or fails.
+            `timetier status` names the node, and whether its disk, its CPUs or its network are the cause. Calls
+            route around one such node, but have to wait if a second node of its group is slow or fails.
 
       - alert: TimeTierSlowDisk
         expr: >-
@@ -146,7 +146,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} takes {{ $value | humanizeDuration }} for an access"
           description: >-
-            `timetier status` names its folder. Calls go round one such node of a group, which then has no redundancy
+            `timetier status` names its folder. Calls route around one such node of a group, which then has no redundancy
             left. If all nodes are named, their disks are too slow for the load.
 
       - alert: TimeTierDiskHangs
@@ -157,7 +157,7 @@ groups:
           summary: "The disk of {{ $labels.node }} hangs"
           description: >-
             `timetier status` names its folder. Look at that disk and its mount with `dmesg`. A restart does not help,
-            and the node goes on by itself when the disk does.
+            and the node continues once the disk responds.
 
       - alert: TimeTierSlow
         expr: >-
@@ -169,7 +169,7 @@ groups:
           summary: "One of 100 {{ $labels.kind }} takes longer than {{ $value | humanizeDuration }}"
           description: >-
             After half a second clients ask another node. Look for a slow disk, for other programs that need the
-            processors, and for memory that is swapped. More cache nodes help reads, more storage groups help writes.
+            CPUs, and for memory that is swapped. More cache nodes help reads, more storage groups help writes.
 
       - alert: TimeTierRepairsFail
         expr: max by (node) (min_over_time({__name__=~"ray_timetier_repairs_failing(_1)?"}[2m])) > 0

@@ -1,5 +1,5 @@
 # TimeTier on Kubernetes with KubeRay 1.5.1 or later: three zones with a Pod each, and the head in a Pod of its own.
-# Reads and writes go on when any one Pod is lost. If the head loses its volumes, too, all Pods restart; no data are
+# Reads and writes continue when any one Pod is lost. If the head loses its volumes, too, all Pods restart; no data are
 # lost. docs/guide/machines.md tells how such a cluster is operated.
 #
 # 1. Build the image with Ray and TimeTier by the Dockerfile, in a checkout of TimeTier, and push it to your registry:
@@ -104,7 +104,7 @@ spec:
                   exec: {command: [sh, -c, "sleep 5; python -m timetier.actors.web.drain /var/lib/timetier"]}
               # Ready while its gateway can serve calls, and the zone's storage replicas vote and have caught up. The
               # disruption budget relies on that, so keep a gateway in each zone. With TLS add `scheme: HTTPS`.
-              # /healthz is no livenessProbe here: Ray restarts a gateway, and the Pod's nodes should go on meanwhile.
+              # /healthz is no livenessProbe here: Ray restarts a gateway, and the Pod's nodes should continue meanwhile.
               readinessProbe:
                 httpGet: {path: /readyz/zone, port: 8271}
                 periodSeconds: 2
@@ -181,7 +181,7 @@ data:
     default_table: {cold_after: 30d, window: 30d}   # <-
 ---
 # Keeps Kubernetes from draining machines of two zones at once, or of a second zone while the first still rejoins. It
-# counts one Pod of each zone, and lets it go only while the other two are ready.
+# counts one Pod of each zone, and lets it continuely while the other two are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -101,7 +101,7 @@ def _identities(owners: dict[Path, list[_Owner]], cluster_id: str, was_voting: b
         incarnation = max(named)[2]
         if incarnation > 1 and not was_voting:
             raise Refused(
-                f"{node.name} has once copied its data from its peers, and nothing tells whether it has finished. If "
+                f"{node.name} has once copied its data from its peers, and nothing shows whether it has finished. If "
                 f"both peers are intact, move {node} away, and it copies them again. If `timetier status` has shown it "
                 "as voting since then, pass --was-voting"
             )

@@ -16,7 +16,7 @@ FOR_SLOW_DISK = (
     "the data to faster disks. A restart does not help."
 )
 FOR_HUNG_DISK = (
-    'Look at that disk and its mount ("dmesg"): a restart does not help, and work goes on by itself when the disk does.'
+    'Look at that disk and its mount ("dmesg"): a restart does not help, and work continues once the disk responds.'
 )
 _FOR_FAILED_DISKS = 'Bring these disks back, or replace them: see "timetier disk".'
 _TO_REPLACE = {

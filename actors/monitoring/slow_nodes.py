@@ -116,7 +116,7 @@ def _slow_responses(node: NodeStatus, peers: Sequence[NodeStatus]) -> Slowness |
     among_peers = [seconds for peer in peers for name, seconds in peer.get("ping_s", {}).items() if name in names]
     if not among_peers or min(to_node) <= FACTOR * max(among_peers) + _SLOW_PING_S:
         return None
-    cause = "it is short of processor time" if node.get("lacks_cpu") else "its network is slow or loses packets"
+    cause = "it is short of CPU time" if node.get("lacks_cpu") else "its network is slow or loses packets"
     times = f"it responds after {_milliseconds(min(to_node))}, its peers after {_milliseconds(max(among_peers))}"
     return Slowness(f"{cause}: {times}", min(to_node), FOR_SLOW_NODE)
 
@@ -125,7 +125,7 @@ def _effect(group: Group, working: int, slow: int) -> str:
     if group.tier == "cold":
         return "Reads go to the other copies" if working > slow else "Reads of old items wait for it"
     if working - slow >= group.majority:
-        return f"Calls go round it, so {group.name} has no redundancy left"
+        return f"Calls route around it, so {group.name} has no redundancy left"
     if slow > 1:
         return f"Calls wait, since {slow} of the {len(group.nodes)} replicas of {group.name} are slow"
     if working < len(group.nodes):

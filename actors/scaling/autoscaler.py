@@ -159,7 +159,7 @@ class Autoscaler:
             logger.warning("no cache node could be added: %s", reason)
         self._alarm = (
             f"the load needs more than {nodes} cache nodes per storage group, but none could be added; each needs "
-            f"{CPUS} free processor in Ray (`ray status`); tried again every few minutes: {reason}"
+            f"{CPUS} free CPU in Ray (`ray status`); tried again every few minutes: {reason}"
         )
 
     def _set(self, count: int, deadline: float, why: str) -> ActorChanges:

@@ -83,7 +83,7 @@ def requests_notes(found: Requests) -> list[str]:
     spans = dict.fromkeys(formatting.duration(max(1, end(times))) for end in (min, max)) if times else {}
     when = f"Requests are those of all tables, counted by each cold node since its start: for {' to '.join(spans)}."
     return [
-        when if times else "No cold node has told its requests.",
+        when if times else "No cold node has reported its requests.",
         "Not counted: those of datasets and other engines that read the objects themselves, of the trial by up and "
         "scale, and of nodes that don't answer.",
         "The default prices for an object store are the list prices of S3 Standard in us-east-1.",

@@ -173,7 +173,7 @@ class _Pruning:
         self.knows_needed = False
         if self.target.size(f"{name}/{MANIFEST}") is None:
             return  # its own cluster has just pruned it
-        self.report.warnings.append(f"no cold file is pruned until you mend or remove the folder {name}: {why}")
+        self.report.warnings.append(f"no cold file is pruned until you repair or remove the folder {name}: {why}")
 
     def _remove(self, file: str, size: int) -> None:
         self.lease.check()

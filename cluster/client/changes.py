@@ -164,7 +164,7 @@ class BaseWatch(ABC, Generic[V]):
             async with asyncio.timeout_at(deadline):
                 await waiting
         except TimeoutError:
-            raise TimeoutError(f"no change within {seconds(self._timeout_s or 0)}; the watch can go on") from None
+            raise TimeoutError(f"no change within {seconds(self._timeout_s or 0)}; the watch can continue") from None
 
     async def __aenter__(self) -> Self:
         await self.begin()

@@ -37,7 +37,7 @@ _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
 class Heartbeat(Struct, frozen=True):
-    """The last sign of life of a `worker`. It counts as dead if `beat` stays the same for half its `takeover_s`."""
+    """The last heartbeat of a `worker`. It counts as dead if `beat` stays the same for half its `takeover_s`."""
 
     gate: ClassVar[Gate] = CONSUMERS
     worker: Name
@@ -50,10 +50,10 @@ class Renewal(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
     `worker`: a random name. `generation`, `claim`: from its last lease, if it has had one. `start`: where the group
     begins if it is new. `cursor`: everything before it is done, or noted. `in_hand`: owners that it is working on.
-    `dead`: the workers that it takes for dead. A worker that `is_busy` gives its shares to those that are not.
+    `dead`: the workers that it considers dead. A worker that `is_busy` gives its partitions to those that are not.
 
-    Only if its last lease `is_extended`: its `load`, its `deliveries` since then, the shares in which work is `waiting`
-    for an idle worker, and whether it `has_recovered` the orphaned ones.
+    Only if its last lease `is_extended`: its `load`, its `deliveries` since then, the partitions in which work is
+    `waiting` for an idle worker, and whether it `has_recovered` the orphaned ones.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -74,14 +74,19 @@ class Renewal(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class Lease(Struct):
-    """The `shares` of a worker, and their `cursor`. Unless it `is_ready`, the group is being created: ask again.
+    """A worker's assignment. A group divides the table's owners into 64 partitions, and assigns each to one worker.
 
-    `generation` changes when the group is reset, `claim` with the shares. `held`: digests of owners that other workers
-    still have in hand. `away`: the worker's own owners that belong to others' shares. `bell`: to wait for a change.
-
-    `is_extended`: all fields of requests may be sent. `silent`: the others that are dead by the store's clock.
-    `is_orphaned`: some of the shares come from a dead worker. `is_balanced`: no share is about to move.
-    `buckets`: of the cluster, by which an owner's share is found.
+    - `is_ready`: false while the group is being created. Then repeat the request.
+    - `shares`: the worker's partitions. `cursor`: where to continue listing their changes.
+    - `generation`, `claim`: send both with the next renewal. A reset of the group changes the first, and a change of
+      the worker's partitions the second.
+    - `held_base64`: digests of owners that other workers are still processing.
+    - `away_base64`: owners that this worker is processing, but whose partitions belong to others.
+    - `bell`: pass it to `awaitBell` to wait for the next rebalance.
+    - `others`: the heartbeats of the other workers. `silent`: those that have timed out by the store's clock.
+    - `is_orphaned`: some of the partitions come from a dead worker. `is_balanced`: no partition is about to move.
+    - `is_extended`: the cluster accepts all fields of `Renewal` and `Progress`.
+    - `buckets`: the cluster's number of buckets, which is needed to compute an owner's partition.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -134,7 +139,7 @@ class Noted(Struct):
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
-    """Where the notes of a `share` continue: at first, without `before`."""
+    """Where to continue listing the pending owners of a partition (`share`). At first, omit `before_base64`."""
 
     gate: ClassVar[Gate] = CONSUMERS
     partition: Partition = field(name="share")
@@ -142,7 +147,7 @@ class NotesPlace(Struct, forbid_unknown_fields=True):
 
 
 class NotesPage(Struct):
-    """Some notes, and where the `rest` continues."""
+    """A page of pending owners (`notes`). To continue, send `rest` as `places`."""
 
     gate: ClassVar[Gate] = CONSUMERS
     notes: list[Noted]

@@ -702,8 +702,8 @@ class AsyncTable(Generic[V]):
         `cursor`: that of the previous page. None begins with a restart, which names all owners (see `ChangesPage`).
         `wait_s`: if nothing has changed, wait up to that many seconds for a change. `consume` keeps the cursor for you.
 
-        Every write and deletion is told at least once, in no order; expiry by `retention` is no change. A read after
-        the call sees the version told, or a later one. A page without `more` completes all that was acknowledged before
+        Every write and deletion is listed at least once, in no order; expiry by `retention` is no change. A read after
+        the call sees that version, or a later one. A page without `more` completes all that was acknowledged before
         the call; but while buckets move, some changes come only with the restart that follows the move.
 
         A cursor lasts for `storage.journal_keep_for` (7 days), unless the changes of all tables exceed

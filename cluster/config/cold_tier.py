@@ -71,7 +71,7 @@ class ColdConfig(Section):
     )
     rejoin: StrictBool = Field(
         default=False,
-        description="whether a cold node whose folder was lost automatically starts anew and copies all data; only if "
+        description="whether a cold node whose folder was lost automatically starts empty and copies all data; only if "
         "data_dir, or each of disk_dirs, is a mount point, since otherwise its disk may just be unmounted",
     )
     read_threads: StrictInt = Field(

@@ -101,7 +101,7 @@ class NetworkConfig(Section):
     compress: StrictBool | None = Field(
         default=None,
         description="true = large messages between machines are compressed; null = only without TLS, since the length "
-        "of a compressed message tells something about its contents",
+        "of a compressed message reveals something about its contents",
     )
     max_connections: StrictInt = gated_key(
         Gate(4),

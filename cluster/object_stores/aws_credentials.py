@@ -39,7 +39,7 @@ _CONTAINER_FAILED = f"{_CONTAINER_URI} has provided none"
 _CONTAINER_UNSAFE = f"{_CONTAINER_URI} must be https, or name this machine or the agent of its containers"
 _PROGRAM_FAILED = "the credential_process of the profile has provided none"
 _SSO_FAILED = "`aws configure export-credentials` has provided none: run `aws sso login`"
-_BOTO3_FAILED = "boto3 has provided none for the profile: `aws sts get-caller-identity` tells why"
+_BOTO3_FAILED = "boto3 has provided none for the profile: `aws sts get-caller-identity` shows why"
 # Settings of a profile that only boto3 understands. They take precedence over its keys.
 _NEEDS_BOTO3 = {
     name: f"the profile has {name}, which needs boto3: `pip install boto3`"

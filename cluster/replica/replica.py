@@ -293,7 +293,7 @@ class Replica(Member):
         if self.core.lives.get(learner) != message.life or self._life_batch > self.core.durable:
             self._hello = True
             raise Unavailable(
-                f"life {message.life} of replica {learner} is not recorded on disk yet", retry_after_s=HELLO_S
+                f"incarnation {message.life} of replica {learner} is not recorded on disk yet", retry_after_s=HELLO_S
             )
         return self.learning.accepted_list(message, self.owned_set)
 

@@ -42,4 +42,4 @@ def cluster_time(view: View) -> Script[ClockReading]:
         if isinstance(reading, ClockReading):
             return reading
         reasons.append(f"{node}: {reading}")
-    raise Unavailable(f"no storage node tells the time ({'; '.join(reasons)})")
+    raise Unavailable(f"no storage node reports the time ({'; '.join(reasons)})")

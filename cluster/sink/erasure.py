@@ -75,7 +75,7 @@ _MAX_GRACE_PERIODS = (
 _LONGEST_POLL_S = 1.0
 _RECENT_STATES = 256
 _NO_ROOM_S = 10.0  # without progress, after which a purge fails if a node lacks space
-_NO_ROOM = "delete more, or add that much; the node then goes on by itself"
+_NO_ROOM = "delete more, or add that much; the node then continues by itself"
 _MOVING = "buckets are moving between storage groups: purge again when `timetier scale status` shows the end"
 
 

@@ -120,7 +120,7 @@ def folders_token(view: View, settings: SinkSettings) -> Script[str]:
         if _is_majority(matches, stamps):
             claim = _Claim(last.tokens, _updated(last.stamps, stamps))
         elif last.tokens and _is_majority(matches + stamps.count(""), stamps):
-            raise Unavailable("whether this cluster is a copy is unknown while a node of storage group 0 is away")
+            raise Unavailable("whether this cluster is a copy is unknown while a node of storage group 0 is down")
         else:
             claim = _Claim([view.random.randbytes(16).hex()], stamps)
         failure = (
@@ -161,7 +161,7 @@ def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: 
     elif other is not None:
         why = "another copy of this cluster has claimed it, or its data folders were put back"
     elif not _is_majority(matches, stamps):
-        raise Unavailable(f"the owner of {url} is unknown while a node of storage group 0 is away")
+        raise Unavailable(f"the owner of {url} is unknown while a node of storage group 0 is down")
     else:
         return
     raise NotOwner(

@@ -17,7 +17,7 @@ STATES = {
     "fenced": "is shut out: its folder is an old copy of a replica that has worked since",
     "away": "waits until a machine of its zone is back",
     "failed": "has a failing disk, or data that look damaged; it tries again every few seconds",
-    "stalled": "has a disk that hangs; it goes on, and catches up, when the disk does",
+    "stalled": "has a disk that hangs; it continues, and catches up, once the disk responds",
     "unreachable": "does not answer",
     "absent": "does not run",
     "stopped": "was stopped",

@@ -149,7 +149,7 @@ class LifeCycle:
             otherwise = "Else start the store anew, or restore its data from a backup"
         return (
             f"its data folder {self._identity.folder} was removed, replaced or unmounted while it ran. If that very "
-            f"folder comes back (not an older copy), it goes on by itself. {otherwise}"
+            f"folder comes back (not an older copy), it continues by itself. {otherwise}"
         )
 
     def rejoin_if_fenced(self) -> None:

@@ -181,7 +181,7 @@ class Rejoin:
         self.progress.begin("fencing")
         while missing := set(self._nodes) - self._step(lambda replica: set(replica.confirmed)):
             names = ", ".join(self._nodes[peer] for peer in sorted(missing))
-            self.progress.reason = f"waiting until {names} reject messages of its earlier lives"
+            self.progress.reason = f"waiting until {names} reject messages of its earlier incarnations"
             yield Sleep(POLL_S)
         self.progress.reason = ""
 
@@ -260,7 +260,7 @@ class Rejoin:
         """Return whether the response is from the peer's fenced life, and not from an old process of the peer."""
         known = self._step(lambda replica: replica.core.lives.get(peer))
         if answer.life != known:
-            self.progress.reason = f"{self._nodes[peer]}: responded as life {answer.life}, expected {known}"
+            self.progress.reason = f"{self._nodes[peer]}: responded as incarnation {answer.life}, expected {known}"
         return answer.life == known
 
     def _received(self) -> int:

@@ -51,7 +51,7 @@ def adopt(yes: bool, cluster: ClusterOptions) -> None:
     if not yes:
         click.confirm(f"adopt {url}?", abort=True, err=True)
     run_async(_run(cluster.namespace, lambda *arguments: claim_prefix(*arguments, adopt=True), url))
-    text = f"this cluster owns {url} now; `timetier sink --check-files` tells whether files are missing there"
+    text = f"this cluster owns {url} now; `timetier sink --check-files` shows whether files are missing there"
     show({"url": url, "adopted": True}, text, as_json=cluster.as_json)
 
 

@@ -85,7 +85,7 @@ rate_option = click.option(
     help="Then remove all but the N newest backups of this cluster.  [default: all; without URI as configured]",
 )
 @click.option(
-    "--take-over", is_flag=True, help="Go on with the backups that another copy of this cluster has written there."
+    "--take-over", is_flag=True, help="Continue the backups that another copy of this cluster has written there."
 )
 @click.option(
     "--from-survivors",
@@ -209,10 +209,10 @@ def restore(
 
     URI is the folder that holds the backups. If the command is interrupted, run it again to resume.
 
-    A whole backup needs an empty cluster, which may have other numbers of groups than the one that was backed up. It
+    A full restore needs an empty cluster, which may have other numbers of groups than the one that was backed up. It
     serves no requests until every replica holds the data of the backup.
 
-    With --table the cluster goes on serving. Timelines that were changed or deleted since the backup are left as they
+    With --table the cluster keeps serving. Timelines that were changed or deleted since the backup are left as they
     are, and the exit status is 1, unless you pass --overwrite or --undelete.
     """
     if abandon + trust_versions + (uri is not None) != 1:
@@ -464,7 +464,7 @@ def _restore_text(report: RestoreReport) -> str:
 
 
 def _groups_text(groups: list[str]) -> str:
-    return f"\nconsumer groups that go on where they were: {', '.join(groups)}" if groups else ""
+    return f"\nconsumer groups that continue where they were: {', '.join(groups)}" if groups else ""
 
 
 def _table_text(report: TableRestoreReport) -> str:

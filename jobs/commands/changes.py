@@ -74,7 +74,7 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
     type=click.FloatRange(min=1.0),
     default=600.0,
     show_default=True,
-    help="How long to wait until a node may go, and then again until it serves.",
+    help="How long to wait until a node may stop, and then again until it serves.",
 )
 @cluster_options
 def restart(
@@ -82,7 +82,7 @@ def restart(
 ) -> None:
     """Restart nodes one at a time, without an outage.
 
-    Restarts the named nodes and gateways, or all. Each reads its certificates anew. A node goes only while the others
+    Restarts the named nodes and gateways, or all. Each reloads its certificates. A node stops only while the others
     of its group serve and keep up, no data move and no sink runs. A gateway finishes its requests, and its port is then
     closed for some seconds. If this is interrupted, run it again.
     """

@@ -43,7 +43,7 @@ async def _show_clocks(cluster: ClusterOptions, confirm: bool) -> None:
     lines = [f"{node}  {_describe(reading)}" for node, reading in readings.items()]
     show({"nodes": fields}, "\n".join(lines), as_json=cluster.as_json)
     if all(isinstance(reading, str) for reading in readings.values()):
-        raise Unavailable("no storage node tells the time: see `timetier status`")
+        raise Unavailable("no storage node reports the time: see `timetier status`")
 
 
 def _describe(reading: ClockReading | str) -> str:

@@ -82,12 +82,12 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
 )
 @cluster_options
 def reset(table: str, group: str, start: Start, cluster: ClusterOptions) -> None:
-    """Let a group begin anew. Its workers go on."""
+    """Reset a group's positions. Its workers keep running."""
     from ...cluster.client.consumers.groups import Group
 
     _run(cluster, lambda view: Group(view, table, group).reset(start))
     begins = "with all that is there" if start == "all" else "with the next change"
-    text = f"group {group} of table {table} begins anew, {begins}"
+    text = f"group {group} of table {table} starts again, {begins}"
     show({"table": table, "group": group, "start": start}, text, as_json=cluster.as_json)
 
 

@@ -45,7 +45,7 @@ def _since(text: str) -> int:
 @click.command()
 @click.argument("nodes", metavar="[NODE]...", nargs=-1)
 @click.option(
-    "--follow", "-f", is_flag=True, help="Go on with new lines until Ctrl-C; with --json, an object for each."
+    "--follow", "-f", is_flag=True, help="Keep printing new lines until Ctrl-C; with --json, an object for each."
 )
 @click.option(
     "--lines",

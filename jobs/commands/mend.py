@@ -34,7 +34,7 @@ def mend(folder: Path, was_voting: bool, config_file: Path | None, as_json: bool
         changed = mend_folder(folder, was_voting=was_voting, config_file=config_file)
     except OSError as error:
         raise Unavailable(f"can't mend {error.filename or folder}: {error.strerror}") from None
-    lines = [f"{'written anew' if path.exists() else 'taken away'}: {one_line(str(path))}" for path in changed]
+    lines = [f"{'rewritten' if path.exists() else 'set aside'}: {one_line(str(path))}" for path in changed]
     has_lost_policies = state_path(folder) in changed and state_path(folder).exists()
     if has_lost_policies:
         lines.append("The store's settings were overwritten: set the policies of its tables again.")

@@ -19,7 +19,7 @@ from .common import ClusterOptions, cluster_options, note, show
     type=click.FloatRange(min=1.0),
     default=600.0,
     show_default=True,
-    help="How long to wait for each step, such as until a node may go, or until it serves.",
+    help="How long to wait for each step, such as until a node may stop, or until it serves.",
 )
 @cluster_options
 def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions) -> None:

@@ -269,7 +269,7 @@ def read_csv(
             try:
                 fields = next(reader)
                 if by_tabs and lines.are_records(layout):
-                    raise csv.Error("a quote joins lines that are whole records")
+                    raise csv.Error("a quote joins lines that are complete records")
             except StopIteration:
                 break
             except csv.Error as error:  # the quotes are wrong, so the end of the record is unknown

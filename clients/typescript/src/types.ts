@@ -10,7 +10,7 @@ export type Time = bigint | Date | string;
 export type Bound = Time | Position;
 /** What a table with the codec `bytes` takes besides a Uint8Array. It is read to its end before it is sent. */
 export type Raw = Blob | ArrayBuffer | ReadableStream<Uint8Array>;
-/** Where a watch goes on: one of `Watch.marks`, the version of a page, or `RESTART`. */
+/** Where a watch resumes: one of `Watch.marks`, the version of a page, or `RESTART`. */
 export type Mark = string | number;
 export type Verb = "read" | "write" | "append" | "delete" | "list";
 

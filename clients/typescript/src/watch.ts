@@ -57,7 +57,7 @@ export class Watch<V> implements AsyncIterableIterator<Change<V>> {
     this.options = { restartLimit, onStatus, signal };
   }
 
-  /** For each owner, in their order: the mark after its last change with `isLast`. Pass them as `after` to go on. */
+  /** For each owner, in their order: the mark after its last change with `isLast`. Pass them as `after` to resume. */
   get marks(): string[] {
     return this.owners.map((owner) => String(this.marksByOwner.get(wire.hexOf(owner))));
   }

@@ -79,7 +79,7 @@ class ChangesPage(NamedTuple):
 
     `more`: False if the page brings you up to date; a page may be empty although there is more. `restart`: it is not
     known what has changed, so this page and the next ones, until `more` is False, name every owner that was ever
-    written. Versions may be lower than those told before, if the cluster was restored from a backup.
+    written. Versions may be lower than those listed before, if the cluster was restored from a backup.
     """
 
     changed: list[ChangedOwner]

@@ -173,7 +173,7 @@ class AsyncWork(BaseWork[V]):
     async def done(self, *, through: Change[Any] | None = None, wait: bool = True) -> None:
         """Record that these changes are done. Once it has returned, the group never goes back before them.
 
-        `through`: only those up to and including this one. Unless that is the last, the work goes on: call it again,
+        `through`: only those up to and including this one. Unless that is the last, the work continues: call it again,
         or end the work. `wait`: with False it returns at once, and shares a write with other work within about half a
         second; if the process dies before that, the work comes again.
 
@@ -284,7 +284,7 @@ class AsyncConsumer(Generic[V]):
 class Work(BaseWork[V]):
     """The next changes of one owner, from a `Consumer`. That owner's further changes wait until it has ended.
 
-    `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which is raised on, and else
+    `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which propagates, and else
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
     """
 

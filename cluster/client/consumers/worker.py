@@ -160,7 +160,7 @@ class Worker:
         state, within = self._state, f"within {seconds(self.options.timeout_s or 0)}"
         outage = next(iter(self._outages.values()), "")
         if not self.options.drain:
-            return TimeoutError(f"no work {within}{outage and f', and the store fails ({outage})'}; it can go on")
+            return TimeoutError(f"no work {within}{outage and f', and the store fails ({outage})'}; it can continue")
         if outage or not (state.has_asked() or state.behind.owners):
             return Unavailable(f"{self} could not ask for work {within}: {outage or 'the store has not answered'}")
         return TimeoutError(f"{self} is not drained {within}: work pauses or is held, see `timetier consumers`")

@@ -28,7 +28,7 @@ T = TypeVar("T")
 class AsyncLargeValues(Generic[V]):
     """A view of a `table`, for programs that were written when only this view took values over 1 MiB.
 
-    Its calls are those of the table, at the same cost. It also reads whole the values that earlier releases stored as
+    Its calls are those of the table, at the same cost. It also reassembles the values that earlier releases stored as
     several items, which the table itself shows until the sink has converted them. New programs need only the table.
     """
 

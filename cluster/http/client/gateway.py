@@ -234,7 +234,7 @@ class GatewayClient:
             self._close(connection)
             if isinstance(error, OSError):
                 if result is RawItem and received.tell() and not self.closing:
-                    raise IncompleteItem(self._failure_message("has not sent the whole value", error)) from None
+                    raise IncompleteItem(self._failure_message("has not sent the complete value", error)) from None
                 raise _ResponseLost(self._failure_message("has not responded", error), retry_after_s=0.0) from None
             raise
         self._idle.append(connection)

@@ -63,19 +63,19 @@ async def renew_lease(request: Request) -> Lease:
 
 
 async def await_bell(request: Request) -> consumers.Bell:
-    """Wait until the workers of a group or their shares have changed."""
+    """Wait until the workers of a group or their partitions have changed."""
     waiting = partial(_calls(request).await_rebalance, request.query.bell, request.query.wait_s)
     return consumers.Bell(await request.call.park(waiting))
 
 
 async def list_share_changes(request: Request) -> types.ChangesPage:
-    """List the owners of some shares whose timelines have changed."""
+    """List the owners of some partitions whose timelines have changed."""
     _calls(request)
     return await _changes(request, set_of(request.body.shares), request.body.cursor, request.body.wait_s)
 
 
 async def list_notes(request: Request) -> NotesPage:
-    """List the owners of some shares that are behind, although the cursor of their lease may have passed them."""
+    """List the owners of some partitions that are behind, although the cursor of their lease may have passed them."""
     calls = _calls(request)
     async with scan_slot(request.call, _PAGE_BYTES):
         return await calls.pending(request.body.generation, request.body.places)
@@ -93,7 +93,7 @@ async def read_work(request: Request) -> consumers.Portions:
 
 
 async def get_later_spans(request: Request) -> consumers.Spans:
-    """Tell between which times a timeline has the items that were written after a position."""
+    """Return the time spans in which a timeline has the items that were written after a position."""
     calls, body = _calls(request), request.body
     async with scan_slot(request.call, _PAGE_BYTES):
         spans = await calls.later_spans(body.owner, body.position, body.version)

@@ -26,13 +26,13 @@ class BellQuery(Strict):
 
 
 class Bell(Struct):
-    """If `bell` is another one than you have sent, renew your lease."""
+    """The group's rebalance notification. If `bell` differs from the one that you sent, renew your lease."""
 
     bell: int
 
 
 class ShareChangesBody(Strict):
-    """The `shares` and the `cursor` of a lease, or the cursor of the previous page."""
+    """The partitions (`shares`) and the `cursor` of a lease, or the cursor of the previous page."""
 
     shares: Annotated[list[calls.Partition], _Partitions]
     cursor: str | None = None
@@ -40,7 +40,7 @@ class ShareChangesBody(Strict):
 
 
 class NotesBody(Strict):
-    """The `generation` of a lease, and a place for each of its shares."""
+    """The `generation` of a lease, and a place for each of its partitions."""
 
     generation: calls.Name
     places: Annotated[list[calls.NotesPlace], _Partitions]

@@ -39,7 +39,7 @@ class Member:
         if learner:
             self.state, self.reason = LEARNING, "copying lost data from its peers"
         elif self.core.peers:
-            self.state, self.reason = JOINING, "waiting for a peer to confirm this life"
+            self.state, self.reason = JOINING, "waiting for a peer to confirm this incarnation and boot"
         else:
             self.state, self.reason = VOTING, ""
         self._hello_at = 0.0
@@ -79,7 +79,7 @@ class Member:
             self._close_step(now)
             self.core.messages.clear()  # votes too
             self.reason = (
-                f"replica {sender} knows a life of this replica that is missing in its data folder (incarnation "
+                f"replica {sender} knows a boot of this replica that is missing in its data folder (incarnation "
                 f"{batch.incarnation_seen}, boot {batch.boot_seen}; this one is {mine[1]}, {mine[2]}): the folder is "
                 "an old copy"
             )

@@ -25,7 +25,7 @@ def test_a_slow_disk_is_named() -> None:
         (
             "slow storage-0-1",
             "the disk of /data has been slow for 9 seconds: flushes take 300 ms, against 2.0 ms on its peers. "
-            "Calls go round it, so storage group 0 has no redundancy left",
+            "Calls route around it, so storage group 0 has no redundancy left",
         )
     ]
     assert count_by_kind(alarms)["slow"] == 1
@@ -92,7 +92,7 @@ def test_no_disk_is_named_if_it_is_a_little_slow_has_only_just_become_so_or_proc
     assert alarms_of(ROUTER, with_flushes(0.001, 0.3, 0.002, for_s=1.0)) == []
 
 
-@pytest.mark.parametrize(("lacks_cpu", "cause"), [(True, "short of processor time"), (False, "its network is slow")])
+@pytest.mark.parametrize(("lacks_cpu", "cause"), [(True, "short of CPU time"), (False, "its network is slow")])
 def test_a_node_that_responds_late_to_both_peers_is_named(lacks_cpu: bool, cause: str) -> None:
     def ping_s(name: str) -> dict[str, float]:
         return {peer: 0.2 if NAMES[2] in (name, peer) else 0.001 for peer in NAMES if peer != name}

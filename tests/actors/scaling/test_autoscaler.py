@@ -93,7 +93,7 @@ def test_without_room_in_ray_the_number_stays_and_an_alarm_says_so(cluster: Conf
         follow(QUICK, 5.0)
         with ReadLoad(NAMESPACE) as load:
             until(lambda: state().get("alarm"), "there is an alarm")
-            assert "1 free processor in Ray" in state()["alarm"]
+            assert "1 free CPU in Ray" in state()["alarm"]
             assert "autoscaler" in alarming()
         assert load.failed == []
         until(lambda: not state()["alarm"], "the alarm ends with the load")

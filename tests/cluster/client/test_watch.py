@@ -487,7 +487,7 @@ def test_a_synchronous_watch_goes_on_after_its_time_out() -> None:
     with open_store() as store:
         table = store.table("moments")
         with table.watch("alice", timeout_s=0.001) as changes:
-            with pytest.raises(TimeoutError, match="the watch can go on"):
+            with pytest.raises(TimeoutError, match="the watch can continue"):
                 next(changes)
             found: list[int] = []
             for number in range(30):

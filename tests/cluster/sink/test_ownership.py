@@ -109,7 +109,7 @@ def test_the_owner_stays_one_while_its_machines_are_away_or_replaced(tmp_path: P
             await cluster.ready()
             await replace_folder(cluster, 1)  # and not followed
             await cluster.stop_nodes("storage-0-2")
-            with pytest.raises(Unavailable, match="while a node of storage group 0 is away"):
+            with pytest.raises(Unavailable, match="while a node of storage group 0 is down"):
                 await cluster.claim()
             await cluster.start_storage(0, 2)
             await cluster.ready()

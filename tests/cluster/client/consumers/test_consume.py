@@ -137,7 +137,7 @@ def test_all_kinds_of_changes_come_once_in_order_and_a_group_goes_on_where_it_wa
     table.delete_timeline("a")
     with consume(table) as consumer:
         assert [(one.kind, one.version) for one in drain(consumer, 1)] == [("clear", 5)]
-    with consume(table, timeout_s=0.1) as consumer, pytest.raises(TimeoutError, match="it can go on"):
+    with consume(table, timeout_s=0.1) as consumer, pytest.raises(TimeoutError, match="it can continue"):
         next(consumer)
     assert list(consumer) == []
 

@@ -106,7 +106,7 @@ def test_a_watch_waits_for_a_gateway_but_does_not_begin_without_one(gateway: Ser
     with store:
         gateway.tiers.table().put(owner, NOW, b"meanwhile")
         for _ in range(3):
-            with pytest.raises(TimeoutError, match="the watch can go on"):
+            with pytest.raises(TimeoutError, match="the watch can continue"):
                 next(changes)
         with pytest.raises(Unavailable):
             table.watch(owner)

@@ -236,7 +236,7 @@ def test_a_learner_takes_no_answer_of_another_life_than_the_one_that_was_fenced(
         "verifying": Digests([], b"", b"", b"", -1, b"", old),
     }
     said = answer_by_hand(interpreter, asker, at, empty[phase])
-    assert f"r2 is {phase}: r{peer}: responded as life {old}" in said
+    assert f"r2 is {phase}: r{peer}: responded as incarnation {old}" in said
     said = play(interpreter, "rejoin r2")
     assert f"r2 asks r{peer}: " in said
     assert interpreter.questions(f"r{peer}")[0][2] == question, "and so it goes on where it was"
