@@ -10,7 +10,7 @@ Each folder imports only those below it:
     nodes/       the actors of storage, cache and cold nodes
     client/      connect an application to a cluster (independent of nodes/)
     router/      the Router, which holds the topology and schedules the sink and backups
-    runtime/     Ray itself: start and join it, processes, metrics, TLS
+    runtime/     Ray itself: start and join it, processes, metrics
 
 `temporary.py` runs a cluster for the length of a `with` block. `ray_head.py` is a replacement for `ray start`.
 """

@@ -8,5 +8,6 @@ work together. The folders, in layers from the bottom up; the first two lines ar
 - `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;
 - `replica/` (the protocol) in `storage/` (its node), `cache/`, `cold/`: the three tiers;
 - `client/`, `datasets/`, `http/`: what applications call;
-- `sink/`, `scaling/`, `backup/`, `admin/`, `dashboard/`: work on a whole cluster.
+- `sink/`, `scaling/`, `backup/`, `admin/`, `dashboard/`: work on a whole cluster;
+- `router/`, `connection/`, `service_options.py`: what `actors/` and `local_store/` both make a running store of.
 """

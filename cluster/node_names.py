@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+ROUTER = "router"
 TIERS = ("storage", "cache", "cold")
 
 

@@ -13,13 +13,11 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from ..actors.router.copy_files import clusters_of_copies
-from ..actors.router.state.file import MAP_FILE, read_state, state_path
-from ..actors.router.state.router_state import RouterState
-from ..actors.router.stub import TOPOLOGY_FILE, decode_topology_file
-from ..actors.runtime import local_stores
+from ..actors.router.stub import TOPOLOGY_FILE
 from ..actors.runtime.local_ray import find_local_ray
 from ..cluster.cold.disk_markers import Damaged, read_marker
 from ..cluster.cold.file_system import SystemFiles
+from ..cluster.connection import local_stores
 from ..cluster.errors import Unavailable
 from ..cluster.identity.folder_identity import (
     IDENTITY_FILE,
@@ -30,6 +28,9 @@ from ..cluster.identity.folder_identity import (
     rebuilt_identity,
 )
 from ..cluster.placement.static_map.map import StaticMap
+from ..cluster.placement.topology_codec import decode_topology_file
+from ..cluster.router.state.file import MAP_FILE, read_state, state_path
+from ..cluster.router.state.router_state import RouterState
 from ..cluster.storage.data_folder import owners_of_engines
 from ..cluster.support.durable_file import rename_durably, write_durably
 from ..cluster.support.own_folder import OwnFolder

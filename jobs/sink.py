@@ -1,7 +1,7 @@
 """Run the sink once: the program of a Ray job (or of a task, where Ray has no job server).
 
-The run itself is in `actors/client/sink_run.py`; this connects, and prints. The exit status is 0 only if there were
-no errors. Errors are in the report's `errors`; the next run does the remaining work.
+The run itself is in `cluster/connection/sink_run.py`; this connects, and prints. The exit status is 0 only if there
+were no errors. Errors are in the report's `errors`; the next run does the remaining work.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from pathlib import Path
 import click
 
 from ..actors.client.connection import ClusterStore, connect_async
-from ..actors.client.sink_run import sink_once
 from ..actors.runtime.ray_internals import own_submission_id
 from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.config.fields import parse_duration
+from ..cluster.connection.sink_run import sink_once
 from ..cluster.errors import ConfigError, TimeTierError, Unavailable
 from ..cluster.logs.writer import start_log, stop_log
 from ..cluster.sink.script import SinkReport

@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ..actors.runtime.local_stores import NAMESPACE
 from ..cluster.config.model import Config
 from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_document
+from ..cluster.connection.local_stores import NAMESPACE
 from ..cluster.errors import ConfigError, InvalidRequest
 
 ConfigLike = Mapping[str, Any] | str | os.PathLike[str]

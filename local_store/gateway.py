@@ -6,8 +6,8 @@ import contextlib
 import errno
 from contextlib import AsyncExitStack
 
-from ..actors.client.cluster_store import ClusterStore
 from ..cluster.client.types import GatewayAccess
+from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import ConfigError
 from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights, Verb
 from ..cluster.http.gateway.server import Gateway

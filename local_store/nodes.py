@@ -8,9 +8,6 @@ import os
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from ..actors.nodes.service_options import cache_options, cold_options
-from ..actors.router.state.router_state import RouterState
-from ..actors.runtime.names import SERVING, SERVING_STATES
 from ..cluster.cache.service import CacheService
 from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.cold.service import ColdService
@@ -20,7 +17,10 @@ from ..cluster.messages import Message, Status, StatusRequest
 from ..cluster.node_names import tier_of
 from ..cluster.placement.address import Address
 from ..cluster.placement.topology import Topology
+from ..cluster.router.state.router_state import RouterState
 from ..cluster.service import Service
+from ..cluster.service_options import cache_options, cold_options
+from ..cluster.status.actors import SERVING, SERVING_STATES
 from ..cluster.storage.service import StorageService
 from ..cluster.support.counters import Counters
 from .clock import Clock

@@ -8,16 +8,17 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ..actors.client.cluster_store import ClusterStore
-from ..actors.router.long_polls import LongPolls
-from ..actors.router.sink_jobs import SinkOptions
-from ..actors.router.sink_runs import SinkRuns
-from ..actors.router.state.router_state import RouterState
-from ..actors.runtime.ray_errors import root_cause
+from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.placement.topology import Topology
+from ..cluster.router.base import BaseRouter
+from ..cluster.router.long_polls import LongPolls
+from ..cluster.router.sink_options import SinkOptions
+from ..cluster.router.sink_runs import SinkRuns
+from ..cluster.router.state.router_state import RouterState
 from ..cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ..cluster.status.sink_runs import SinkRun, StartedRun
 from ..cluster.support.counters import Counters
+from ..cluster.support.error_reasons import root_cause
 from ..cluster.version import release_facts
 from .clock import Clock
 
@@ -26,7 +27,7 @@ _POLL_S = 0.02  # of a run of the sink
 logger = logging.getLogger(__name__)
 
 
-class LocalRouter:
+class LocalRouter(BaseRouter):
     """`on_change`: gets each new topology before any client does. `connect`: opens a client for a run of the sink.
 
     The methods that `methods` lists are those of `actors.router.actor.Router`.
@@ -74,37 +75,17 @@ class LocalRouter:
         unscheduled = {} if self._has_schedule else {"schedule": "", "alarm": ""}
         return {"runs": self._state.sink.runs, "sink": {**self._sinks.status(), **unscheduled}}
 
-    async def config(self) -> str:
-        return self._state.config.to_json()
-
     async def topology(self, known_epoch: int, timeout_s: float) -> bytes | None:
         return await self._polls.poll(known_epoch, timeout_s, can_wait=False)
 
-    async def set_restoring(self, restore: str, phase: str) -> int:
-        self._state.set_restoring(restore, phase)
-        return await self._publish()
+    async def _opened_state(self) -> RouterState:
+        return self._state
 
-    async def _publish(self) -> int:
+    async def _commit_for_epoch(self, change: Callable[[RouterState], object]) -> int:
+        change(self._state)
         self._on_change(self._state.topology())
         await self._polls.notify()
         return self._state.epoch
-
-    # ------------------------------------------------------------ tables
-
-    async def set_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> int:
-        self._state.tables.set_table(name, changes, is_empty=is_empty)
-        return await self._publish()
-
-    async def unset_table(self, name: str, keep_unit: bool) -> int:
-        self._state.tables.unset_table(name, keep_unit=keep_unit)
-        return await self._publish()
-
-    async def plan_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> list[Any]:
-        policies = self._state.tables.plan_table(name, changes, is_empty=is_empty)
-        return [None if policy is None else policy.model_dump() for policy in policies]
-
-    async def set_tables(self) -> dict[str, dict[str, Any]]:
-        return {name: dict(one.policy) for name, one in self._state.tables.overrides.items()}
 
     # ------------------------------------------------------------ the sink
 
@@ -114,15 +95,12 @@ class LocalRouter:
     async def report_run(self, report: SinkRun) -> None:
         self._sinks.report(report)
 
-    async def runs(self) -> list[SinkRun]:
-        return self._state.sink.runs
-
     def _start_run(self, _namespace: str, options: SinkOptions, run: str) -> _Run:
         """Called in another thread."""
         return _Run(asyncio.run_coroutine_threadsafe(self._sink(options, run), self._loop))
 
     async def _sink(self, options: SinkOptions, run: str) -> list[str]:
-        from ..actors.client.sink_run import sink_once  # most local stores never sink, and should start sooner
+        from ..cluster.connection.sink_run import sink_once  # most local stores never sink, and should start sooner
 
         task = asyncio.current_task()
         assert task is not None

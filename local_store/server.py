@@ -14,15 +14,15 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ..actors.client.local_connection import LocalClient
-from ..actors.router.socket_calls import SocketServer
-from ..actors.router.state.router_state import RouterState
-from ..actors.runtime import local_stores
-from ..actors.runtime.sockets import socket_path
 from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.types import GatewayAccess
+from ..cluster.connection import local_stores
+from ..cluster.connection.local_connection import LocalClient
+from ..cluster.connection.socket_calls import SocketServer
 from ..cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ..cluster.identity.folder_identity import Refused
+from ..cluster.identity.sockets import socket_path
+from ..cluster.router.state.router_state import RouterState
 from ..cluster.support.own_folder import FolderLock, OwnFolder
 from ..cluster.version import CLUSTER_VERSION
 from .clock import Clock

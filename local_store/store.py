@@ -6,16 +6,16 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
-from ..actors.client.local_connection import LocalClient
-from ..actors.client.sink_following import follow_run
-from ..actors.router.sink_jobs import SinkOptions
 from ..cluster.client.catalog.table_listing import written_tables
 from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.store_interface import TableStore
 from ..cluster.client.sync_store import Store, documented_by
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.fields import parse_duration
+from ..cluster.connection.local_connection import LocalClient
+from ..cluster.connection.sink_following import follow_run
 from ..cluster.errors import InvalidRequest, Unavailable
+from ..cluster.router.sink_options import SinkOptions
 from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import SUCCEEDED
 

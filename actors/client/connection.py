@@ -18,19 +18,19 @@ from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client import pickling
 from ...cluster.client.sync_store import Store
 from ...cluster.config.model import Config
+from ...cluster.config.tls import client_tls
+from ...cluster.connection.cluster_store import ClusterStore as ClusterStore
+from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
 from ..router.stub import RouterStub, check_version
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
-from ..runtime.local_stores import local_store_for
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
 from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
-from ..runtime.tls import client_tls
+from ..runtime.store_choice import local_store_for
 from .cluster_search import find_cluster
-from .cluster_store import ClusterStore as ClusterStore
-from .local_connection import LocalClient
 from .ray_carrier import RayCarrier, load_node_classes
 
 if TYPE_CHECKING:

@@ -9,12 +9,13 @@ from pathlib import Path
 from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client.store import AsyncStore
 from ...cluster.config.model import Config
+from ...cluster.config.tls import client_tls
 from ...cluster.errors import Unavailable
 from ...cluster.identity.folder_identity import is_in_use
 from ...cluster.placement.topology import Topology
+from ...cluster.placement.topology_codec import decode_topology_file
 from ...cluster.scripting.view import settings_of
-from ..router.stub import TOPOLOGY_FILE, decode_topology_file
-from ..runtime.tls import client_tls
+from ..router.stub import TOPOLOGY_FILE
 
 
 def saved_topology(data_dir: Path, namespace: str) -> Topology | None:

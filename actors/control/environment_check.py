@@ -13,8 +13,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.errors import ConfigError, Unavailable
+from ...cluster.support.error_reasons import root_cause
 from ..runtime.environments import Environment
-from ..runtime.ray_errors import root_cause
 
 # It runs in another release. Importing the nodes shows that their dependencies are installed.
 _PROGRAM = """

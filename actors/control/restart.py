@@ -20,6 +20,7 @@ from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.node_names import tier_of
 from ...cluster.placement.topology import Topology
+from ...cluster.router.state.changes import successor
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
@@ -28,7 +29,6 @@ from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_a
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
 from ..monitoring.availability import absent_status
 from ..monitoring.status import actor_statuses, gateway_statuses, node_statuses
-from ..router.state.changes import successor
 from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler

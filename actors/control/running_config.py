@@ -10,9 +10,9 @@ from ...cluster.cold_placement import name_of
 from ...cluster.config.changes import changed_keys, check_while_running, fingerprint, name_keys
 from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.router.state.changes import successor
 from ..lifecycle.actor_calls import call_actor, cluster_python, current_topology, running_router
 from ..monitoring.status import actor_statuses, gateway_statuses
-from ..router.state.changes import successor
 from ..runtime.store_trial import try_object_store
 from .gateways import gateway_count, older_gateways
 

@@ -15,7 +15,7 @@ from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.node_names import NodeName, node_name
 from ...cluster.placement.topology import Topology
-from ..router.state.nodes import nodes_with_data
+from ...cluster.router.state.nodes import nodes_with_data
 from ..runtime.folder_search import FolderSearch
 from ..runtime.ray_nodes import ON_THE_HEAD, preferring
 from .actor_calls import current_topology, running_router

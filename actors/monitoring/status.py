@@ -23,6 +23,7 @@ from ...cluster.placement.cold_rebalancing import describe_cold
 from ...cluster.placement.rebalancing import describe, moving_buckets
 from ...cluster.placement.routing import Routing
 from ...cluster.placement.topology import Topology
+from ...cluster.placement.topology_codec import decode_topology
 from ...cluster.status.actors import ActorStatus, NamedProcess, ProcessFacts
 from ...cluster.status.cluster import ClusterStatus, GroupStore
 from ...cluster.status.gateways import GatewayStatus
@@ -30,9 +31,9 @@ from ...cluster.status.nodes import NodeStatus, is_node_status
 from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
 from ...cluster.status.storage import STALLED
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.version import check_version, needs_outage
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
-from ..router.stub import decode_topology
 from ..runtime.names import (
     AUTOSCALER,
     AWAY,
@@ -44,7 +45,6 @@ from ..runtime.names import (
     is_gateway,
     place_of_gateway,
 )
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of

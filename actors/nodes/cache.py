@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ...cluster.cache.service import CacheService
 from ...cluster.service import Service
+from ...cluster.service_options import cache_options
 from .node_actor import NodeActor
-from .service_options import cache_options
 
 
 class CacheNode(NodeActor):

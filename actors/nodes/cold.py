@@ -24,10 +24,10 @@ from ...cluster.logs.writer import flush_log
 from ...cluster.object_stores.cloud import open_store
 from ...cluster.placement.topology import Topology
 from ...cluster.service import Service
+from ...cluster.service_options import cold_options
 from ...cluster.support.own_folder import OwnFolder
 from ..router.stub import TOPOLOGY_FILE, jittered_backoff
 from .node_actor import NodeActor, NodeSpec
-from .service_options import cold_options
 
 logger = logging.getLogger(__name__)
 

@@ -37,8 +37,10 @@ from ...cluster.config.budget import budget_mb, queued_mb, sends_mb
 from ...cluster.config.changes import fingerprint
 from ...cluster.config.model import Config
 from ...cluster.config.placement import selector
+from ...cluster.config.tls import Certificates, certificate_ends_at
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import FolderGone, FolderLocked, Identity, Refused, has_identity, open_identity
+from ...cluster.identity.sockets import remove_socket_folder, socket_path
 from ...cluster.logs.busiest import CALLS, Counts, Sampler
 from ...cluster.logs.node_events import StateLog, peers_of, watch_peer
 from ...cluster.logs.slow_calls import SlowCalls
@@ -57,12 +59,14 @@ from ...cluster.messages import (
 )
 from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
+from ...cluster.placement.topology_codec import decode_topology, decode_topology_file, encode_topology_file
 from ...cluster.service import Service, answer_ping
 from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.storage import STALLED
 from ...cluster.support.counters import Counters
 from ...cluster.support.disk_probes import DiskProbes, why_hung
 from ...cluster.support.durable_file import write_durably
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
 from ...cluster.support.huge_pages import keep_in_huge_pages
@@ -72,14 +76,7 @@ from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import release_facts, why_too_old
-from ..router.stub import (
-    TOPOLOGY_FILE,
-    RouterStub,
-    decode_topology,
-    decode_topology_file,
-    encode_topology_file,
-    jittered_backoff,
-)
+from ..router.stub import TOPOLOGY_FILE, RouterStub, jittered_backoff
 from ..runtime.actor_classes import plain_class
 from ..runtime.actor_log import start_actor_log
 from ..runtime.blocking_calls import in_thread
@@ -87,10 +84,7 @@ from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, expor
 from ..runtime.names import AWAY, FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import own_host, own_machine, ray_session, was_restarted
-from ..runtime.sockets import remove_socket_folder, socket_path
-from ..runtime.tls import Certificates, certificate_ends_at
 from .home_watch import PAUSE_S, HomeWatch, move
 
 T = TypeVar("T")

@@ -28,6 +28,8 @@ from ...cluster.config.placement import NodePlace
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.logs.writer import flush_log
 from ...cluster.placement.rebalancing import Rebalancing
+from ...cluster.router.base import BaseRouter
+from ...cluster.router.state.router_state import RouterState
 from ...cluster.status.backups import BackupUpdate
 from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.sink_runs import RunState, SinkRun, StartedRun
@@ -41,7 +43,7 @@ from ..runtime.processes import become_session_leader
 from .removals import Removals
 from .sink_jobs import SinkOptions
 from .startup import Startup
-from .state.router_state import RouterState
+from .state import NamesInUse  # noqa: F401  (gives it the name by which it is pickled)
 
 if TYPE_CHECKING:
     from .copies import Copies
@@ -52,7 +54,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class Router:
+class Router(BaseRouter):
     """The actor `router` in the cluster's namespace. It is detached, and Ray always restarts it.
 
     `config`, `machines`: see `RouterState.open`. `storage_access`: None if the Router never calls storage nodes.
@@ -161,11 +163,6 @@ class Router:
 
     # ------------------------------------------------------------ settings and upgrades
 
-    async def config(self) -> str:
-        """Return the cluster's configuration, as JSON."""
-        service = await self._startup.opened()
-        return service.state.config.to_json()
-
     async def replace_config(
         self, config: str, machines: Sequence[NodePlace], is_proven: bool, is_undo: bool = False
     ) -> None:
@@ -207,29 +204,6 @@ class Router:
     async def raise_cluster_version(self, to: int) -> int:
         """See `Settings.raise_cluster_version`. Return the first epoch that includes the change."""
         return await self._commit_for_epoch(lambda state: state.settings.raise_cluster_version(to))
-
-    # ------------------------------------------------------------ tables
-
-    async def set_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> int:
-        """Change a table's policy; see `TableOverrides.set_table`. Return the first epoch that includes it."""
-        return await self._commit_for_epoch(lambda state: state.tables.set_table(name, changes, is_empty=is_empty))
-
-    async def unset_table(self, name: str, keep_unit: bool) -> int:
-        """Remove the policy override of a dropped table. Return the first epoch that includes the change."""
-        return await self._commit_for_epoch(lambda state: state.tables.unset_table(name, keep_unit=keep_unit))
-
-    async def plan_table(
-        self, name: str, changes: dict[str, Any] | None, is_empty: bool
-    ) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
-        """Return the policy of a table before and after `set_table`, as in the configuration."""
-        service = await self._startup.opened()
-        before, after = service.state.tables.plan_table(name, changes, is_empty=is_empty)
-        return None if before is None else before.model_dump(), None if after is None else after.model_dump()
-
-    async def set_tables(self) -> dict[str, dict[str, Any]]:
-        """Return the policies that were set and replace the configured ones, by table, as in the configuration."""
-        service = await self._startup.opened()
-        return {name: dict(one.policy) for name, one in service.state.tables.overrides.items()}
 
     # ------------------------------------------------------------ scaling
 
@@ -326,11 +300,6 @@ class Router:
         service = await self._startup.opened()
         return await service.sinks.state(run_id)
 
-    async def runs(self) -> list[SinkRun]:
-        """Return the last 20 sink runs, oldest first."""
-        service = await self._startup.opened()
-        return service.state.sink.runs
-
     async def hold_sink(self, hold_s: float) -> str:
         """See `SinkRuns.hold`."""
         service = await self._startup.opened()
@@ -346,11 +315,11 @@ class Router:
         service = await self._startup.confirmed()
         return service.backups.report(report)
 
-    async def set_restoring(self, restore: str, phase: str) -> int:
-        """Close the cluster for a restore, or reopen it; see `RouterState.set_restoring`. Return the epoch."""
-        return await self._commit_for_epoch(lambda state: state.set_restoring(restore, phase))
-
     # ------------------------------------------------------------ committing
+
+    async def _opened_state(self) -> RouterState:
+        service = await self._startup.opened()
+        return service.state
 
     async def _commit(self, change: Callable[[RouterState], T]) -> T:
         """Make a change, and return its result; see `RouterService.commit`."""
@@ -358,7 +327,6 @@ class Router:
         return await service.commit(change)
 
     async def _commit_for_epoch(self, change: Callable[[RouterState], object]) -> int:
-        """Like `_commit`, but return the epoch after the change."""
         service = await self._startup.opened()
         await service.commit(change)
         return service.state.epoch

@@ -19,14 +19,14 @@ import msgspec
 
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.config.schedule import LATE_S, Schedule
+from ...cluster.router.scheduler import JOB, POLL_S, JobHandle, JobScheduler, RunOutcome, RunPoll
+from ...cluster.router.state.router_state import RouterState
 from ...cluster.status.backups import EMPTY, BackupStatus, BackupUpdate
 from ...cluster.status.job_states import ENDED, FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ...cluster.support import formatting
 from ...cluster.support.counters import Counters
 from ...cluster.support.durable_file import write_durably
-from .scheduler import POLL_S, JobScheduler, RunOutcome, RunPoll
-from .sink_jobs import JOB, JobHandle, find_job, start_program
-from .state.router_state import RouterState
+from .sink_jobs import find_job, start_program
 
 SILENT_S = 300.0  # a backup counts as ended after this long without a report, if Ray can't give its state
 RETRIES_S = (300.0, 1_800.0, 7_200.0)  # pauses after consecutive failures; after the last, only the schedule applies

@@ -25,6 +25,9 @@ from ...cluster.config.placement import NodePlace, selector
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
 from ...cluster.node_names import node_name
+from ...cluster.router.state.file import Damaged, cluster_of
+from ...cluster.router.state.nodes import nodes_with_data
+from ...cluster.router.state.router_state import RouterState
 from ...cluster.status.router import CopiesStatus
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.task_runner import TaskRunner
@@ -33,9 +36,6 @@ from ..runtime.store_trial import try_object_store
 from .copy_files import Found, is_marked
 from .machines import Machines
 from .register import Answers, Copy, Kept, NoMajority, Read, Step, Write, is_quorum, newest, run_round
-from .state.file import Damaged, cluster_of
-from .state.nodes import nodes_with_data
-from .state.router_state import RouterState
 
 T = TypeVar("T")
 

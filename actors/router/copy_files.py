@@ -19,12 +19,13 @@ import msgspec
 from ...cluster.errors import Unavailable
 from ...cluster.identity.folder_identity import IDENTITY_FILE, Refused, has_identity, is_in_use
 from ...cluster.identity.homes import MARKS, Folders
+from ...cluster.placement.topology_codec import decode_topology_file
 from ...cluster.support.durable_file import private_opener, write_durably
 from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ..runtime.folder_search import own_disk
 from ..runtime.ray_nodes import ray_session
 from .register import Copy, Kept, Request, handle
-from .stub import TOPOLOGY_FILE, decode_topology_file
+from .stub import TOPOLOGY_FILE
 
 FOLDER = "router-copies"
 _CRC_BYTES = 4

@@ -21,6 +21,9 @@ from ...cluster.carriers.reserved_places import OTHER_FILES
 from ...cluster.errors import InvalidRequest
 from ...cluster.placement.address import Address
 from ...cluster.placement.rebalancing import Rebalancing
+from ...cluster.router.long_polls import LongPolls
+from ...cluster.router.sink_runs import SinkRuns
+from ...cluster.router.state.router_state import RouterState
 from ...cluster.status.router import RouterStatus
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.counters import Counters
@@ -30,9 +33,7 @@ from ..runtime.environments import Environment, EnvironmentRecord, note_environm
 from ..runtime.metrics import CountersExporter, export_metrics
 from ..runtime.names import ROUTER
 from .backup_runs import BackupRuns
-from .long_polls import LongPolls
-from .sink_runs import SinkRuns
-from .state.router_state import RouterState
+from .sink_jobs import find_job, start_sink
 
 if TYPE_CHECKING:
     from .copies import Copies
@@ -73,7 +74,9 @@ class RouterService:
         logger.info("serves the cluster %s in the namespace %r", state.cluster_id, namespace)
         self.storage = None if storage_access is None else storage_access(state, self.topology)
         find_overdue = None if self.storage is None else self.storage.find_overdue
-        self.sinks = SinkRuns(namespace, state, self._counters, find_overdue=find_overdue)
+        self.sinks = SinkRuns(
+            namespace, state, self._counters, start=start_sink, find=find_job, find_overdue=find_overdue
+        )
         self.backups = BackupRuns(namespace, state, self._counters)
         export_metrics(tasks, [CountersExporter(ROUTER, ROUTER, "", self._counters)])
         self._begin_work()

@@ -2,8 +2,8 @@
 
 Ray's job server is part of its dashboard. All functions block, so an actor calls them in a thread.
 
-Ray pickles `SinkOptions` and `_run_program` by the name of this module, so other releases need them to stay here.
-It does not import Ray at the top, since a local store uses `SinkOptions` too.
+Ray pickles `SinkOptions` and `_run_program` by the name of this module, where other releases look for them. So whoever
+sends `SinkOptions` through Ray imports it from here. Ray is not imported at the top: a command may not need it.
 """
 
 from __future__ import annotations
@@ -13,19 +13,17 @@ import os
 import shlex
 import socket
 import subprocess
-import sys
 import time
-from dataclasses import asdict, dataclass
-from typing import Protocol, cast
 
 from ...cluster.errors import Unavailable
+from ...cluster.router.scheduler import JOB, TASK, JobHandle
+from ...cluster.router.sink_options import SinkOptions as SinkOptions
 from ...cluster.status.job_states import FAILED, INTERRUPTED, PENDING, RUNNING, SUCCEEDED
-from ...cluster.status.sink_runs import SinkRunOptions
-from ..runtime.ray_errors import root_cause
+from ...cluster.support.error_reasons import root_cause
 from ..runtime.ray_internals import dashboard_address, job_client, running_jobs
 from .sink_failures import job_server_problem, lacks_agent, with_reason
 
-JOB, TASK = "job", "task"
+SinkOptions.__module__ = __name__
 
 _LOG_TAIL_BYTES = 2_000
 _CONNECT_S = 2.0
@@ -33,58 +31,6 @@ _POLL_S = 0.05
 _AGENT_S = 40.0  # time for Ray's job agent to start. Each attempt takes 10 s, and `timetier sink` waits a minute.
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class SinkOptions:
-    """Options of one run of the sink. `before`: cut-off, in the table's unit or an ISO date; None = by the policies.
-
-    `by_event_time`: apply the cut-off to the items' timestamps alone. `table`: only this one. `take_over`: start even
-    if another run is active, which is then fenced. `check_files`: compare all cold files with all links. `purge`:
-    erase deleted values now.
-    """
-
-    before: int | str | None = None
-    by_event_time: bool = False
-    table: str | None = None
-    take_over: bool = False
-    check_files: bool = False
-    purge: bool = False
-
-    def non_default(self) -> SinkRunOptions:
-        """Return the options that differ from the defaults, as a JSON object."""
-        defaults = asdict(SinkOptions())
-        return cast(SinkRunOptions, {name: value for name, value in asdict(self).items() if value != defaults[name]})
-
-    def arguments(self, namespace: str, run: str) -> list[str]:
-        """Return the command line of the run with this name, including the program."""
-        # -P: a checkout in the current folder must not hide the Router's release.
-        arguments = [sys.executable, "-P", "-m", "timetier.jobs.sink", "--namespace", namespace, "--run", run]
-        if self.before is not None:
-            arguments += ["--before", str(self.before)]
-        if self.by_event_time:
-            arguments.append("--by-event-time")
-        if self.table is not None:
-            arguments += ["--table", self.table]
-        if self.take_over:
-            arguments.append("--take-over")
-        if self.check_files:
-            arguments.append("--check-files")
-        if self.purge:
-            arguments.append("--purge")
-        return arguments
-
-
-class JobHandle(Protocol):
-    """A run that was started. `kind`: `job` or `task`."""
-
-    kind: str
-
-    def state(self) -> tuple[str, str]:
-        """Return the state of the run, and the reason if it has failed. Raises Unavailable when it can't be queried."""
-
-    def stop(self) -> None:
-        """Ask Ray to end the run, without waiting for that. Raises Unavailable."""
 
 
 def start_sink(namespace: str, options: SinkOptions, run: str) -> JobHandle:

@@ -20,12 +20,12 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.router.state.router_state import RouterState
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.task_runner import TaskRunner
 from ..runtime.names import ROUTER
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ray_session
 from .service import RouterService
-from .state.router_state import RouterState
 
 if TYPE_CHECKING:
     from .copies import Copies

@@ -18,17 +18,17 @@ from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client.catalog.table_listing import written_tables
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
+from ...cluster.config.tls import client_tls
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.placement.topology import Topology
+from ...cluster.placement.topology_codec import decode_topology
+from ...cluster.router.state.router_state import RouterState
 from ...cluster.scaling.mover import Mover, finish_steps
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
-from ..runtime.tls import client_tls
 from .lag_watch import LagWatch
 from .prefix_watch import PrefixWatch
-from .state.router_state import RouterState
-from .stub import decode_topology
 
 
 class StorageAccess:

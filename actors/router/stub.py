@@ -8,19 +8,18 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
-
-import msgspec
+from typing import Any
 
 from ...cluster.errors import TimeTierError, Unavailable
-from ...cluster.placement.topology import FORMAT, Topology
+from ...cluster.placement.topology import Topology
+from ...cluster.placement.topology_codec import decode_topology
 from ...cluster.support import formatting
 from ...cluster.support.backoff import Backoff
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import check_version as check_version
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.names import ROUTER
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_session import get_actor, is_ray_client
 
 TOPOLOGY_FILE = "topology.json"
@@ -29,63 +28,10 @@ _SLACK_S = 15.0  # extra time after which a long poll counts as lost
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 3.0
 
-_topologies = msgspec.msgpack.Decoder(Topology)
-_topology_files = msgspec.json.Decoder(Topology)
-
-
-class _FileFields(msgspec.Struct):
-    """Additional fields of a node's topology file. `ray_session`: name of the Ray session in which it is valid."""
-
-    ray_session: str = ""
-
-
-_file_fields = msgspec.json.Decoder(_FileFields)
-
-
-def decode_topology(data: bytes) -> Topology:
-    """Decode a topology. Raises Unavailable when it is malformed, or has a later format."""
-    return _decode(data, _topologies)
-
-
-def encode_topology_file(topology: Topology, ray_session: str) -> bytes:
-    """Encode the topology file that a node keeps beside its data, so that it can start without the Router."""
-    return msgspec.json.encode({**msgspec.to_builtins(topology), "ray_session": ray_session})
-
-
-def decode_topology_file(data: bytes, ray_session: str | None) -> Topology:
-    """Decode a topology file. Raises the errors of `decode_topology`, and Unavailable if the Ray session has changed.
-
-    The folder may be a copy: the secret and the addresses are then those of the original's nodes.
-    `ray_session`: None for any, if the caller knows that the folder's node is running.
-    """
-    topology = _decode(data, _topology_files)
-    if ray_session is not None and _file_fields.decode(data).ray_session != ray_session:
-        raise Unavailable("it was saved in another Ray session")
-    return topology
-
-
-def _decode(data: bytes, decoder: msgspec.msgpack.Decoder[Topology] | msgspec.json.Decoder[Topology]) -> Topology:
-    try:
-        topology = decoder.decode(data)
-    except msgspec.MsgspecError as error:
-        raise Unavailable(f"malformed topology: {error}") from None
-    if topology.format > FORMAT:
-        raise Unavailable(
-            f"the topology has format {topology.format}, but this program supports up to {FORMAT}: upgrade it"
-        )
-    return topology
-
 
 def jittered_backoff() -> Backoff:
     """Return a back-off for an actor's start, or for calls of the Router, which all actors retry at the same time."""
     return Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, random=random.Random())
-
-
-class RouterCalls(Protocol):
-    """A way to the Router: through Ray, or to that of a local store (`socket_calls.py`)."""
-
-    async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
-        """See `RouterStub.call`."""
 
 
 class RouterStub:

@@ -15,8 +15,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.identity.folder_identity import IDENTITY_FILE
 from ...cluster.identity.homes import MARKS, Disk, Folders, Home, Traces
+from ...cluster.support.error_reasons import root_cause
 from .environments import pinned_python
-from .ray_errors import root_cause
 from .ray_nodes import Machine, live_machines, own_machine
 
 ANSWER_S = 60.0  # by then Ray has given up a machine that is gone

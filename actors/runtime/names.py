@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import re
 
-ROUTER = "router"
+from ...cluster.node_names import ROUTER as ROUTER
+from ...cluster.status.actors import SERVING as SERVING
+from ...cluster.status.actors import SERVING_STATES as SERVING_STATES
+
 MOVER = "mover"  # exists only while buckets move between storage groups
 BLOCK_MOVER = "block-mover"  # exists only while blocks move between cold groups
 AUTOSCALER = "autoscaler"  # exists only if the number of cache nodes follows the load
@@ -21,10 +24,7 @@ ACTOR_NAMES = re.compile(
 )
 """Matches the name of every actor that belongs to a cluster."""
 
-STARTING, SERVING, REFUSED, STOPPED = "starting", "serving", "refused", "stopped"
-SERVING_STATES = frozenset({SERVING, "voting"})
-"""States of a working node: `voting` for storage replicas, `serving` for others."""
-
+STARTING, REFUSED, STOPPED = "starting", "refused", "stopped"
 FINAL_STATES = SERVING_STATES | {REFUSED, STOPPED, "fenced"}
 """States that waiting does not change."""
 

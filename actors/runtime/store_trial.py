@@ -12,8 +12,8 @@ from ...cluster.cold_placement import ObjectPrefix
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.object_stores.cloud import open_store
 from ...cluster.object_stores.probe import probe
+from ...cluster.support.error_reasons import root_cause
 from .environments import pin_options
-from .ray_errors import root_cause
 from .ray_nodes import alive_machines
 
 if TYPE_CHECKING:

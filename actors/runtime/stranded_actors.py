@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from ...cluster.errors import Unavailable
-from .ray_errors import root_cause
+from ...cluster.support.error_reasons import root_cause
 from .ray_internals import named_actors, report_worker_end
 from .ray_nodes import ON_THE_HEAD
 

@@ -25,6 +25,7 @@ from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
 from ...cluster.support.backoff import Backoff
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.task_runner import TaskRunner
 from ..lifecycle.actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from ..lifecycle.node_lifecycle import set_cache_nodes, stop_unpublished
@@ -32,7 +33,6 @@ from ..runtime.actor_log import start_actor_log
 from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
 
 POLL_S = 1.0

@@ -19,6 +19,7 @@ import ray
 from ...cluster.errors import TimeTierError
 from ...cluster.logs.writer import flush_log
 from ...cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
+from ...cluster.router.sink_runs import SILENT_S
 from ...cluster.scripting.drive import drive
 from ...cluster.sink.block_moves import MoveReport, move_blocks
 from ...cluster.sink.settings import settings_of
@@ -26,16 +27,15 @@ from ...cluster.status.job_states import ENDED
 from ...cluster.status.scaling import BlockMoveStatus
 from ...cluster.status.sink_runs import SinkRun
 from ...cluster.support.backoff import Backoff
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.formatting import size
 from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.node_lifecycle import remove_surplus
-from ..router.sink_runs import SILENT_S
 from ..runtime.actor_log import start_actor_log
 from ..runtime.names import BLOCK_MOVER
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
 
 _NICENESS = 10  # the same low priority as the sink, so that reads are not slowed down

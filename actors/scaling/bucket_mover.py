@@ -27,6 +27,7 @@ from ...cluster.scaling.placement_log import change, paused, resumed, to_groups,
 from ...cluster.scripting.drive import drive
 from ...cluster.status.scaling import BucketMoveStatus
 from ...cluster.support.backoff import Backoff
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.formatting import count
 from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
@@ -36,7 +37,6 @@ from ..lifecycle.node_lifecycle import remove_surplus
 from ..runtime.actor_log import start_actor_log
 from ..runtime.names import MOVER
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
 
 RETRY_S = 1.0

@@ -49,6 +49,7 @@ from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
 from ...cluster.status.summary import headline
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.durable_file import write_durably
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
 from ..client.connection import ClusterStore, connect_async
@@ -62,7 +63,6 @@ from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, ROUTER, STARTING
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import ON_THE_HEAD
 from .dashboard_access import Access, load_token, replace_token
 from .dashboard_site import DashboardSite

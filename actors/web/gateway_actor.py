@@ -29,6 +29,7 @@ from ...cluster.errors import ConfigError, TimeTierError
 from ...cluster.logs.writer import flush_log
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.support.durable_file import make_folder_durably, write_durably
+from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import freeze_start
 from ...cluster.support.process_usage import resident_mb
@@ -38,7 +39,6 @@ from ..runtime.metrics import TaggedGauges, export_metrics
 from ..runtime.names import GATEWAY, REFUSED, SERVING, STARTING, STOPPED, place_of_gateway
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
-from ..runtime.ray_errors import root_cause
 from ..runtime.ray_nodes import was_restarted
 from .drain import note_process, remove_note
 

@@ -17,9 +17,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from timetier.actors.client.sink_run import tables_to_sink
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.connection.sink_run import tables_to_sink
 from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import bucket_of, item_key, priority, timeline_key
 from timetier.cluster.messages import PUT

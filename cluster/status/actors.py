@@ -4,6 +4,10 @@ from typing import Required, TypedDict
 
 from .tasks import TaskStatus
 
+SERVING = "serving"
+SERVING_STATES = frozenset({SERVING, "voting"})
+"""States of a working node: `voting` for storage replicas, `serving` for others."""
+
 
 class ReleaseFacts(TypedDict, total=False):
     """The release that a process runs. `cluster/version.py` explains cluster versions."""

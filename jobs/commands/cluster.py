@@ -12,9 +12,9 @@ import click
 from ...actors.runtime.endings import DOWN, note_start
 from ...actors.runtime.interrupts import signals_deferred
 from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_copy, start_local_ray, stop_local_ray
-from ...actors.runtime.local_stores import is_local_folder
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
+from ...cluster.connection.local_stores import is_local_folder
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
 from ...cluster.support import formatting

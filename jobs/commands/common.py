@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
 
 import click
 
-from ...actors.runtime.local_stores import local_store_for
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir
+from ...actors.runtime.store_choice import local_store_for
 from ...cluster.errors import InvalidRequest, TimeTierError
 from ...cluster.support import formatting
 

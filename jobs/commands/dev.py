@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...actors.runtime.local_stores import find_local_store, has_data, noted_in
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, default_data_dir
+from ...cluster.connection.local_stores import find_local_store, has_data, noted_in
 from .common import json_option, one_line, results, run_async, show
 
 if TYPE_CHECKING:

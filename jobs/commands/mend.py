@@ -27,7 +27,7 @@ def mend(folder: Path, was_voting: bool, config_file: Path | None, as_json: bool
     "belongs to another cluster". End both stores first. The command reads from the databases whose folder it is, and
     replaces the files that name another cluster. It keeps each of them as NAME.foreign.
     """
-    from ...actors.router.state.file import state_path
+    from ...cluster.router.state.file import state_path
     from ..mend import mend_folder
 
     try:

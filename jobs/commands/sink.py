@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from ...actors.runtime.local_stores import local_store_for
+from ...actors.runtime.store_choice import local_store_for
 from ...cluster.errors import Unavailable
 from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ...cluster.status.sink_runs import SinkResult, StartedRun
@@ -103,7 +103,7 @@ def sink(
 async def _unit_warnings(cluster: ClusterOptions, table: str | None, before: int) -> list[str]:
     """Return a warning for each table to sink for which the cut-off seems to be in another unit."""
     from ... import connect_async
-    from ...actors.client.sink_run import unit_warnings_of_run
+    from ...cluster.connection.sink_run import unit_warnings_of_run
 
     async with await connect_async(cluster.address, namespace=cluster.namespace) as store:
         return await unit_warnings_of_run(store, table, before)
@@ -117,9 +117,9 @@ async def follow_sink(
     `options`: None to follow the current run instead. Raises Unavailable when another run is active, or there is none
     to follow.
     """
-    from ...actors.client.sink_following import follow_run
-    from ...actors.router.socket_calls import SocketStub
     from ...actors.router.stub import RouterStub, check_version
+    from ...cluster.connection.sink_following import follow_run
+    from ...cluster.connection.socket_calls import SocketStub
 
     local = local_store_for(None, namespace)
     router = RouterStub(namespace) if local is None else SocketStub(local.socket)

@@ -15,7 +15,6 @@ from support.client_settings import client_settings
 from support.statuses import actor_status, advice_on, said
 from timetier.actors.monitoring.availability import absent_status
 from timetier.actors.monitoring.status import assess
-from timetier.actors.router.sink_alarms import alarm_of, awaited_store
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
@@ -26,6 +25,7 @@ from timetier.cluster.object_stores.store import Trouble
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
 from timetier.cluster.placement.static_map import load_map
+from timetier.cluster.router.sink_alarms import alarm_of, awaited_store
 from timetier.cluster.scaling.mover import Mover, MoveSettings
 from timetier.cluster.scaling.placement_log import change, to_groups
 from timetier.cluster.scripting.drive import drive

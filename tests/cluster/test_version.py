@@ -6,13 +6,13 @@ import json
 
 import pytest
 from timetier import ConfigError, InvalidRequest
-from timetier.actors.router.state import router_state, settings
-from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.fields import closed_keys, gated_key
 from timetier.cluster.config.model import Config, StorageConfig
 from timetier.cluster.gates import Gate, GatedFormat
 from timetier.cluster.identity import folder_identity as identity
 from timetier.cluster.identity.folder_identity import Refused, open_identity
+from timetier.cluster.router.state import router_state, settings
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.status.actors import ReleaseFacts
 from timetier.cluster.version import CLUSTER_VERSION, check_version
 

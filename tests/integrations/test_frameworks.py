@@ -15,7 +15,7 @@ from agents.testing import ScriptedModel, assistant_message, function_call
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.conformance.capabilities import ALL_CAPABILITIES
 from support.graphs import Log, review
-from timetier.actors.runtime import local_stores
+from timetier.cluster.connection import local_stores
 from timetier.integrations.langgraph import TimeTierSaver
 from timetier.integrations.openai_agents import TimeTierSession
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 from fakes.cold_model import POLICY, topology
-from timetier.actors.client.sink_run import name_for_files, tables_to_sink
+from timetier.cluster.connection.sink_run import name_for_files, tables_to_sink
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.sink.plan import CutOffs

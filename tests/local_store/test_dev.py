@@ -16,10 +16,10 @@ import pytest
 import timetier
 from support.page_examples import guide_blocks
 from support.waiting import TIMEOUT_S, until
-from timetier.actors.router.state.file import read_state, state_path
-from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.runtime.local_stores import find_local_store
 from timetier.actors.temporary import temporary_cluster
+from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.router.state.file import read_state, state_path
+from timetier.cluster.router.state.router_state import RouterState
 
 pytestmark = pytest.mark.long
 
@@ -107,7 +107,7 @@ def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp
 
 def test_a_folder_and_a_client_outlive_a_kill(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIMETIER_DATA", str(shell.default))
-    monkeypatch.setattr("timetier.actors.runtime.local_stores.is_connected", lambda: False)
+    monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)
     with shell.dev("data", end=signal.SIGKILL) as first:
         store = timetier.connect()
         store.table("t").append("a", b"x")

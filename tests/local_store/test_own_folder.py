@@ -10,7 +10,7 @@ import pytest
 import timetier
 from support.folders import contents
 from support.waiting import until
-from timetier.actors.runtime.local_stores import find_local_store, is_local_folder
+from timetier.cluster.connection.local_stores import find_local_store, is_local_folder
 
 pytestmark = pytest.mark.medium
 

@@ -19,8 +19,8 @@ import pytest
 import timetier
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError, InvalidRequest
-from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.runtime.local_stores import find_local_store
+from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.support.process_usage import resident_mb
 
 FEW_BUCKETS = {"buckets": 64}

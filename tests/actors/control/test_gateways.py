@@ -26,7 +26,6 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.lifecycle.node_lifecycle import remove_surplus
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.monitoring.status import assess, cluster_status
-from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.router.stub import RouterStub
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import ACTOR_NAMES, gateway_name, place_of_gateway
@@ -35,6 +34,7 @@ from timetier.cluster.carriers.direct import DirectCarrier, host_id
 from timetier.cluster.config.model import Config, GatewayConfig
 from timetier.cluster.dashboard import pages
 from timetier.cluster.messages import Ping
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.status.gateways import GatewayStatus
 from timetier.jobs.command_line import commands

@@ -29,11 +29,11 @@ from timetier.actors.lifecycle.node_lifecycle import wait_until_ready
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
 from timetier.actors.router.sink_jobs import _Task as as_task
-from timetier.actors.router.sink_runs import run_name
-from timetier.actors.router.state.router_state import RouterState
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.router.sink_runs import run_name
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.status.job_states import ENDED, FAILED, SUCCEEDED
 from timetier.cluster.status.nodes import NodeStatus, StartOutcome
 from timetier.cluster.status.sink_runs import SinkRun

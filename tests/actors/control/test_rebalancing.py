@@ -13,7 +13,6 @@ import pytest
 import ray
 from support import waiting
 from timetier.actors.client.connection import ClusterStore, connect_async
-from timetier.actors.client.sink_run import run_sink, tables_to_sink
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import order_bucket_mover, scale_storage
 from timetier.actors.control.scale_cold import order_block_mover, scale_cold
@@ -21,6 +20,7 @@ from timetier.actors.lifecycle.actor_calls import call_actor, find_actor, runnin
 from timetier.actors.monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
 from timetier.actors.runtime.names import MOVER, ROUTER
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.logs.reader import last_events_in

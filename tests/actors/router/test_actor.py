@@ -18,10 +18,8 @@ import ray
 from fakes.small_disk import small_disk
 from support.waiting import wait_for
 from timetier.actors.nodes.cold import are_mounted
-from timetier.actors.router import long_polls, removals, startup
+from timetier.actors.router import removals, startup
 from timetier.actors.router.actor import Router
-from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.router.state.sink_history import MAX_RUNS
 from timetier.actors.router.stub import RouterStub
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import NodePlace
@@ -31,6 +29,9 @@ from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.rebalancing import Rebalancing
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.placement.topology import Topology
+from timetier.cluster.router import long_polls
+from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.router.state.sink_history import MAX_RUNS
 from timetier.cluster.support.task_runner import TaskRunner
 
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from support import virtual_time
 from timetier.actors.router.backup_runs import RETRIES_S, SILENT_S, BackupRuns
-from timetier.actors.router.sink_jobs import JOB, TASK
-from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import load_config
 from timetier.cluster.errors import ConfigError
+from timetier.cluster.router.scheduler import JOB, TASK
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.status.backups import EMPTY, BackupUpdate
 from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from timetier.cluster.support.counters import Counters

@@ -52,7 +52,7 @@ def job_server(monkeypatch: pytest.MonkeyPatch, *answers: tuple[int, str]) -> It
 
 def test_a_run_waits_for_an_agent_that_starts_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
     with job_server(monkeypatch, NO_AGENT, NO_AGENT, ACCEPTED) as submitted:
-        assert sink_jobs.start_program(["true"], "test", "sink-1").kind == sink_jobs.JOB
+        assert sink_jobs.start_program(["true"], "test", "sink-1").kind == "job"
     assert submitted == ["sink-1"] * 3
 
 

@@ -14,19 +14,19 @@ from ray.exceptions import RayError
 from support.statuses import actor_status, said
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
-from timetier.actors.router.sink_alarms import alarm_of
 from timetier.actors.router.sink_jobs import SinkOptions
-from timetier.actors.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
-from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.router.state.sink_history import MAX_RUNS
-from timetier.actors.runtime.ray_errors import root_cause
 from timetier.cluster.config.model import Config, SinkConfig, TableConfig, load_config
 from timetier.cluster.config.schedule import Schedule
 from timetier.cluster.errors import InvalidRequest, Unavailable
+from timetier.cluster.router.sink_alarms import alarm_of
+from timetier.cluster.router.sink_runs import ORPHAN_SILENT_S, SILENT_S, SinkRuns, run_name
+from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.router.state.sink_history import MAX_RUNS
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from timetier.cluster.status.sink_runs import SinkFigures, SinkRun, SinkRunOptions
 from timetier.cluster.support.counters import Counters
+from timetier.cluster.support.error_reasons import root_cause
 
 
 class RayJobs:

@@ -11,9 +11,9 @@ from support.statuses import alarm_about, status_with
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.runtime.metric_texts import METRICS, describe
 from timetier.actors.runtime.metrics import LatencyExporter
-from timetier.actors.runtime.tls import certificate_ends_at
 from timetier.cluster.admin.tiers import Survey, TableTiers
 from timetier.cluster.config.model import NetworkConfig
+from timetier.cluster.config.tls import certificate_ends_at
 from timetier.cluster.support.latencies import Latencies
 from timetier.cluster.timelines.ages import BINS
 

@@ -16,7 +16,6 @@ from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.memory_objects import MemoryObjects
 from support.statuses import actor_status, assert_has_type
-from timetier.actors.client.sink_run import review_damage
 from timetier.actors.control.rebuild import check_cold_node
 from timetier.actors.monitoring.status import assess
 from timetier.cluster.admin.costs import costs_of
@@ -30,6 +29,7 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import PricesConfig
+from timetier.cluster.connection.sink_run import review_damage
 from timetier.cluster.dashboard import pages
 from timetier.cluster.dashboard.history import HOUR, History
 from timetier.cluster.dashboard.jobs import jobs, next_sink

@@ -15,7 +15,6 @@ import pytest
 from fakes.direct_node import NODE, SECRET, Node, connect, figure, greeted, is_closed, raw, run, serve
 from servers.tls_files import TLS_PEM
 from support.waiting import wait_for
-from timetier.actors.runtime.tls import client_tls, server_tls
 from timetier.cluster.carriers.compression import (
     COMPRESSED,
     MAX_RATIO,
@@ -30,6 +29,7 @@ from timetier.cluster.carriers.direct import DirectServer
 from timetier.cluster.carriers.framing import HEADER, ONE_WAY, REPLY, REQUEST, FrameError
 from timetier.cluster.carriers.handshake import ClientHandshake, ServerHandshake, new_nonce
 from timetier.cluster.config.model import NetworkConfig
+from timetier.cluster.config.tls import client_tls, server_tls
 from timetier.cluster.messages import MAX_FRAME_BYTES, BlockBytes, FileList, FileRemove, Ping, Pong, decode, encode
 from timetier.cluster.placement.address import Address
 from timetier.cluster.support.counters import Counters

@@ -17,10 +17,10 @@ import pytest
 from fakes.direct_node import NODE, SECRET, Node, connect, figure, is_closed, raw, run, serve
 from servers.tls_files import NAMED_PEM, TLS_PEM
 from support.waiting import wait_for
-from timetier.actors.runtime.tls import client_tls, server_tls
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, NodeTls, host_id
 from timetier.cluster.config.model import NetworkConfig
+from timetier.cluster.config.tls import client_tls, server_tls
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.messages import (
     BlockBytes,

@@ -6,12 +6,12 @@ import math
 from pathlib import Path
 
 import pytest
-from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.config.model import load_config
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.placement import cold_rebalancing
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
 from timetier.cluster.placement.rebalancing import Rebalancing, describe
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.scaling import placement_log
 from timetier.jobs.commands.scale import _cold_text, _storage_text
 

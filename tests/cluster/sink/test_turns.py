@@ -13,7 +13,7 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import SINK
-from timetier.actors.client.sink_run import tables_to_sink
+from timetier.cluster.connection.sink_run import tables_to_sink
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import Message, Scan

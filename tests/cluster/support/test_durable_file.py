@@ -10,13 +10,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold.fence import EpochFence
 from timetier.cluster.cold.file_store import FileStore
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity.folder_identity import open_identity
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.support.durable_file import FORMER_SUFFIX, make_folder_durably, write_durably
 
 NAMESPACE = "n"

@@ -10,7 +10,6 @@ from typing import Self
 
 from support.client_settings import client_settings
 from support.read_answers import keys_of
-from timetier.actors.router.state.router_state import RouterState
 from timetier.cluster.admin.verify import VerifyReport, verify_replicas
 from timetier.cluster.backup.restore import RestoreSettings
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
@@ -21,6 +20,7 @@ from timetier.cluster.config.model import load_config
 from timetier.cluster.keys import split_timeline, timeline_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import CutOffs

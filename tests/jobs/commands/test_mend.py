@@ -12,12 +12,12 @@ import timetier
 from clusters.storage_cluster import StorageCluster, topology
 from timetier.actors.router.copy_files import CopyFiles
 from timetier.actors.router.register import Promise
-from timetier.actors.router.state.router_state import RouterState
-from timetier.actors.runtime.local_stores import is_local_folder, new_session
+from timetier.cluster.connection.local_stores import is_local_folder, new_session
 from timetier.cluster.identity.folder_identity import Refused, open_identity
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK
 from timetier.cluster.replica.state.rows import IDENTITY_KEY
+from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command

@@ -31,7 +31,7 @@ def run(
     store: timetier.LocalStore, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Run:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr("timetier.actors.runtime.local_stores.is_connected", lambda: False)
+    monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)
     monkeypatch.chdir(tmp_path)
 
     def command(line: str, status: int = 0) -> str:

@@ -20,7 +20,6 @@ from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support import waiting
 from timetier.actors.client.connection import connect_async
-from timetier.actors.client.sink_run import run_sink, tables_to_sink
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.running_config import cold_tier_remarks
 from timetier.actors.control.scale_cold import DISKS, _goal
@@ -28,6 +27,7 @@ from timetier.actors.lifecycle.actor_calls import call_actor, current_topology, 
 from timetier.actors.monitoring.status import cold_rebalancing_status
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.config.model import Config
+from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.keys import MAX_TIMESTAMP

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from timetier.actors.client import sink_run
 from timetier.actors.router.sink_jobs import SinkOptions
+from timetier.cluster.connection import sink_run
 from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs import sink as sink_job

@@ -1,0 +1,5 @@
+"""Clients that know their Router, and the way to the Router of a local store.
+
+Read `cluster_store.py` first. `local_stores.py` finds a local store, and `local_connection.py` connects to it through
+`socket_calls.py`; `actors/client/` does both for a cluster. `sink_run.py` makes a run of the sink with such a client.
+"""

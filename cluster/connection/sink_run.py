@@ -1,0 +1,263 @@
+"""One run of the sink with a connected store: its tables and cut-offs, and its reports to the Router.
+
+`cluster/sink/script.py` does the work. A Ray job (`jobs/sink.py`) and a local store both begin with `sink_once`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from ..admin.stored_files import check_stored_files, known_damage
+from ..client.store import AsyncStore
+from ..client.times import timestamp_of
+from ..client.timestamp_units import unit_warning
+from ..errors import InvalidRequest, Unavailable
+from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
+from ..messages import CLOCK_TOLERANCE_US
+from ..placement.topology import Topology
+from ..scripting.clocks import cluster_time
+from ..scripting.drive import drive
+from ..sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
+from ..sink.script import SinkProgress, SinkReport, TableSink, sink
+from ..sink.settings import SinkSettings, settings_of
+from ..sink.storage_calls import strong_links, tables_in_use
+from ..sink.turns import Cadence
+from ..status.job_states import FAILED, RUNNING, SUCCEEDED
+from ..status.sink_runs import SinkRun
+from ..support import formatting
+from .cluster_store import ClusterStore
+
+_REPORT_PERIOD_S = 0.5
+_HEARTBEAT_S = 5.0  # a run that sends no report for long is considered dead
+_REPORTED_ERRORS = 10
+_REPORTED_ERROR_CHARS = 500
+
+logger = logging.getLogger("timetier.jobs.sink")
+
+
+async def sink_once(
+    store: ClusterStore,
+    run: str,
+    tables: tuple[str, ...],
+    before: int | str | None,
+    *,
+    by_event_time: bool,
+    check_files: bool,
+    purge: bool,
+    warn: Callable[[str], None],
+    every_s: float | None = None,
+) -> SinkReport:
+    """Make a run that the Router has admitted, and report its end.
+
+    `tables`: () for all with data. `every_s`: the interval of a scheduler other than the Router.
+    """
+    next_in_s = every_s or await _time_to_next_run(store, run)
+    cadence = None if next_in_s is None else Cadence(next_in_s, store.config.sink.max_wait)
+    now_us = await time_of_run(store)
+    tables = tables or await _tables_with_data(store, warn)
+    topology = store.view.routing.topology
+    for warning in _unit_warnings(topology, tables, before) if isinstance(before, int) else ():
+        warn(warning)
+    tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
+    logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
+    report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence)
+    _log_end(run, report)
+    errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
+    waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
+    fields: SinkRun = {
+        "errors": errors,
+        "erasure_waits_for": waits,
+        "run": run,
+        "state": FAILED if errors else SUCCEEDED,
+    }
+    await _report(store, {**report.to_dict(), **fields})
+    return report
+
+
+async def _time_to_next_run(store: ClusterStore, run: str) -> float | None:
+    """Return the seconds from the start of a run to that of the next; None unless the Router has scheduled it."""
+    if (schedule := store.config.sink.schedule()) is None:
+        return None
+    try:
+        runs: list[SinkRun] = await store.router_call("runs")
+    except Unavailable:  # then no next run can be counted on
+        return None
+    began = next((one["started_at"] for one in runs if one["run"] == run and one.get("by") == "schedule"), None)
+    return None if began is None else schedule.next_after(began, began) - began
+
+
+def name_for_files(run: str) -> str:
+    """Convert the name of a run to one that is valid in file names."""
+    return re.sub("[^a-z0-9-]", "-", run.lower())[-40:].lstrip("-") or "sink"
+
+
+def tables_to_sink(
+    topology: Topology,
+    names: tuple[str, ...],
+    before: int | str | None,
+    by_event_time: bool,
+    now_us: int,
+    max_wait_s: float | None = None,
+) -> list[TableSink]:
+    """Return the named tables with their cut-offs. Raises InvalidRequest.
+
+    `max_wait_s`: how long rows may wait for a window to fill, None for not at all. It is ignored with an explicit
+    cut-off, which makes all older rows sink.
+    """
+    by_rule = before is None and not by_event_time
+    tasks = []
+    for name in names:
+        policy = topology.policy(name)
+        if policy is None or is_parts_table(name):
+            raise InvalidRequest(f"table {name!r} is not configured; known: {', '.join(sorted(topology.tables))}")
+        instant = None if before is None else _instant(before, policy.per_second)
+        cut_offs: CutOffs = chosen_cut_offs(policy, now_us, before=instant, by_event_time=by_event_time)
+        wait_limit = wait_limit_of(policy, now_us, max_wait_s) if by_rule and max_wait_s is not None else None
+        tasks.append(TableSink(name.encode(), policy, cut_offs, wait_limit))
+    return tasks
+
+
+def _instant(before: int | str, per_second: int) -> int:
+    """Return a cut-off in the unit of a table. Raises InvalidRequest."""
+    timestamp = timestamp_of(before, per_second, "before", round_up=True)
+    if timestamp is None:
+        raise InvalidRequest(f"before={before!r}: pass a timestamp or an ISO date")
+    return min(max(timestamp, MIN_TIMESTAMP), MAX_TIMESTAMP)
+
+
+async def unit_warnings_of_run(store: AsyncStore, table: str | None, before: int) -> list[str]:
+    """Return a warning for each table of a run for which the cut-off seems to be in another unit.
+
+    `table`: None for all tables with data. Raises Unavailable.
+    """
+    topology = store.view.routing.topology
+    if table is not None:
+        return _unit_warnings(topology, (table,), before)
+    policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
+    if not any(unit_warning("before", before, "", policy.per_second) for policy in policies):
+        return []  # spares the search for tables, which scans every bucket
+    return _unit_warnings(topology, await _tables_with_data(store, logger.warning), before)
+
+
+def _unit_warnings(topology: Topology, names: tuple[str, ...], before: int) -> list[str]:
+    units = {name: policy.per_second for name in names if (policy := topology.policy(name)) is not None}
+    return [warning for name, unit in units.items() if (warning := unit_warning("--before", before, name, unit))]
+
+
+async def run_sink(
+    store: ClusterStore,
+    tasks: list[TableSink],
+    run: str,
+    now_us: int,
+    *,
+    check_files: bool = False,
+    purge: bool = False,
+    cadence: Cadence | None = None,
+) -> SinkReport:
+    """Run the sink with a connected store, and report its progress to the Router if that responds."""
+    config = store.config
+    settings = replace(
+        settings_of(config.sink), keys_for_s=config.storage.keys_for, has_disk_caches=bool(config.cache.disk_mb)
+    )
+    last: list[SinkProgress] = []
+    script = sink(
+        store.view,
+        tasks,
+        run=name_for_files(run),
+        now_us=now_us,
+        settings=settings,
+        check_files=check_files,
+        erase_within_s=store.config.erase_within,
+        purge=purge,
+        cadence=cadence,
+        progress=lambda p: last.append(p),
+    )
+    reporter = asyncio.create_task(_report_periodically(store, run, last))
+    try:
+        report = await drive(script, store.carrier)
+        await review_damage(store, report)
+    finally:
+        reporter.cancel()
+        await asyncio.gather(reporter, return_exceptions=True)
+    if last:  # without this the last reported progress would be incomplete
+        await _report(store, _progress(run, last))
+    return report
+
+
+async def review_damage(store: AsyncStore, report: SinkReport) -> None:
+    """Update the known damage in object stores: add files that the run found missing, drop files that it unlinked."""
+    if not any(placement.prefix for placement in store.view.routing.topology.placements):
+        return
+    known = await drive(known_damage(store.view), store.carrier)
+    if known or report.missing_copies:
+        read_links = partial(strong_links, store.view, settings=SinkSettings(), owners=False)
+        await drive(check_stored_files(store.view, read_links), store.carrier)
+
+
+async def _report_periodically(store: ClusterStore, run: str, last: list[SinkProgress]) -> None:
+    reported_at = time.monotonic()
+    while True:
+        if last or time.monotonic() - reported_at >= _HEARTBEAT_S:
+            await _report(store, _progress(run, last))
+            reported_at = time.monotonic()
+        await asyncio.sleep(_REPORT_PERIOD_S)
+
+
+def _progress(run: str, last: list[SinkProgress]) -> SinkRun:
+    """Make the progress report of an active run, and clear `last`."""
+    fields: SinkRun = {"run": run, "state": RUNNING}
+    if last:
+        progress = last[-1]
+        last.clear()
+        fields |= {"done": progress.buckets_done, "total": progress.buckets_total}
+        fields |= {"rows": progress.rows, "raw_bytes": progress.raw_bytes}
+    return fields
+
+
+async def _report(store: ClusterStore, report: SinkRun) -> None:
+    try:
+        await store.router_report(report)
+    except Unavailable as error:  # a run works without the Router
+        logger.warning("can't report to the Router: %s", error)
+
+
+async def time_of_run(store: AsyncStore) -> int:
+    """Return the storage nodes' time in microseconds. A slow local clock would delay sinking and expiry."""
+    try:
+        now_us = (await drive(cluster_time(store.view), store.carrier)).now_us
+    except Unavailable:  # safe, because the run itself never deletes by a time later than the nodes' time
+        return time.time_ns() // 1_000
+    if (error_us := abs(store.view.wall_s() * 1e6 - now_us)) > CLOCK_TOLERANCE_US:
+        logger.warning("this machine's clock is off by %s: synchronize it", formatting.duration(error_us / 1e6))
+    return now_us
+
+
+def _log_end(run: str, report: SinkReport) -> None:
+    for error in report.errors[:_REPORTED_ERRORS]:
+        logger.error("run %s: %s", run, error)
+    logger.info(
+        "run %s has ended after %s: sank %s into %s (%s), removed %s; %s",
+        run,
+        formatting.seconds(report.seconds),
+        formatting.count(report.rows, "row"),
+        formatting.count(report.files, "file"),
+        formatting.size(report.cold_bytes),
+        formatting.count(report.removed_files, "file"),
+        formatting.count(len(report.errors), "error"),
+    )
+
+
+async def _tables_with_data(store: AsyncStore, warn: Callable[[str], None]) -> tuple[str, ...]:
+    """Return the tables that have rows and a policy; tables without a policy do not sink."""
+    in_use = await drive(tables_in_use(store.view, SinkSettings()), store.carrier)
+    names = sorted({main_table(name).decode() for name in in_use})
+    known = tuple(name for name in names if store.view.routing.topology.policy(name) is not None)
+    for name in sorted(set(names) - set(known)):
+        warn(f"table {name!r} has data but no policy in the configuration: it does not sink")
+    return known

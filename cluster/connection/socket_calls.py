@@ -1,0 +1,115 @@
+"""Calls of a local store's Router over a Unix socket, which take the place of calls through Ray.
+
+A call has a connection of its own. Only the store's user can reach the socket (`identity/sockets.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+
+from ..errors import InvalidRequest, Unavailable
+from ..gates import Gate
+from ..messages import Failure, failure, raise_failure
+from ..support import formatting
+from .local_stores import LOCAL_STORES
+
+_LENGTH_BYTES = 4
+
+
+class _Request(msgspec.Struct):
+    gate: ClassVar[Gate] = LOCAL_STORES
+
+    method: str
+    arguments: list[Any]
+
+
+class _Response(msgspec.Struct):
+    gate: ClassVar[Gate] = LOCAL_STORES
+
+    result: Any = None
+    error: Failure | None = None
+
+
+class SocketStub:
+    """The caller's side; see `RouterStub`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
+        """See `RouterStub.call`."""
+        try:
+            request = msgspec.msgpack.encode(_Request(method, list(arguments)))
+        except (OverflowError, UnicodeEncodeError) as error:
+            raise InvalidRequest(f"an argument is out of range, or no valid text: {error}") from None
+        try:
+            async with asyncio.timeout(timeout_s):
+                reader, writer = await asyncio.open_unix_connection(self._path)
+                with contextlib.closing(writer):
+                    _send(writer, request)
+                    response = msgspec.msgpack.decode(await _receive(reader), type=_Response)
+        except TimeoutError:
+            waited = formatting.seconds(timeout_s)
+            raise Unavailable(f"the local store did not respond to {method} within {waited}") from None
+        except (OSError, EOFError):
+            raise Unavailable("the local store has ended: start it again, as with `timetier dev`") from None
+        if response.error is not None:
+            raise_failure(response.error)
+        return response.result
+
+
+class SocketServer:
+    """The Router's side. `methods`: what may be called, by name."""
+
+    def __init__(self, path: Path, methods: Mapping[str, Callable[..., Awaitable[Any]]]) -> None:
+        self._path = path
+        self._methods = methods
+        self._calls: set[asyncio.Task[None]] = set()
+        self._server: asyncio.Server | None = None
+
+    async def start(self) -> None:
+        """Listen; a socket that a killed process has left is replaced. Raises OSError."""
+        self._server = await asyncio.start_unix_server(self._accept, self._path)
+
+    async def stop(self) -> None:
+        """Stop listening, and end the calls in progress."""
+        if self._server is not None:
+            self._server.close()
+        self._path.unlink(missing_ok=True)
+        for call in self._calls:
+            call.cancel()
+        await asyncio.gather(*self._calls, return_exceptions=True)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        call = asyncio.create_task(self._respond(reader, writer))
+        self._calls.add(call)
+        call.add_done_callback(self._calls.discard)
+        call.add_done_callback(lambda _: writer.close())
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            data = await _receive(reader)
+        except (OSError, EOFError):  # it only wanted to know whether the store runs
+            return
+        try:
+            request = msgspec.msgpack.decode(data, type=_Request)
+            if request.method not in self._methods:
+                raise InvalidRequest(f"a local store has no {request.method}: start a cluster with `timetier up`")
+            response = msgspec.msgpack.encode(_Response(await self._methods[request.method](*request.arguments)))
+        except Exception as error:
+            response = msgspec.msgpack.encode(_Response(error=failure(error)))
+        _send(writer, response)
+
+
+def _send(writer: asyncio.StreamWriter, data: bytes) -> None:
+    writer.write(len(data).to_bytes(_LENGTH_BYTES) + data)
+
+
+async def _receive(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(_LENGTH_BYTES)))
