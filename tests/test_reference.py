@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from types import ModuleType
 
+import click
 import pytest
 import timetier
 import yaml
@@ -12,6 +13,7 @@ from reference import api, commands, configuration, routes
 from reference.api import CLASSES, FUNCTIONS, arguments_of, description_of, members_of, methods_of, page
 from timetier.cluster.config.changes import _FIXED, changed_keys
 from timetier.cluster.config.model import Config, load_config
+from timetier.jobs import command_line
 
 USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
 USED_BY_TABLES |= {
@@ -47,6 +49,7 @@ def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> N
         for section in configuration.page().split("\n## ")[2:]
     }
     built_in = load_config(None)
+    shown["backup"] |= {key: shown["sink"][key] for key in configuration.SCHEDULE}
     top = shown.pop("Top-level keys")
     values = top | shown | {"default_table": shown["tables"], "tables": built_in.tables, "zones": None}
     config = Config.model_validate(values)
@@ -58,7 +61,20 @@ def test_the_page_has_every_public_name() -> None:
     text = page()
     names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncLocalStore", "AsyncTable", "AsyncLargeValues"}
     names -= {"AsyncConsumer", "AsyncWork"}
-    assert [name for name in names if f"# {name}\n" not in text] == []
+    assert [name for name in names if f"# {name}\n" not in text and f"\n**`{name}(" not in text] == []
+
+
+def test_every_option_is_named_under_its_command_or_as_common() -> None:
+    introduction, *rest = commands.page().split("\n### timetier ")
+    sections = dict(section.split("\n", 1) for section in rest)
+    common = re.findall(r"\n\| `(--[\w-]+)", introduction)
+    assert [
+        f"{name} {one.opts[0]}"
+        for name, command in commands._with_subcommands(*command_line.commands.commands.values())
+        for one in command.params
+        if isinstance(one, click.Option) and not one.hidden
+        if one.opts[0] not in [*common, *re.findall(r"`(--[\w-]+)", sections[name])]
+    ] == []
 
 
 def test_the_asynchronous_classes_have_no_call_that_the_page_lacks() -> None:

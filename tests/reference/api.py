@@ -13,7 +13,7 @@ from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.client.consumers.consumer import BaseWork
 from timetier.cluster.client.sync_store import Watch
 
-from .markup import FOLDER, document
+from .markup import FOLDER, document, either, paragraph
 
 PAGE = FOLDER / "api.md"
 
@@ -26,7 +26,6 @@ CLASSES += [timetier.Consumer, timetier.Work]
 INTERNAL = {"Store.open", "Store.sharing", "WriteManyError.of"}
 """Only TimeTier's own modules call these, although their names have no underscore."""
 
-_WIDTH = 100  # of a list of fields
 _INTRODUCTION = """\
 # API reference
 
@@ -55,30 +54,25 @@ def page() -> str:
     for kind in CLASSES:
         variable = "local_store" if kind is timetier.LocalStore else kind.__name__.lower()
         parts += [f"## {kind.__name__}", _markdown(description_of(kind)), *_properties(kind, f"{variable}.")]
-        for method in methods_of(kind):
-            parts += _call(variable, method)
-    parts += ["## LargeValues", _code("LargeValues(table)\nAsyncLargeValues(table)")]
-    parts.append(_markdown(description_of(timetier.AsyncLargeValues)))
-    for method in methods_of(timetier.LargeValues):
-        parts += _call("large", method)
+        if kind in (timetier.Store, timetier.LocalStore, timetier.Table):
+            parts += [part for method in methods_of(kind) for part in _call(variable, method)]
+        else:
+            parts += [_entry(_signature(variable, method), method) for method in methods_of(kind)]
+    parts += ["## LargeValues", _entry("LargeValues(table)", timetier.AsyncLargeValues), _large_values()]
     parts.append("## Data types")
     for kind in classes:
         if kind not in shown:
-            parts += [f"### {kind.__name__}", _code(_fields(kind)), _markdown(description_of(kind))]
+            parts.append(_entry(_fields(kind), kind))
             parts += _properties(kind, "key.") if kind is timetier.OnceKey else []
-    parts.append("## Errors")
+    parts += ["## Errors", "The base class of each is in parentheses."]
     for kind in errors:
-        parts += [f"### {kind.__name__}", _code(f"class {kind.__name__}({kind.__mro__[1].__name__})")]
-        parts += [_markdown(description_of(kind)), *_properties(kind, "")]
+        parts += [_entry(f"{kind.__name__}({kind.__mro__[1].__name__})", kind), *_properties(kind, "")]
     return document(parts)
 
 
 def description_of(thing: Any) -> str:
-    """Return a docstring. That of `Table` refers to `AsyncTable` for the rules, so it gets these before its example."""
-    docstring = inspect.getdoc(thing) or ""
-    if thing is timetier.Table:
-        return f"{description_of(timetier.AsyncTable)}\n\n{docstring[docstring.index('>>>') :]}"
-    return docstring
+    """Return a docstring. That of `Table` refers to `AsyncTable` for the rules, so it gets these instead."""
+    return inspect.getdoc(timetier.AsyncTable if thing is timetier.Table else thing) or ""
 
 
 def members_of(kind: type) -> dict[str, Any]:
@@ -98,18 +92,35 @@ def arguments_of(function: Callable[..., Any]) -> list[inspect.Parameter]:
     return [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
 
 
-def _call(prefix: str, function: Callable[..., Any]) -> list[str]:
+def _signature(prefix: str, function: Callable[..., Any]) -> str:
     bare = inspect.Signature([one.replace(annotation=one.empty) for one in arguments_of(function)])
     returns = inspect.signature(function).return_annotation.replace("ds.", "pyarrow.dataset.")
     if function in FUNCTIONS and hasattr(function, "__wrapped__"):  # by `contextmanager`
         returns = returns.replace("Iterator", "ContextManager")
     waits = "await " if inspect.iscoroutinefunction(function) else ""
+    return f"{waits}{prefix}.{function.__name__}{bare} -> {returns}".removesuffix(" -> None")
+
+
+def _call(prefix: str, function: Callable[..., Any]) -> list[str]:
     heading = function.__name__ if function in FUNCTIONS else f"{prefix}.{function.__name__}"
-    return [
-        f"### {heading}",
-        _code(f"{waits}{prefix}.{function.__name__}{bare} -> {returns}"),
-        _markdown(description_of(function)),
-    ]
+    return [f"### {heading}", _code(_signature(prefix, function)), _markdown(description_of(function))]
+
+
+def _entry(signature: str, thing: Any) -> str:
+    """Describe something that is too small for a heading of its own."""
+    return f"**`{signature}`**:\n{_markdown(description_of(thing))}"
+
+
+def _large_values() -> str:
+    """Name the calls of `LargeValues`, and only what distinguishes them from those of a table."""
+    methods = {method.__name__: method for method in methods_of(timetier.LargeValues)}
+    notes = [f"It has {', '.join(f'`{name}`' for name in methods)}, and so has `AsyncLargeValues`."]
+    for name, method in methods.items():
+        taken = inspect.signature(method).parameters
+        if lacking := [f"`{one.name}`" for one in arguments_of(getattr(timetier.Table, name)) if one.name not in taken]:
+            notes.append(f"`{name}` takes no {either(lacking)}.")
+        notes.append(description_of(method).removeprefix(f"See `Table.{name}`."))
+    return paragraph(" ".join(notes))
 
 
 def _properties(kind: type, prefix: str) -> list[str]:
@@ -128,7 +139,7 @@ def _fields(kind: type) -> str:
         return "OnceKey(key)"
     defaults = getattr(kind, "_field_defaults", {})
     fields = ", ".join(f"{name}={defaults[name]!r}" if name in defaults else name for name in kind.__annotations__)
-    return textwrap.fill(f"{kind.__name__}({fields})", _WIDTH, subsequent_indent=" " * 4)
+    return f"{kind.__name__}({fields})"
 
 
 def _ancestry(kind: type) -> list[str]:
@@ -140,8 +151,8 @@ def _markdown(docstring: str) -> str:
 
 
 def _paragraphs(docstring: str) -> Iterator[str]:
-    for paragraph in docstring.split("\n\n"):
-        yield _code(textwrap.dedent(paragraph)) if paragraph.startswith(("    ", ">>>")) else paragraph
+    for text in docstring.split("\n\n"):
+        yield _code(textwrap.dedent(text)) if text.startswith(("    ", ">>>")) else text
 
 
 def _code(text: str) -> str:

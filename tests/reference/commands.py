@@ -6,23 +6,28 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 from timetier.jobs.command_line import _SECTIONS, commands
 from timetier.jobs.commands.common import WithSubcommands
 
-from .markup import FOLDER, document, either, escaped, paragraph, span, table
+from .markup import FOLDER, document, either, escaped, paragraph, sentence, span, table
 
 PAGE = FOLDER / "commands.md"
 
-_COMMON = [one for one in commands.commands["up"].params if one.name in ("data_dir", "address", "namespace", "as_json")]
+_COMMON = [
+    one
+    for one in commands.commands["up"].params
+    if isinstance(one, click.Option) and one.name in ("data_dir", "address", "namespace", "as_json")
+]
 _INTRODUCTION = """\
 # Commands
 
 <!-- Written from the help texts by `python -m tests.reference`. Edit those, not this page. -->
 
-This page lists every command of `timetier` with its options. `timetier COMMAND --help` prints the same descriptions,
-and `timetier --version` prints the release. The [tutorial](../tutorial.md) shows the main commands at work."""
+`timetier COMMAND --help` prints these descriptions, and `timetier --version` the release. The
+[tutorial](../tutorial.md) shows the main commands at work."""
 _RULES = """\
 ## Output and exit status
 
@@ -37,30 +42,40 @@ UTF-8 are printed as base64, except by `get --raw`.
 ## Times
 
 A time is an integer in the table's unit, or an ISO 8601 date such as `2024-01-15` or `2024-01-15T09:30+01:00`. A date
-without a time zone means UTC.
-
-`delete` and `sink` ask for confirmation if a bound such as `--before` looks like a timestamp in another unit. In a
-script, pass `--yes`. Without an answer these commands change nothing, and fail.
+without a time zone means UTC. If `delete` or `sink` asks about the unit of a time and gets no answer, it changes
+nothing and fails.
 
 ## Common options
 
 A command uses the local cluster of the data folder, unless `--address` or `RAY_ADDRESS` names a Ray cluster. Write
-options after the name of the command, as in `timetier status --json`."""
+options after the name of the command, as in `timetier status --json`. Every command takes these, unless it
+says otherwise:"""
 
 
 def page() -> str:
     """Return the text of the page."""
     overview = [
-        (f"[`{name}`](#timetier-{name.replace(' ', '-')})", escaped(_help(command)[0]))
-        for listed in _SECTIONS.values()
-        for name, command in _with_subcommands(*listed)
+        f"- **{title}:** {', '.join(_link(str(one.name)) for one in listed)}" for title, listed in _SECTIONS.items()
     ]
-    parts = [_INTRODUCTION, table(["command", "purpose"], overview), _RULES, _options(_COMMON)]
+    parts = [_INTRODUCTION, "\n".join(overview), _RULES, _options(_COMMON)]
+    outputs = _outputs()
+    first_uses: dict[tuple[str, str], str] = {}
     for title, listed in _SECTIONS.items():
         parts.append(f"## {title}")
         for name, command in _with_subcommands(*listed):
-            parts += _command(name, command)
+            parts += [*_command(name, command, first_uses), outputs.pop(name, "")]
+    assert not outputs, f"no such commands: {list(outputs)}"
     return document(parts)
+
+
+def _outputs() -> dict[str, str]:
+    """Return, by command, the explanations that are too long for its help."""
+    sections = Path(__file__).with_name("command_output.md").read_text(encoding="utf-8").split("\n## ")[1:]
+    return dict(section.strip().split("\n\n", 1) for section in sections)
+
+
+def _link(name: str) -> str:
+    return f"[`{name}`](#timetier-{name.replace(' ', '-')})"
 
 
 def _with_subcommands(*listed: click.Command, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -74,38 +89,44 @@ def _help(command: click.Command) -> list[str]:
     return inspect.cleandoc(command.help or "").split("\n\n")
 
 
-def _command(name: str, command: click.Command) -> Iterator[str]:
+def _command(name: str, command: click.Command, first_uses: dict[tuple[str, str], str]) -> Iterator[str]:
+    """`first_uses`: for each option so far, the command that explains it. This command's new options are added."""
     yield f"### timetier {name}"
-    yield f"```text\n{' '.join(['timetier', name, *_usage(command)])}\n```"
+    if arguments := " ".join(_arguments(command)):
+        yield f"`timetier {name} {arguments}`"
     for text in _help(command):
         is_verbatim = text.startswith("\b\n")
         yield f"```text\n{textwrap.dedent(text[2:])}\n```" if is_verbatim else paragraph(escaped(text))
-    common = [one for one in command.params if _is_common(one)]
-    yield _options([one for one in command.params if one not in common])
-    if common:
-        yield f"[Common options](#common-options): {', '.join(f'`{one.opts[0]}`' for one in common)}."
+    options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
+    common = [one for one in options if _row(one) in map(_row, _COMMON)]
+    by_command: dict[str, list[click.Option]] = {}
+    for one in options:
+        if one not in common:
+            by_command.setdefault(first_uses.setdefault(_row(one), name), []).append(one)
+    yield _options(by_command.pop(name, []))
+    notes = [f"As for {_link(first)}: {_flags(same)}." for first, same in by_command.items()]
+    if options and len(common) < len(_COMMON):
+        notes.append(f"Common options: only {_flags(common)}." if common else "No common options.")
+    yield "\n".join(notes)
 
 
-def _is_common(parameter: click.Parameter) -> bool:
-    return isinstance(parameter, click.Option) and any(
-        isinstance(one, click.Option) and (one.opts, one.help) == (parameter.opts, parameter.help) for one in _COMMON
-    )
-
-
-def _usage(command: click.Command) -> Iterator[str]:
-    if command.params:
-        yield "[OPTIONS]"
+def _arguments(command: click.Command) -> Iterator[str]:
     for one in command.params:
         if isinstance(one, click.Argument):
             name = str(one.name).upper()
             yield one.metavar or (name if one.required else f"[{name}]") + "..." * (one.nargs != 1)
-    if isinstance(command, click.Group):
-        yield "[COMMAND]" if command.invoke_without_command else "COMMAND"
 
 
-def _options(parameters: list[click.Parameter]) -> str:
-    shown = [one for one in parameters if isinstance(one, click.Option) and not one.hidden]
-    return table(["option", "meaning"], [(_spelling(one), " ".join(_meaning(one))) for one in shown])
+def _flags(options: list[click.Option]) -> str:
+    return ", ".join(f"`{one.opts[0]}`" + " (required)" * one.required for one in options)
+
+
+def _options(options: list[click.Option]) -> str:
+    return table(["option", "meaning"], map(_row, options))
+
+
+def _row(option: click.Option) -> tuple[str, str]:
+    return _spelling(option), " ".join(_meaning(option))
 
 
 def _spelling(option: click.Option) -> str:
@@ -122,7 +143,7 @@ def _meaning(option: click.Option) -> Iterator[str]:
     if isinstance(option.type, click.Choice):
         yield f"One of {either(f'`{choice}`' for choice in option.type.choices)}."
     if isinstance(option.type, click.IntRange | click.FloatRange):
-        yield f"Range: {span(option.type.min, option.type.max, above=option.type.min_open)}."
+        yield sentence(span(option.type.min, option.type.max, above=option.type.min_open))
     if option.show_default:
         yield f"Default: `{str(option.default).removesuffix('.0')}`."
     if option.required:

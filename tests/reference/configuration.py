@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
@@ -33,14 +33,17 @@ APPLIES = {
 }
 """When a change of each key or section takes effect. The entry of a key overrides that of its section."""
 
+SCHEDULE = ("every", "cron", "time_zone")
+"""Keys of `backup` that are shown only under `sink`."""
+
 _TYPES = {int: "integer", float: "number", bool: "boolean", str: "string", Path: "path", NoneType: "`null`"}
 _INTRODUCTION = """\
 # Configuration
 
 <!-- Written from cluster/config/ by `python -m tests.reference`. Edit the models, not this page. -->
 
-This page lists every key of the configuration file. [Deployment](../guide/deployment.md) shows how to write and apply
-such a file. The file is YAML, and needs only the keys that you change:
+The configuration file is YAML, and needs only the keys that you change. [Deployment](../guide/deployment.md) shows how
+to write one.
 
 ```yaml
 cache:
@@ -54,6 +57,7 @@ default_table: {}   # allow other tables too, with the default policy
 - A duration is a number with a unit, such as `90s`, `15m`, `36h`, `30d` or `4y`, or a plain number of seconds. A year
   has 365 days, and the longest duration is `250y`.
 - Sizes are in MiB, unless the description of a key names another unit.
+- A range such as "1 to 64" means an integer. A key also takes `null` if its description says what that means.
 - A relative path starts at the folder of the configuration file.
 
 Without `--config`, a new cluster uses [local.yaml](../../configs/local.yaml). That file has the defaults below, but
@@ -61,8 +65,8 @@ also sets `default_table`, and lists the table `commits` for the sample data.
 
 ## When a change applies
 
-`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](rolling-restarts.md). The
-column "applies" of each key says when the new value takes effect:
+`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](rolling-restarts.md).
+Each section below says when its keys apply:
 
 | applies | the new value takes effect |
 |---|---|
@@ -82,6 +86,9 @@ _NOTES = {
     "tables": "By default no table is listed. Each table has the keys below, as in `tables: {chats: {retention: 1y}}`.",
     "default_table": "The default is `null`. The keys are the same as those of a table in [`tables`](#tables).",
     "zones": "The default is `null`.",
+    "backup": "`every`, `cron` and `time_zone` are as in [`sink`](#sink), with the same defaults.",
+    "prices": "The defaults for objects are those of S3 Standard in us-east-1, where DELETEs are free. Set "
+    "`object_read_gb` if the nodes are outside the object store's region.",
 }
 
 
@@ -89,16 +96,19 @@ def page() -> str:
     """Return the text of the page."""
     sections = {name: model for name, field in Config.model_fields.items() if (model := _section(field))}
     top = {name: field for name, field in Config.model_fields.items() if name not in sections}
-    parts = [_INTRODUCTION, "## Top-level keys", _keys("", top)]
+    parts = [_INTRODUCTION, "## Top-level keys", paragraph(f"Changes apply: {_times('', top)}."), _keys(top)]
     for section, model in sections.items():
         parts += [f"## {section}", paragraph(f"{_meaning(Config.model_fields[section])} {_NOTES.get(section, '')}")]
         if section == "default_table":
             continue
-        advanced = {name: model.model_fields[name] for name in _advanced_keys(section)}
-        usual = {name: field for name, field in model.model_fields.items() if name not in advanced}
-        parts.append(_keys(f"{section}.", usual))
+        fields = model.model_fields
+        exceptions = _times(f"{section}.", [name for name in fields if _when(f"{section}.{name}") != _when(section)])
+        parts.append(paragraph(f"Changes apply: *{_when(section)}*{exceptions and f', but {exceptions}'}."))
+        advanced = {name: fields[name] for name in _advanced_keys(section)}
+        elsewhere = {*advanced, *(SCHEDULE if section == "backup" else ())}
+        parts.append(_keys({name: field for name, field in fields.items() if name not in elsewhere}))
         if advanced:
-            parts += ["These keys are for tuning. Most clusters never set them.", _keys(f"{section}.", advanced)]
+            parts += ["For tuning, rarely needed:", _keys(advanced)]
     return document(parts)
 
 
@@ -112,12 +122,21 @@ def _advanced_keys(section: str) -> list[str]:
     return re.findall(r"^  (\w+):", lines.partition("# advanced")[2], re.MULTILINE)
 
 
-def _keys(prefix: str, fields: dict[str, FieldInfo]) -> str:
-    rows = [
-        (f"`{name}`", _type(field.annotation, field.metadata), _default(field), _meaning(field), _when(prefix + name))
-        for name, field in fields.items()
-    ]
-    return table(["key", "type", "default", "meaning", "applies"], rows)
+def _keys(fields: dict[str, FieldInfo]) -> str:
+    rows = [(f"`{name}`", _values(field), _default(field), _meaning(field)) for name, field in fields.items()]
+    return table(["key", "values", "default", "meaning"], rows)
+
+
+def _values(field: FieldInfo) -> str:
+    values = _type(field.annotation, field.metadata)
+    return values.removesuffix(" or `null`") if "`null` = " in _meaning(field) else values
+
+
+def _times(prefix: str, names: Iterable[str]) -> str:
+    by_time: dict[str, list[str]] = {}
+    for name in names:
+        by_time.setdefault(_when(prefix + name), []).append(f"`{name}`")
+    return "; ".join(f"*{when}* for {', '.join(keys)}" for when, keys in by_time.items())
 
 
 def _when(key: str) -> str:
@@ -162,6 +181,8 @@ def _number(kind: type, constraints: Sequence[Any]) -> str:
         limits = [f"{'above' if above else 'at least'} {_duration(low or 0)}"] if low or above else []
         limits += [f"at most {_duration(high)}"] if high and high < MAX_DURATION_S else []
         name, bounds = "duration", ", ".join(limits)
+    elif kind is int and low is not None and high is not None and not above:
+        return span(low, high)
     else:
         name, bounds = _TYPES[kind], span(low, high, above=above)
     return f"{name} ({bounds})" if bounds else name

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
 from typing import Any
 
 from timetier.cluster.http.gateway import openapi
 from timetier.cluster.http.gateway.routes import ROUTES
 from timetier.cluster.http.schema.errors import CODES
 
-from .markup import FOLDER, document, either, paragraph, span, table
+from .markup import FOLDER, document, either, paragraph, sentence, span, table
 
 PAGE = FOLDER / "routes.md"
 
@@ -21,109 +19,104 @@ _INTRODUCTION = """\
 
 <!-- Written from the gateway's OpenAPI document by `python -m tests.reference`. Edit the routes, not this page. -->
 
-This page lists every route of the HTTP gateway, with its parameters and its JSON types. A running gateway serves the
-same description as OpenAPI 3.1 at `/v1/openapi.json`. The [HTTP guide](../guide/http.md) has examples, and
-[the gateway's page](gateway.md) explains retries, event streams and errors.
+A running gateway describes these routes, and every field of their JSON types, as OpenAPI 3.1 at `/v1/openapi.json`. The
+[HTTP guide](../guide/http.md) has examples, and [the gateway's page](gateway.md) explains retries, event streams and
+errors.
 
-Send a token with each request, in the header `Authorization: Bearer TOKEN`."""
-_ERRORS = "The body of an error is a [Problem](#problem). Its `code` tells errors with the same status apart."
+Send a token in the header `Authorization: Bearer TOKEN`. It needs the right that a route names."""
+_SECTIONS = {
+    "/v1": "Tokens, links and tables",
+    "/v1/tables/{table}": "Many timelines",
+    "/v1/tables/{table}/owners/{owner}": "One timeline",
+    "/v1/tables/{table}/consumers/{group}": "Consumer groups",
+}
+"""A route belongs to the last of these that its path begins with."""
+_WRITE_HEADERS = "`If-Match`, `Idempotency-Key`, `Idempotency-Digest`"
+_RESPONSE_HEADERS = """\
+A response with the bytes of a value has these headers; `Content-Range` only in a 206, the response to `Range`. A
+result with a `version` has `ETag` too."""
+_ERRORS = "The body of an error is a `Problem`. Its `code` tells errors with the same status apart."
+_TYPES = """\
+Fields mean what their namesakes in the [Python API](api.md) do. Timestamps are strings. A list in a request has at most
+10,000 elements. A value is in one of `value`, `value_base64` and `value_json`, the last with at most 1 MiB and 32
+levels."""
+_EXPLAINED = ["Change", "Feed", "Items", "Pages", "Problem", "WriteWarning"]
+"""The types with rules that every HTTP client needs, and that the page of the Python API lacks."""
 
 
 def page() -> str:
     """Return the text of the page."""
     described = openapi.document(ROUTES)
-    operations = {
-        f"{method.upper()} {path}": operation
-        for path, methods in described["paths"].items()
-        for method, operation in methods.items()
-    }
-    overview = [(f"`{request}`", _link(one["operationId"])) for request, one in operations.items()]
-    in_paths = {one["name"]: one for each in operations.values() for one in each["parameters"] if one["in"] == "path"}
-    parts = [_INTRODUCTION, paragraph(described["info"]["description"]), table(["request", "operation"], overview)]
-    parts += ["## Parameters in paths", _parameters(list(in_paths.values())), "## Operations"]
-    for request, operation in operations.items():
-        parts += _operation(request, operation)
+    operations = [(method, path, one) for path, each in described["paths"].items() for method, one in each.items()]
+    parts = [_INTRODUCTION, paragraph(described["info"]["description"])]
+    for prefix, title in _SECTIONS.items():
+        rows = [
+            _operation(f"{method.upper()} …{path.removeprefix(prefix)}", one)
+            for method, path, one in operations
+            if prefix == max(filter(path.startswith, _SECTIONS), key=len)
+        ]
+        parts += [f"## {title}", f"`…` is `{prefix}`.", table(["request", "right", "meaning", "result"], rows)]
+    parts += ["## Parameters", f"The *write headers* are {_WRITE_HEADERS}."]
+    parts.append(_parameters([one for _, _, one in operations]))
+    headers = described["paths"]["/v1/links/{link}"]["get"]["responses"]["206"]["headers"]
+    parts += ["## Response headers", _RESPONSE_HEADERS]
+    parts.append(table(["header", "meaning"], [(f"`{name}`", one["description"]) for name, one in headers.items()]))
     codes = [
         (str(status), ", ".join(f"`{code}`" for code, its in CODES.values() if its == status))
         for status in sorted({status for _, status in CODES.values()})
     ]
-    parts += ["## Errors", _ERRORS, table(["status", "codes"], codes), "## JSON types"]
-    for name, schema in sorted(described["components"]["schemas"].items()):
-        parts += _object(name, schema)
+    parts += ["## Errors", _ERRORS, table(["status", "codes"], codes), "## JSON types", _TYPES]
+    schemas = described["components"]["schemas"]
+    parts += [paragraph(f"**`{name}`**: {schemas[name]['description']}") for name in _EXPLAINED]
     return document(parts)
 
 
-def _operation(request: str, operation: Json) -> Iterator[str]:
-    yield f"### {operation['operationId']}"
-    yield f"```text\n{request}\n```"
-    yield from map(paragraph, operation["summary"].split("\n\n"))
-    success = operation["responses"]["200"]
-    facts = [operation["description"]]
+def _operation(request: str, operation: Json) -> list[str]:
+    right = operation["description"].removeprefix("Needs ").removeprefix("a token that may ").removesuffix(".")
+    meaning = operation["summary"]
     if "requestBody" in operation:
-        facts.append(f"Request body: {_content(operation['requestBody'])}.")
-    facts.append(f"Response: {_content(success)}.")
-    if "206" in operation["responses"]:
-        success = operation["responses"]["206"]
-        facts.append("A response to `Range` has the status 206, and only that response has `Content-Range`.")
-    facts += [f"Response header `{name}`: {one['description']}" for name, one in success.get("headers", {}).items()]
-    yield "\n".join(f"- {fact}" for fact in facts)
-    yield _parameters([one for one in operation["parameters"] if one["in"] != "path"])
+        meaning += f" Body: {_content(operation['requestBody'])}."
+    if names := ", ".join(f"`{one['name']}`" for one in operation["parameters"] if one["in"] != "path"):
+        meaning += f" [Parameters](#parameters): {names.replace(_WRITE_HEADERS, 'write headers')}."
+    return [f"`{request}` ({operation['operationId']})", right, meaning, _content(operation["responses"]["200"])]
 
 
 def _content(message: Json) -> str:
     ((media_type, content),) = message["content"].items()
-    if media_type == "application/octet-stream":
-        return "the bytes of the value"
-    kind = _type(content["schema"])
-    return f"server-sent events with {kind}" if media_type == "text/event-stream" else kind
+    return "bytes" if media_type == "application/octet-stream" else _type(content["schema"])
 
 
-def _parameters(parameters: list[Json]) -> str:
-    rows = [(f"`{one['name']}`", one["in"], _type(one["schema"]), _meaning(one["schema"])) for one in parameters]
-    return table(["parameter", "in", "type", "meaning"], rows)
-
-
-def _object(name: str, schema: Json) -> Iterator[str]:
-    yield f"### {name}"
-    if schema["description"] != name:
-        yield from map(paragraph, schema["description"].split("\n\n"))
-    rows = [
-        (f"`{field}`", _type(one), "yes" if field in schema["required"] else "no", _meaning(one))
-        for field, one in schema["properties"].items()
-    ]
-    yield table(["field", "type", "required", "meaning"], rows)
+def _parameters(operations: list[Json]) -> str:
+    """Explain each parameter once. If a name has several meanings, all but the commonest name their operations."""
+    uses: dict[tuple[str, str], dict[str, list[str]]] = {}
+    for operation in operations:
+        for one in operation["parameters"]:
+            if meaning := _meaning(one["schema"]):
+                uses.setdefault((one["in"], one["name"]), {}).setdefault(meaning, []).append(operation["operationId"])
+    rows = []
+    for (place, name), meanings in sorted(uses.items()):
+        (usual, _), *others = sorted(meanings.items(), key=lambda pair: -len(pair[1]))
+        rows.append((f"`{name}`", place, usual))
+        rows += [(f"`{name}` of {', '.join(users)}", place, meaning) for meaning, users in others]
+    return table(["parameter", "in", "meaning"], rows)
 
 
 def _meaning(schema: Json) -> str:
-    text: str = schema.get("description", "")
+    kind = _type(schema)
+    sentences = ["" if kind in ("string", "boolean") else sentence(kind), schema.get("description", "")]
     if schema.get("default", "") not in ("", []):
-        return f"{text} Default: `{str(schema['default']).lower()}`."
-    # The document has the defaults of JSON fields as Python prints them.
-    return re.sub(r"^Default: (.*)\.$", lambda found: f"Default: `{found[1].lower().replace('none', 'null')}`.", text)
+        sentences.append(f"Default: `{str(schema['default']).lower()}`.")
+    return " ".join(filter(None, sentences))
 
 
 def _type(schema: Json) -> str:
     """Describe a schema. Alternatives are sorted, since their order is up to msgspec."""
     if "$ref" in schema:
-        return _link(schema["$ref"].rpartition("/")[2])
+        return f"`{schema['$ref'].rpartition('/')[2]}`"
     if "anyOf" in schema:
-        return either(sorted(map(_type, schema["anyOf"]), key=lambda name: (name == "null", name)))
+        return either(sorted(map(_type, schema["anyOf"])))
     if "enum" in schema:
         return either(f"`{value}`" for value in sorted(schema["enum"]))
-    name: str = schema.get("type", "any JSON")
+    name: str = f"array of {_type(schema['items'])}" if "items" in schema else schema["type"]
     bounds = span(schema.get("minimum", schema.get("minItems")), schema.get("maximum", schema.get("maxItems")))
-    if "items" in schema:
-        name = (
-            f"array of ({_type(schema['items'])})"
-            if "anyOf" in schema["items"]
-            else f"array of {_type(schema['items'])}"
-        )
-    elif schema.get("additionalProperties"):
-        name = f"map of names to {_type(schema['additionalProperties'])}"
-    elif schema.get("contentEncoding") == "base64":
-        name = "base64 string"
     return f"{name} ({bounds})" if bounds else name
-
-
-def _link(heading: str) -> str:
-    return f"[{heading}](#{heading.lower()})"
