@@ -129,7 +129,7 @@ class WriteManyError(TimeTierError):
 
     @property
     def unavailable(self) -> int:
-        """Number of items that were surely not written and may be sent again as they are."""
+        """Number of items that were surely not written."""
         return sum(isinstance(result, Unavailable) for result in self.results)
 
     @property
@@ -159,7 +159,7 @@ class BadValue(TimeTierError):
     """A stored value is not of the kind that the table was opened with, or a large one lacks parts.
 
     `owner`, `timestamp`, `id`: of the item; the error can be passed as `before` or `after`. `value`: the stored bytes.
-    To get the other items of a page as well, open the table with `bad_values="return"`.
+    See `bad_values` of `Store.table`.
     """
 
     owner: str | bytes = ""

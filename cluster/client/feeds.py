@@ -35,8 +35,7 @@ class FeedItem(NamedTuple, Generic[V]):
 class Feed(NamedTuple, Generic[V]):
     """A page of a feed: the `items` of many timelines, newest first.
 
-    `next`: pass it as `before` for older ones; None at the end. If items are large, a page may have fewer of them than
-    the limit even though `next` is set.
+    `next`: pass it as `before` for older ones; None at the end. Large items may shorten any page.
     """
 
     items: list[FeedItem[V]]

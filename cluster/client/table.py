@@ -124,9 +124,8 @@ class AsyncTable(Generic[V]):
         """Write one item, replacing any with the same timestamp and id. Returns the timeline's version.
 
         `if_version`: write only if the timeline has this version; 0 means that it was never written. Otherwise
-        `VersionConflict` is raised, with a `version` that the timeline has reached (it may have a later one by then:
-        read it to be sure). A delete is a write, too: for a timeline that may have been emptied, pass the `version` of
-        its empty page.
+        `VersionConflict` is raised. A delete is a write, too: for a timeline that may have been emptied, pass the
+        `version` of its empty page.
 
         `if_absent`: write only if there is no such item in any tier; otherwise `ItemExists` is raised. It costs a read
         more, and can't be combined with `if_version`.
@@ -328,9 +327,9 @@ class AsyncTable(Generic[V]):
     ) -> int:
         """Delete all items of a span, atomically and in every tier at once. Returns the timeline's version.
 
-        `before`, `after`: as for `timeline`: only items strictly older, or strictly newer. A timestamp that looks like
-        another unit than the table's gives a warning each time, before anything is deleted.
-        `keep_last`: keep that many of the span's newest items; if it has no more than that, nothing is written.
+        `before`, `after`: exclusive, as for `timeline`. A timestamp that looks like another unit than the table's gives
+        a warning each time, before anything is deleted. `keep_last`: keep that many of the span's newest items; if it
+        has no more than that, nothing is written.
 
             table.delete_range("alice", before=datetime.now(UTC) - timedelta(days=90))
             table.delete_range("alice", keep_last=100)
@@ -613,9 +612,8 @@ class AsyncTable(Generic[V]):
 
         `timeout_s`: a step raises `TimeoutError` if no change comes within that many seconds. None: it waits forever.
 
-        The iterator waits through outages of the cluster. It ends when it or the store is closed, also from another
-        thread. If a step raises `TimeoutError` or `Unavailable`, or is cancelled or interrupted by Ctrl-C, no change is
-        lost and you can take the next step.
+        The iterator waits through outages of the cluster. Any thread may close it. If a step raises `TimeoutError` or
+        `Unavailable`, or is cancelled or interrupted by Ctrl-C, no change is lost and you can take the next step.
         """
         timelines = watched_timelines(self._raw, self._buckets, owners)
         starts = starts_of(self._raw, self._buckets, timelines, after)
@@ -682,7 +680,7 @@ class AsyncTable(Generic[V]):
         """Return a page of the owners that have items, each with its newest timestamp and its number of items.
 
         `prefix`: only owners that begin with it; if it is `bytes`, so are the owners in the result. `after`: the `next`
-        of the previous page. `limit`: 1 to 10,000 owners. A page may have fewer, or none, even though `next` is set.
+        of the previous page. `limit`: 1 to 10,000 owners. See `OwnersPage` for short pages.
 
         The order is fixed, but not alphabetical. An owner that has items from the first page to the last appears
         exactly once; one that gets its first item meanwhile may be missing. The figures of each owner are from one
@@ -787,8 +785,8 @@ class AsyncTable(Generic[V]):
 
         With a `timestamp` it also explains each item of that instant (with an `id`, only that item): its tier, all its
         versions, its block on each cold node, and when it may sink. It names other owners that look the same, such as
-        "é" written as two characters. It queries all replicas and reads the blocks concerned from each, so it is slow:
-        a tool for people, not for programs. Raises InvalidRequest for an owner that was never written.
+        "é" written as two characters. It queries all replicas and reads the blocks concerned from each, so it is too
+        slow for programs. Raises InvalidRequest for an owner that was never written.
         """
         self.store.require_direct("explain")
         await asyncio.to_thread(_import_explain)

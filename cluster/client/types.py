@@ -17,9 +17,8 @@ from .transport.read_requests import PageResults
 class Page(NamedTuple, Generic[V]):
     """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
 
-    `next`: the token for the next page (see `Table.timeline`), None at the end. If items are large, a page may have
-    fewer of them than the limit even though `next` is set. So may a page with `oldest_first` of a timeline that is
-    being written; behind very many deleted items it can even be empty.
+    `next`: the token for the next page (see `Table.timeline`), None at the end. Large items may shorten any page. With
+    `oldest_first` so may concurrent writes, and behind very many deleted items it can even be empty.
     """
 
     items: list[Item[V]]

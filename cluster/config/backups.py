@@ -29,7 +29,7 @@ class BackupConfig(ScheduledSection):
         description="age of the last backup that raises an alarm; null = when two in a row are missing",
     )
     mb_per_s: StrictInt | None = Field(
-        default=None, ge=1, le=65_536, description="maximum MB per second read from the cluster; null = no limit"
+        default=None, ge=1, le=65_536, description="maximum MB/s read from the cluster; null = no limit"
     )
     check_kept: StrictBool = Field(
         default=True, description="read the cold files that earlier backups have copied; false = compare their sizes"

@@ -61,13 +61,13 @@ class ColdConfig(Section):
         default=defaults.COLD_DISK_TIMEOUT_S,
         ge=1,
         le=3_600,
-        description="seconds after which a disk that does not respond to a read is taken out of service",
+        description="seconds after which an unanswered read takes its disk out of service",
     )
     rebuild_mb_per_s: StrictInt | None = Field(
         default=None,
         ge=1,
         le=65_536,
-        description="maximum MiB per second at which a cold node refills disks and repairs files; null = no limit",
+        description="maximum MiB/s at which a cold node refills disks and repairs files; null = no limit",
     )
     rejoin: StrictBool = Field(
         default=False,
@@ -91,7 +91,7 @@ class ColdConfig(Section):
     scrub_every: Duration = Field(
         default=defaults.COLD_SCRUB_EVERY_S,
         ge=60,
-        description="time between the starts of two scrubbing rounds; after a longer round the next one starts at once",
+        description="time between the starts of scrubbing rounds; after a longer one the next starts at once",
     )
 
     @model_validator(mode="before")
@@ -141,7 +141,7 @@ class SinkConfig(ScheduledSection):
     """The scheduled job that moves old items from the storage tier to the cold tier."""
 
     block_rows: StrictInt = Field(
-        default=defaults.SINK_BLOCK_ROWS, ge=16, le=1_048_576, description="maximum number of rows in a block"
+        default=defaults.SINK_BLOCK_ROWS, ge=16, le=1_048_576, description="maximum rows per block"
     )
     block_kb: StrictInt = Field(
         default=defaults.SINK_BLOCK_KB,
@@ -177,13 +177,13 @@ class SinkConfig(ScheduledSection):
         default=defaults.SINK_REWRITE_MB,
         ge=0,
         le=1_048_576,
-        description="maximum MiB of live blocks that one run of the sink rewrites",
+        description="maximum MiB of live blocks rewritten per run",
     )
     merge_files: StrictInt = Field(
         default=defaults.SINK_MERGE_FILES,
         ge=2,
         le=1_000,
-        description="number of small files of similar size, of one table and cold group, that are merged into one",
+        description="number of small files of similar size that are merged, per table and cold group",
     )
     rest: Seconds = Field(
         default=0.0, ge=0, le=100, description="accepted, and without effect: the nodes throttle the sink"
@@ -192,7 +192,7 @@ class SinkConfig(ScheduledSection):
         default=None,
         ge=1,
         le=65_536,
-        description="maximum MiB per second that the sink reads from storage nodes; null = no limit",
+        description="maximum MiB/s that the sink reads from storage nodes; null = no limit",
     )
     storage_reads_per_s: StrictInt | None = Field(
         default=None, ge=1, le=1_000_000, description="maximum requests per second to storage nodes; null = no limit"
@@ -201,8 +201,8 @@ class SinkConfig(ScheduledSection):
         default=None,
         ge=1,
         le=65_536,
-        description="maximum MiB per second that the sink writes to and reads from cold nodes, counting all copies; "
-        "null = no limit",
+        description="maximum MiB/s that the sink writes to and reads from cold nodes, counting all copies; null = no "
+        "limit",
     )
     cold_writes_per_s: StrictInt | None = Field(
         default=None,

@@ -22,8 +22,8 @@ class ClientConfig(Section):
         default=defaults.CLIENT_TIMEOUT_S,
         ge=0.05,
         le=3_600,
-        description="seconds after which a call fails if the store makes no progress on it; a slow store that makes "
-        "progress has up to twelve times as long",
+        description="seconds without progress after which a call fails; with progress it has up to twelve times as "
+        "long",
     )
     attempt_timeout_s: Seconds = Field(
         default=defaults.CLIENT_ATTEMPT_TIMEOUT_S,
@@ -36,8 +36,7 @@ class ClientConfig(Section):
         default=defaults.CLIENT_BATCH_REQUESTS,
         ge=1,
         le=10_000,
-        description="maximum number of requests in a batch of merged calls; "
-        "a larger call of writes is sent in parts of this size",
+        description="maximum requests per batch of merged calls; a larger call of writes is sent in parts of this size",
     )
     batch_mb: StrictInt = Field(
         default=defaults.CLIENT_BATCH_MB, ge=1, le=32, description="maximum MiB of keys and values in a batch of writes"
@@ -46,7 +45,7 @@ class ClientConfig(Section):
         default=defaults.CLIENT_MAX_BATCHES,
         ge=1,
         le=1_024,
-        description="maximum number of batches in flight, per storage group and kind of call",
+        description="maximum batches in flight, per storage group and kind of call",
     )
     patience_ms: StrictInt = Field(
         default=defaults.CLIENT_PATIENCE_MS,
@@ -58,13 +57,13 @@ class ClientConfig(Section):
         default=defaults.CLIENT_MAX_QUEUED_REQUESTS,
         ge=100,
         le=10_000_000,
-        description="requests that may be queued, per storage group and kind of call; further calls get Unavailable",
+        description="queued requests per storage group and kind of call; further calls get Unavailable",
     )
     max_queued_mb: StrictInt = Field(
         default=defaults.CLIENT_MAX_QUEUED_MB,
         ge=1,
         le=65_536,
-        description="MiB of keys and values to write that may be queued, per storage group",
+        description="MiB of queued writes per storage group",
     )
 
     @model_validator(mode="after")
@@ -162,8 +161,8 @@ class ZonesConfig(Section):
     host_label: str | None = Field(
         default=None,
         pattern=_LABEL_KEY,
-        description="label with the name of the machine, unchanged by restarts; needed if a zone has several Ray "
-        "nodes, since data is stored on one of them; null = one Ray node per zone",
+        description="label with the machine's name, unchanged by restarts; needed if a zone has several Ray nodes, "
+        "since data is stored on one of them; null = one Ray node per zone",
     )
     allow_shared_zones: StrictBool = Field(
         default=False,

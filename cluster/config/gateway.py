@@ -41,7 +41,7 @@ class GatewayConfig(Section):
         default=75, ge=1, le=86_400, description="an idle connection is closed after it; keep it above a proxy's own"
     )
     max_tables: StrictInt = Field(
-        default=1_000, ge=0, le=10_000, description="tables that are not configured; no gateway creates one more"
+        default=1_000, ge=0, le=10_000, description="limit of unconfigured tables, at which gateways create no more"
     )
     token_requests_per_s: StrictInt = Field(
         default=50_000, ge=1, le=10_000_000, description="requests a second of one token; also its largest burst"

@@ -35,19 +35,19 @@ class StorageConfig(Section):
         default=defaults.STORAGE_MAX_QUEUED_REQUESTS,
         ge=100,
         le=10_000_000,
-        description="requests that may be queued in a node; it rejects further ones with Unavailable",
+        description="queued requests per node; further ones get Unavailable",
     )
     max_queued_mb: StrictInt = Field(
         default=defaults.STORAGE_MAX_QUEUED_MB,
         ge=8,
         le=65_536,
-        description="MiB of queued requests in a node; it rejects further ones with Unavailable",
+        description="MiB of queued requests per node; further ones get Unavailable",
     )
     log_keep_entries: StrictInt = Field(
         default=defaults.STORAGE_LOG_KEEP_ENTRIES,
         ge=16,
         le=65_536,
-        description="log entries kept per timeline, from which replicas and caches that lag behind catch up",
+        description="log entries kept per timeline, from which lagging replicas and caches catch up",
     )
     log_keep_mb: StrictInt = Field(
         default=defaults.STORAGE_LOG_KEEP_MB,
@@ -132,7 +132,7 @@ class StorageConfig(Section):
     )
     version_cache_dir: FullPath = Field(
         default=Path("/dev/shm"),
-        description="folder of shared memory for the version cache, so that it stays warm when the process restarts",
+        description="folder of shared memory for the version cache, which keeps it warm across restarts",
     )
     rejoin: StrictBool = Field(
         default=True,
@@ -142,20 +142,21 @@ class StorageConfig(Section):
         default=None,
         ge=1,
         le=65_536,
-        description="maximum MiB per second that such a replica copies, or one that gets buckets; null = no limit",
+        description="maximum MiB/s that such a replica copies, or one that gets buckets; null = no limit",
     )
     rejoin_files_from_mb: StrictInt | None = gated_key(
         _FILE_KEYS,
         default=16,
         ge=0,
         le=16_777_216,
-        description="MiB of data from which such a replica copies a peer's files instead of rows; null = always rows",
+        description="MiB of data from which a rejoining replica copies a peer's files instead of rows; null = always "
+        "rows",
     )
     catch_up_interval_s: Seconds = Field(
         default=5.0,
         ge=0.05,
         le=3_600,
-        description="seconds between two checks of a replica for data that it lacks and its peers have",
+        description="seconds between a replica's checks for data that only its peers have",
     )
 
     @model_validator(mode="after")
@@ -211,7 +212,7 @@ class CacheConfig(Section):
         _DISK_KEYS, default=None, description="existing folder of the disk cache, best on a local SSD; null = data_dir"
     )
     disk_mb_per_s: StrictInt = gated_key(
-        _DISK_KEYS, default=32, ge=1, le=65_536, description="maximum MiB per second that a disk cache writes"
+        _DISK_KEYS, default=32, ge=1, le=65_536, description="maximum MiB/s that a disk cache writes"
     )
     page_items: StrictInt = Field(
         default=defaults.CACHE_PAGE_ITEMS,
@@ -229,37 +230,37 @@ class CacheConfig(Section):
         default=defaults.CACHE_MAX_QUEUED_MB,
         ge=8,
         le=65_536,
-        description="MiB of unsent responses in a node; it rejects further requests with Unavailable",
+        description="MiB of unsent responses per node; further requests get Unavailable",
     )
     max_queued_requests: StrictInt = Field(
         default=defaults.CACHE_MAX_QUEUED_REQUESTS,
         ge=100,
         le=10_000_000,
-        description="requests that may be queued in a node; it rejects further ones with Unavailable",
+        description="queued requests per node; further ones get Unavailable",
     )
     batch_reads: StrictInt = Field(
         default=defaults.CACHE_BATCH_READS,
         ge=1,
         le=10_000,
-        description="maximum number of reads in one version check; these are served from pages in memory",
+        description="maximum reads per version check; these are served from pages in memory",
     )
     fetch_reads: StrictInt = Field(
         default=defaults.CACHE_FETCH_READS,
         ge=1,
         le=10_000,
-        description="maximum number of reads in one fetch from the storage tier; these need rows or blocks",
+        description="maximum reads per fetch from the storage tier; these need rows or blocks",
     )
     max_fetched_mb: StrictInt = Field(
         default=defaults.CACHE_MAX_FETCHED_MB,
         ge=64,
         le=65_536,
-        description="MiB of rows and blocks that a node may fetch at a time; limits the number of concurrent fetches",
+        description="MiB of rows and blocks that a node may fetch at a time; limits concurrent fetches",
     )
     block_reads: StrictInt = Field(
         default=defaults.CACHE_BLOCK_READS,
         ge=1,
         le=4_096,
-        description="cold blocks that a node may read at a time, over all its readers; further reads are queued",
+        description="concurrent reads of cold blocks per node; further ones are queued",
     )
     stall_ms: StrictInt = Field(
         default=defaults.CACHE_STALL_MS,

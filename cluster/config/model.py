@@ -63,13 +63,13 @@ class PricesConfig(Section):
     of S3 Standard in us-east-1, where removals are free.
     """
 
-    memory_gb_month: Price = Field(default=3.0, description="price of one GB of memory for a month")
-    storage_gb_month: Price = Field(default=0.1, description="price of one GB of SSD for a month, per copy")
-    cold_gb_month: Price = Field(default=0.02, description="price of one GB of cheap disk for a month, per copy")
-    object_gb_month: Price = Field(default=0.023, description="price of one GB in an object store for a month")
+    memory_gb_month: Price = Field(default=3.0, description="price per GB-month of memory")
+    storage_gb_month: Price = Field(default=0.1, description="price per GB-month of SSD, per copy")
+    cold_gb_month: Price = Field(default=0.02, description="price per GB-month of cheap disk, per copy")
+    object_gb_month: Price = Field(default=0.023, description="price per GB-month in an object store")
     object_million_gets: Price = Field(default=0.4, description="price of a million GETs")
     object_million_puts: Price = Field(default=5.0, description="price of a million PUTs or LISTs")
-    object_read_gb: Price = Field(default=0.0, description="price of one GB that is read from an object store")
+    object_read_gb: Price = Field(default=0.0, description="price per GB read from an object store")
     currency: str = Field(default="USD", min_length=1, max_length=16, description="currency of the prices, as text")
 
 
@@ -90,7 +90,7 @@ class Config(Section):
         default=1_024,
         ge=64,
         le=131_072,
-        description="units of placement: a power of two, fixed when the cluster is created; allows buckets/50 groups",
+        description="units of placement: a power of two, fixed at creation; allows buckets/50 groups",
     )
     erase_within: Duration = Field(
         default=defaults.ERASE_WITHIN_S,

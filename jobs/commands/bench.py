@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     type=click.FloatRange(0.01, 3_600),
     default=1.0,
     show_default=True,
-    help="Length of each run of a workload, in seconds.",
+    help="Length of each run.",
 )
 @click.option("--repeats", type=click.IntRange(1, 1_000), default=3, show_default=True, help="Runs of each workload.")
 @click.option(
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     type=click.IntRange(16, 65_536),
     default=200,
     show_default=True,
-    help="Size of each value, in bytes.",
+    help="Size of each value.",
 )
 @click.option(
     "--only", multiple=True, metavar="WORKLOAD", help="Run only this workload, such as get1 or put100; may be repeated."
 )
-@click.option("--seed", default=0, show_default=True, help="Random seed that selects the items to read and write.")
+@click.option("--seed", default=0, show_default=True, help="Seed for the choice of items.")
 @cluster_options
 def bench(
     table: str,

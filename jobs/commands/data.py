@@ -179,9 +179,8 @@ def delete(
 ) -> None:
     """Delete one item, a range of items, or a whole timeline.
 
-    Says how many items were there just before, and prints the new version of the timeline. Without --must-exist it is
-    not an error if there is nothing to delete. It asks first if --after or --before looks like a timestamp in another
-    unit than the table's.
+    Says how many items were there just before, and prints the new version of the timeline. Finding nothing is no error.
+    It asks first if a bound seems to be in the wrong unit.
     """
     is_span = any(option is not None for option in (after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):

@@ -116,9 +116,9 @@ def replace(
 
     NODE is a cold node, such as cold-0-1; ORDINAL is the number of its disk, as in `timetier disk list`.
 
-    First mount an empty disk in place of the old one, or pass --erase to empty the old one. The node does the work
-    by itself and resumes it after a restart; this command only follows it. The exit status is 0 when the disk serves,
-    or with --no-wait when the replacement has started.
+    First mount an empty disk in place of the old one, or pass --erase to empty the old one. The node does the work,
+    also across restarts; this command only follows it. The exit status is 0 when the disk serves, or with --no-wait
+    when the replacement has started.
     """
     if (ordinal is None) != whole:
         raise click.UsageError("pass the number of a disk, or --all")

@@ -39,8 +39,7 @@ def explain(
     the cold blocks with their copies. With TIMESTAMP it also shows each item at that instant: its tier, its versions,
     and when it may move to the cold tier.
 
-    TIMESTAMP is an ISO date or time, or an integer in the table's unit, as in `timetier put`: microseconds since 1970
-    by default. Put `--` before a negative one.
+    TIMESTAMP is as in `timetier put`.
     """
     if timestamp is None and item_id is not None:
         raise click.UsageError("--id selects one of the items at an instant: pass TIMESTAMP too")

@@ -25,7 +25,7 @@ _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv"
 @click.command()
 @click.argument("table")
 @click.argument("uri")
-@click.option("--owner", "owners", multiple=True, help="Only the timeline of this owner; can be repeated.")
+@click.option("--owner", "owners", multiple=True, help="Only this owner; repeatable.")
 @click.option("--after", type=TIME, metavar="TIME", help="Only items newer than this timestamp or ISO date.")
 @click.option("--before", type=TIME, metavar="TIME", help="Only items older than this timestamp or ISO date.")
 @click.option(

@@ -57,8 +57,8 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
     "--rate",
     type=ByteRate("MiB/s", min=0),
     metavar="MiB/s",
-    help="Maximum rate at which each node copies data, in MiB/s or with a unit: 10MB/s. Alone, "
-    "it changes the limit of the move under way, and 0 removes that limit.",
+    help="Maximum copy rate per node, in MiB/s or with a unit: 10MB/s. Alone, it changes the limit of the "
+    "move under way, and 0 removes that limit.",
 )
 @click.option("--status", is_flag=True, help="The same as `timetier scale status`.")
 @click.option("--pause", is_flag=True, help="The same as `timetier scale pause`.")
@@ -82,10 +82,9 @@ def scale(
 ) -> int:
     """Add or remove nodes, gateways and groups, or move the cold tier.
 
-    Reads and writes continue meanwhile. Cache nodes hold no durable data, so they change at once; if the configuration
-    has bounds for them (cache.nodes), the number must be within these, and the autoscaler may change it later. When
-    the number of groups or the cold tier's store changes, data moves in the background, also after this command has
-    ended. The changes persist across `timetier down` and `up`.
+    Reads and writes continue meanwhile. Cache nodes hold no durable data, so they change at once, within any bounds in
+    cache.nodes, where the autoscaler may change them later. For groups and the cold tier, data moves in the background,
+    also after the command ends. The changes persist across `timetier down` and `up`.
     """
     prefix = cold_prefix(cold_url, cold_endpoint, cold_region)
     if cold_url and cold_disks:

@@ -50,9 +50,7 @@ _BYTES_OF = {"rewritten_files": "rewritten_bytes", "removed_files": "removed_byt
 @click.option("--table", help="Only this table.  [default: all]")
 @click.option("--follow", is_flag=True, help="Follow the current run instead of starting one.")
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which then stops.")
-@click.option(
-    "--check-files", is_flag=True, help="Check that all cold files in use exist, and remove those that are not in use."
-)
+@click.option("--check-files", is_flag=True, help="Check that all cold files in use exist, and remove the others.")
 @click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
 @yes_option
 @cluster_options
@@ -69,9 +67,9 @@ def sink(
 ) -> int:
     """Move old items to the cold tier now.
 
-    Starts a run of the sink and waits for its end. It runs as a Ray job, or as a Ray task if Ray has no dashboard. The
-    command asks first if --before looks like a timestamp in another unit than that of a table. With --json the report
-    also has the sizes of blocks and files, and the time of each step.
+    Starts a run of the sink and waits for its end. It runs as a Ray job, or as a Ray task if Ray has no dashboard. It
+    asks first if --before seems to be in the wrong unit. With --json the report also has the sizes of blocks and files,
+    and the time of each step.
 
     With --purge the exit status is 0 only if, in all tables, every value that was deleted, replaced or had expired
     before the run is gone from all files. That may rewrite the whole cold tier.

@@ -145,9 +145,8 @@ def set_command(
 def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
     """Delete a table with all its items.
 
-    Deletes the items of table NAME in all tiers, and a policy that was set for it. The command first shows how much
-    that is, and asks. Stop the programs that write to the table first: what they write meanwhile may remain. If the
-    command is interrupted, repeat it. The next runs of the sink remove the cold files.
+    It shows the table's size, asks, and deletes the items in all tiers and any policy that was set. Stop writers first:
+    what they write meanwhile may remain. If interrupted, run it again. The next runs of the sink remove the cold files.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         why = "--json" if cluster.as_json else "without a terminal to ask on, it"

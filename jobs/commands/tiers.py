@@ -44,9 +44,8 @@ def tiers(
 ) -> None:
     """Show data and reads by age and tier, and what they cost.
 
-    Ages are based on the items' timestamps. Figures for storage and cold nodes come from a sample of buckets, which
-    grows until the error is below --error. Costs come from the bytes on disk, which the nodes measure, and
-    from the bytes in an object store and the requests to it.
+    Ages are based on the items' timestamps. Storage and cold figures come from a sample of buckets, which grows until
+    it meets --error. Costs come from measured bytes and requests.
     """
     cluster.reach()
 

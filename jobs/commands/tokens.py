@@ -69,7 +69,7 @@ def create(
 ) -> None:
     """Create a token, and print it this one time.
 
-    NAME tells it from the others. Only a hash of the token is stored. Nothing else goes to stdout:
+    NAME must be unique. Only a hash of the token is stored. Nothing else goes to stdout:
 
     \b
       T=$(timetier token create web --table posts --read --write)
@@ -116,7 +116,7 @@ def create(
 def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
     """List the tokens with their rights, without secrets.
 
-    Those that have expired are listed until the next token is created.
+    Expired ones are listed until the next token is created.
     """
     from ...cluster.http.gateway.tokens import read_tokens
 
@@ -150,8 +150,7 @@ def list_command(without_ray: bool, cluster: ClusterOptions) -> None:
 def rotate(name: str, grace: str, expires: str | None, without_ray: bool, cluster: ClusterOptions) -> None:
     """Give a token a new secret, and print it this one time.
 
-    The token keeps its name, its rights, its idempotency keys and the tokens that it has issued. Nothing else goes to
-    stdout:
+    It keeps its name, rights, idempotency keys and issued tokens. Nothing else goes to stdout:
 
     \b
       T=$(timetier token rotate web --grace 1d)

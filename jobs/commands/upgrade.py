@@ -19,7 +19,7 @@ from .common import ClusterOptions, cluster_options, note, show
     type=click.FloatRange(min=1.0),
     default=600.0,
     show_default=True,
-    help="How long to wait for each step, such as until a node may stop, or until it serves.",
+    help="How long to wait for each step.",
 )
 @cluster_options
 def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions) -> None:
@@ -27,7 +27,7 @@ def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: Cl
 
     Install the new release in an environment beside the old one, at the same path on every machine, and run its
     `timetier upgrade`. Actors restart one at a time. Until --finish the cluster writes nothing that the old release
-    can't read, and --undo goes back. If this is interrupted, run it again.
+    can't read, and --undo goes back. If interrupted, run it again.
     """
     if finish and undo:
         raise click.UsageError("pass --finish or --undo, not both")

@@ -54,8 +54,8 @@ def verify(
 ) -> int:
     """Check that all replicas of the storage tier agree.
 
-    Compares a digest of every timeline on all replicas of its storage group, while reads and writes continue. It
-    changes nothing. With an object store it also checks that every file that a link names is there.
+    Compares a digest of every timeline, while reads and writes continue, and changes nothing. With an object store it
+    also checks that every linked file exists.
 
     The exit status is 0 if all replicas were compared and are equal, and no file is missing.
     """

@@ -29,7 +29,7 @@ _INTRODUCTION = """\
 `timetier COMMAND --help` prints these descriptions, and `timetier --version` the release. The
 [tutorial](../tutorial.md) shows the main commands at work."""
 _RULES = """\
-## Output and exit status
+## Conventions
 
 Results go to stdout. Progress, warnings and errors go to stderr. An error is one line, unless you set
 `TIMETIER_DEBUG=1` to get a traceback.
@@ -39,11 +39,8 @@ The exit status is 0 after success, 1 after a failure, 2 after a usage error, an
 Files and pipes get stored text as it is. On a terminal and in JSON, control characters are escaped. Values that are not
 UTF-8 are printed as base64, except by `get --raw`.
 
-## Times
-
-A time is an integer in the table's unit, or an ISO 8601 date such as `2024-01-15` or `2024-01-15T09:30+01:00`. A date
-without a time zone means UTC. If `delete` or `sink` asks about the unit of a time and gets no answer, it changes
-nothing and fails.
+Times are written as for [`put`](#timetier-put). If `delete` or `sink` asks about a time's unit and gets no answer, it
+changes nothing and fails.
 
 ## Common options
 
@@ -99,12 +96,15 @@ def _command(name: str, command: click.Command, first_uses: dict[tuple[str, str]
         yield f"```text\n{textwrap.dedent(text[2:])}\n```" if is_verbatim else paragraph(escaped(text))
     options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
     common = [one for one in options if _row(one) in map(_row, _COMMON)]
+    aliases = [one for one in options if one.help == f"The same as `timetier {name} {one.opts[0][2:]}`."]
     by_command: dict[str, list[click.Option]] = {}
     for one in options:
-        if one not in common:
+        if one not in common + aliases:
             by_command.setdefault(first_uses.setdefault(_row(one), name), []).append(one)
     yield _options(by_command.pop(name, []))
     notes = [f"As for {_link(first)}: {_flags(same)}." for first, same in by_command.items()]
+    if aliases:
+        notes.append(f"{_flags(aliases)} stand for the subcommands below.")
     if options and len(common) < len(_COMMON):
         notes.append(f"Common options: only {_flags(common)}." if common else "No common options.")
     yield "\n".join(notes)
@@ -122,6 +122,8 @@ def _flags(options: list[click.Option]) -> str:
 
 
 def _options(options: list[click.Option]) -> str:
+    if len(options) == 1:
+        return paragraph(": ".join(_row(options[0])))
     return table(["option", "meaning"], map(_row, options))
 
 

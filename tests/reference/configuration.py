@@ -56,7 +56,7 @@ default_table: {}   # allow other tables too, with the default policy
 - An unknown key is an error.
 - A duration is a number with a unit, such as `90s`, `15m`, `36h`, `30d` or `4y`, or a plain number of seconds. A year
   has 365 days, and the longest duration is `250y`.
-- Sizes are in MiB, unless the description of a key names another unit.
+- Sizes are in MiB, unless a key says otherwise.
 - A range such as "1 to 64" means an integer. A key also takes `null` if its description says what that means.
 - A relative path starts at the folder of the configuration file.
 
@@ -71,10 +71,9 @@ Each section below says when its keys apply:
 | applies | the new value takes effect |
 |---|---|
 | at once | before the first node restarts |
-| next run | with the next run of the sink, the job that moves old items to the cold tier |
+| next run | with the next run of the sink |
 | new clients | in each client that connects afterwards |
-| node restart | in each node, when the command restarts that node |
-| gateway restart | in each HTTP gateway, when the command restarts that gateway |
+| node restart, gateway restart | in each one, when the command restarts it |
 | new nodes | when nodes are added. Existing nodes stay in their zones |
 | scale | only through [`timetier scale`](commands.md#timetier-scale) |
 | down and up | only after `timetier down` and `up --config FILE`, as does turning TLS between nodes on or off |
@@ -84,7 +83,7 @@ The command refuses a change of the last three kinds before it restarts anything
 `timestamp_unit` for a table that has data."""
 _NOTES = {
     "tables": "By default no table is listed. Each table has the keys below, as in `tables: {chats: {retention: 1y}}`.",
-    "default_table": "The default is `null`. The keys are the same as those of a table in [`tables`](#tables).",
+    "default_table": "The default is `null`. Its keys are those of [`tables`](#tables).",
     "zones": "The default is `null`.",
     "backup": "`every`, `cron` and `time_zone` are as in [`sink`](#sink), with the same defaults.",
     "prices": "The defaults for objects are those of S3 Standard in us-east-1, where DELETEs are free. Set "
@@ -180,12 +179,11 @@ def _number(kind: type, constraints: Sequence[Any]) -> str:
     if any(map(_is_duration, constraints)):
         limits = [f"{'above' if above else 'at least'} {_duration(low or 0)}"] if low or above else []
         limits += [f"at most {_duration(high)}"] if high and high < MAX_DURATION_S else []
-        name, bounds = "duration", ", ".join(limits)
-    elif kind is int and low is not None and high is not None and not above:
+        return ", ".join(limits) or "duration"
+    if kind is int and low is not None and high is not None and not above:
         return span(low, high)
-    else:
-        name, bounds = _TYPES[kind], span(low, high, above=above)
-    return f"{name} ({bounds})" if bounds else name
+    bounds = span(low, high, above=above)
+    return f"{_TYPES[kind]} ({bounds})" if bounds else _TYPES[kind]
 
 
 def _bounds(constraints: Sequence[Any], name: str) -> Iterator[float]:

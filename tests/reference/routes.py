@@ -57,7 +57,7 @@ def page() -> str:
         ]
         parts += [f"## {title}", f"`…` is `{prefix}`.", table(["request", "right", "meaning", "result"], rows)]
     parts += ["## Parameters", f"The *write headers* are {_WRITE_HEADERS}."]
-    parts.append(_parameters([one for _, _, one in operations]))
+    parts += [_parameters([one for _, _, one in operations], place) for place in ("path", "query", "header")]
     headers = described["paths"]["/v1/links/{link}"]["get"]["responses"]["206"]["headers"]
     parts += ["## Response headers", _RESPONSE_HEADERS]
     parts.append(table(["header", "meaning"], [(f"`{name}`", one["description"]) for name, one in headers.items()]))
@@ -86,19 +86,19 @@ def _content(message: Json) -> str:
     return "bytes" if media_type == "application/octet-stream" else _type(content["schema"])
 
 
-def _parameters(operations: list[Json]) -> str:
+def _parameters(operations: list[Json], place: str) -> str:
     """Explain each parameter once. If a name has several meanings, all but the commonest name their operations."""
-    uses: dict[tuple[str, str], dict[str, list[str]]] = {}
+    uses: dict[str, dict[str, list[str]]] = {}
     for operation in operations:
         for one in operation["parameters"]:
-            if meaning := _meaning(one["schema"]):
-                uses.setdefault((one["in"], one["name"]), {}).setdefault(meaning, []).append(operation["operationId"])
+            if one["in"] == place and (meaning := _meaning(one["schema"])):
+                uses.setdefault(one["name"], {}).setdefault(meaning, []).append(operation["operationId"])
     rows = []
-    for (place, name), meanings in sorted(uses.items()):
+    for name, meanings in sorted(uses.items()):
         (usual, _), *others = sorted(meanings.items(), key=lambda pair: -len(pair[1]))
-        rows.append((f"`{name}`", place, usual))
-        rows += [(f"`{name}` of {', '.join(users)}", place, meaning) for meaning, users in others]
-    return table(["parameter", "in", "meaning"], rows)
+        rows.append((f"`{name}`", usual))
+        rows += [(f"`{name}` of {', '.join(users)}", meaning) for meaning, users in others]
+    return table([f"in the {place}", "meaning"], rows)
 
 
 def _meaning(schema: Json) -> str:

@@ -27,8 +27,7 @@ _PAGE_BYTES = MAX_BATCH_ITEMS << 10  # memory while a page of owners is built
 async def list_changes(request: Request) -> types.ChangesPage:
     """List the owners whose timelines have changed.
 
-    Pass the `cursor` of the previous response to continue. An owner may be listed more than once. The token must have
-    access to all owners.
+    An owner may be listed more than once. The token must have access to all owners.
     """
     _require_all_owners(request)
     query = request.query

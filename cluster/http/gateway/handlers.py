@@ -84,7 +84,7 @@ async def list_tables(request: Request) -> types.Tables:
 async def drop_table(request: Request) -> types.DroppedTable:
     """Delete all items of a table.
 
-    If the request fails, the table may be partly deleted. Repeat the request to finish.
+    A failure may leave it partly deleted: repeat the request.
     """
     timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name, request.key)
     return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
@@ -108,7 +108,7 @@ async def list_owners(request: Request) -> types.OwnersPage:
 async def get_item(request: Request) -> web.StreamResponse:
     """Read the value of one item as the response body.
 
-    Send a `Range` header to read only a part of the value.
+    With `Range`, only a part.
     """
     return await item_response(request, request.table, (request.owner, request.timestamp, request.query.id))
 
@@ -265,7 +265,7 @@ async def delete_timeline(request: Request) -> types.Written:
 async def apply_batch(request: Request) -> types.Applied:
     """Apply several operations to one timeline, in order and atomically.
 
-    The token needs the right to write if the batch has puts, and the right to delete if it has deletions.
+    Puts need the right to write, and deletions the right to delete.
     """
     operations = request.body.operations
     batch = Batch([_operation(request, one) for one in operations])
@@ -394,7 +394,7 @@ async def get_feed(request: Request) -> types.Feed:
 async def post_feed(request: Request) -> types.Feed:
     """Read a feed, with the owners in the request body.
 
-    Use this route when the list of owners is too long for a URL.
+    Use it if they don't fit a URL.
     """
     return await _feed(request, _owners(request, request.body.owners), request.body)
 

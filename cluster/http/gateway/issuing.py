@@ -21,7 +21,7 @@ from .rights import ALL_TABLES, LINKS_AND_LIMITS, NO_OWNER, DerivedRights, Right
 async def issue_token(request: Request) -> types.IssuedToken:
     """Issue a short-lived token for an end user.
 
-    The new token cannot have more rights than your token, or expire later.
+    It cannot exceed your token's rights or lifetime.
     """
     parent = request.rights
     asked: types.IssueBody = request.body
@@ -79,7 +79,7 @@ def require_finished_upgrade(request: Request, gate: Gate, what: str) -> None:
 async def revoke_subject(request: Request) -> types.RevokedSubject:
     """Revoke all tokens that your token has issued to a subject (an end user).
 
-    The revocation takes effect within 5 seconds. Tokens that you issue afterwards are valid.
+    It takes effect within 5 seconds. Later tokens are valid.
     """
     subject = request.body.subject
     check_subject(subject)

@@ -64,7 +64,7 @@ async def issue_link(request: Request) -> types.IssuedLink:
 async def get_link(request: Request) -> web.StreamResponse:
     """Read the value that a link stands for as the response body.
 
-    Send a `Range` header to read only a part of the value.
+    With `Range`, only a part.
     """
     rights = request.rights
     if not isinstance(rights, DerivedRights) or rights.link is None:
