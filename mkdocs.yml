@@ -93,7 +93,6 @@ nav:
           - States and alarms: reference/alarms.md
           - The dashboard: reference/dashboard.md
           - Logs, metrics and tasks: reference/monitoring.md
-          - Inspection: reference/inspection.md
       - Storage:
           - Storage replicas: reference/replicas.md
           - The disk cache: reference/disk-cache.md
