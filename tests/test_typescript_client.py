@@ -81,8 +81,8 @@ def test_the_example_of_the_page_runs_with_no_other_package(folder: Path, gatewa
     assert all(
         (app / "node_modules/timetier/dist" / name).exists() for name in ("LICENSE", "index.d.ts", "cjs/index.d.ts")
     )
-    (app / "main.js").write_text(block_of_the_page("js").replace("http://127.0.0.1:8271", gateway.url))
-    output = shell("node --no-warnings main.js", app, TIMETIER_TOKEN=gateway.token)
+    (app / "main.js").write_text(block_of_the_page("js"))
+    output = shell("node --no-warnings main.js", app, TIMETIER_URL=gateway.url, TIMETIER_TOKEN=gateway.token)
     assert output.splitlines() == ["good morning", "ann says good morning"]
 
 

@@ -22,7 +22,7 @@ def list_command(uri: str | None, cluster: ClusterOptions) -> None:
     """List backups with their times and tables.
 
     URI is the folder that holds the backups; it needs no cluster. Without URI: backup.uri of the configuration. A
-    backup is `whole` if all its files are there; `timetier backup --verify` also reads them.
+    backup is `complete` (in JSON: `whole`) if all its files are there; `timetier backup --verify` also reads them.
     """
     from ...cluster.backup.contents import list_backups
     from ...cluster.backup.target import Target
@@ -45,12 +45,14 @@ async def _configured_uri(namespace: str) -> str | None:
 
 
 def _text(found: list[ListedBackup]) -> str:
+    from ...cluster.backup.contents import WHOLE
+
     headings = ["backup", "began", "state", "size", "cold files", "cluster", "tables"]
     rows = [
         [
             one.name,
             formatting.instant(one.began_us),
-            one.state,
+            "complete" if one.state == WHOLE else one.state,
             formatting.size(one.bytes),
             "copied" if one.has_cold_files else "referenced",
             one.cluster_id[:8],

@@ -39,8 +39,9 @@ _SEE_ALSO = "to see where data is stored, and why: `timetier tiers`, `timetier e
 @click.command()
 @click.option("--figures", is_flag=True, help="Also show the counters of all nodes.")
 @click.option("--tasks", is_flag=True, help="List all background tasks, not only those that fail or hang.")
+@click.option("--strict", is_flag=True, help="Exit with 1 after any alarm too, such as a failed backup.")
 @cluster_options
-def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
+def status(figures: bool, tasks: bool, strict: bool, cluster: ClusterOptions) -> int:
     """Show the health of the cluster and its alarms.
 
     Lists the state and release of every actor, an unfinished upgrade, disks that are out of service, scrubbing, and the
@@ -58,7 +59,7 @@ def status(figures: bool, tasks: bool, cluster: ClusterOptions) -> int:
 
     found: ClusterStatus = {**cluster_status(cluster.namespace, data_dir=folder), **history}
     show(found, status_text(found, figures=figures, tasks=tasks), as_json=cluster.as_json)
-    return 0 if found["state"] == "serving" else 1
+    return 0 if found["state"] == "serving" and not (strict and found.get("alarms")) else 1
 
 
 def _read_folder(folder: Path, address: str | None) -> tuple[bool, LocalHistory]:
