@@ -12,7 +12,7 @@ import click
 from timetier.jobs.command_line import _SECTIONS, commands
 from timetier.jobs.commands.common import WithSubcommands
 
-from .markup import FOLDER, document, either, escaped, paragraph, sentence, span, table
+from .markup import FOLDER, document, either, escaped, paragraph, span, table
 
 PAGE = FOLDER / "commands.md"
 
@@ -145,7 +145,7 @@ def _meaning(option: click.Option) -> Iterator[str]:
     if isinstance(option.type, click.Choice):
         yield f"One of {either(f'`{choice}`' for choice in option.type.choices)}."
     if isinstance(option.type, click.IntRange | click.FloatRange):
-        yield sentence(span(option.type.min, option.type.max, above=option.type.min_open))
+        yield f"Range: {span(option.type.min, option.type.max, above=option.type.min_open)}."
     if option.show_default:
         yield f"Default: `{str(option.default).removesuffix('.0')}`."
     if option.required:
