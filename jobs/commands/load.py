@@ -36,7 +36,7 @@ _CLEAR_LINE = "\r\x1b[K"
 @click.command()
 @click.argument("file", metavar="FILE...", nargs=-1, required=True)
 @click.option("--owner", required=True, metavar="COLUMN", help="Column that holds the owner.")
-@click.option("--time", required=True, metavar="COLUMN", help="Column that holds the timestamp.")
+@click.option("--time", required=True, metavar="COLUMN", help="Column that holds the timestamp, or two: DATE,TIME.")
 @click.option(
     "--id",
     "id_columns",

@@ -9,22 +9,30 @@ from typing import Any, BinaryIO
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .rejects import Rejects
 
-_MESSAGE = re.compile(
-    r"\[?(?P<time>\d{1,4}([-./])\d{1,2}\2\d{1,4},? \d{1,2}[:.]\d\d(?:[:.]\d\d)?(?: [AaPp]\.?[Mm]\.?)?)(?:\] | - )"
-    r"(?:(?P<name>[^:]{1,100}): )?(?P<text>.*)",
-    re.DOTALL,
-)
+_DATE = r"\d{1,4}(?P<dash>[-./])\s?\d{1,2}(?P=dash)\s?\d{1,4}"
+_CLOCK = r"\d{1,2}(?:[:.]|\s?h\s?)\d\d(?:[:.]\d\d)?"
+_WORDS = r"[^\d\]:-]{0,20}?"  # also unknown ones: such a message is rejected, not added to the one before
+# The first message selects the narrowest form that fits it, so that few dates within messages are taken for new ones.
+_FORMS = [
+    re.compile(rf"\[?(?P<time>{time})(?:\] | - )(?:(?P<name>[^:]{{1,100}}): )?(?P<text>.*)", re.DOTALL)
+    for time in (
+        r"\d{1,4}([-./])\d{1,2}\2\d{1,4},? \d{1,2}[:.]\d\d(?:[:.]\d\d)?(?:\s?[AaPp]\.?\s?[Mm]\.?)?",
+        rf"{_DATE}(?!\d){_WORDS}{_CLOCK}{_WORDS}",
+        rf"{_CLOCK}{_WORDS} {_DATE}",
+    )
+]
 _BIDI_CONTROLS = dict.fromkeys(map(ord, "\u200e\u200f\u202a\u202c\ufeff"))
 _NARROW_SPACE = "\u202f"  # before AM and PM
 
 
 def is_chat(beginning: bytes) -> bool:
     """Return whether a file begins with a message."""
-    return _match_message(beginning.split(b"\n")[0].decode(errors="replace")) is not None
+    return _match_message(beginning.split(b"\n")[0].decode(errors="replace"), _FORMS) is not None
 
 
-def _match_message(line: str) -> re.Match[str] | None:
-    return _MESSAGE.match(line.translate(_BIDI_CONTROLS).replace(_NARROW_SPACE, " ")) if line[:3].strip() else None
+def _match_message(line: str, forms: list[re.Pattern[str]]) -> re.Match[str] | None:
+    plain = line.translate(_BIDI_CONTROLS).replace(_NARROW_SPACE, " ")
+    return next(filter(None, (form.match(plain) for form in forms)), None)
 
 
 def read_chat(file: BinaryIO, rejects: Rejects) -> Iterator[tuple[list[dict[str, Any]], list[int]]]:
@@ -36,11 +44,13 @@ def read_chat(file: BinaryIO, rejects: Rejects) -> Iterator[tuple[list[dict[str,
     numbers: list[int] = []
     size = 0
     number = 0
+    forms = _FORMS
     while line := file.readline(MAX_RECORD_CHARS):
         number += 1
         text = line.decode(errors="replace").rstrip("\r\n")
         size += len(line)
-        if found := _match_message(text):
+        if found := _match_message(text, forms):
+            forms = _FORMS[: _FORMS.index(found.re) + 1] if forms is _FORMS else forms
             if len(records) >= CHUNK_RECORDS or size >= CHUNK_CHARS:
                 yield records, numbers
                 records, numbers, size = [], [], 0

@@ -32,7 +32,7 @@ from .options import FileOptions, TimeOptions
 from .places import InputPlace, find_places
 from .rejects import Rejects
 from .report import MAX_SAMPLE, Conflicts, FileNames, LoadReport, Notes, shown_item
-from .rows import Columns, ItemBatch, cells_in, meant_names, read_rows, without_names
+from .rows import Columns, ItemBatch, meant_names, read_rows, time_cells, without_names
 from .sources import ColumnChunk, RecordChunk, Source, open_source
 from .times import TimeReader
 from .writes import BatchOutcome, LoadTable, item_bytes, rebatched, selected, write_all
@@ -66,7 +66,7 @@ def load_file(
     """Load a file, or the files that `find_places` found, as one load.
 
     See `rows.py` for how rows become items, `sources.py` for the formats. A name in `columns.id` that is not a column
-    may hold several names, separated by commas.
+    may hold several names, separated by commas, and `columns.time` those of a date and a time of day.
 
     `rejects`: file to write rejected rows to, as JSON lines. `progress(done, total)` is called with numbers of rows;
     `total` is None during the first pass. `batch_items`: items per call, 1 to 10,000. `wall_s`: returns the current
@@ -164,7 +164,7 @@ class _FirstPass:
         """Read the files anew, and yield only their times, as they are written."""
         for place in self._places:
             source, columns, _ = _open(place, Rejects(), self._options, self._columns)
-            yield from (cells_in(chunk, columns.time) for chunk in source.chunks)
+            yield from (time_cells(chunk, columns, self._times) for chunk in source.chunks)
 
     def _read(self, rejects: Rejects, notes: Notes) -> Iterator[ItemBatch]:
         for number, place in enumerate(self._places):
@@ -192,7 +192,8 @@ class _FirstPass:
                 notes.add(place.name, source.notes)
         if self._absent:
             name = min(self._absent)
-            option = next((option for option, one in self._columns.by_option if one == name), "id")
+            given = self._columns.by_option + _split_names(self._columns, frozenset()).by_option
+            option = next((option for option, one in given if one == name), "id")
             raise InvalidRequest(f"--{option} {name!r} is not a column of any of the files")
 
     def _tracking_columns(self, source: Source, columns: Columns) -> Source:
@@ -279,9 +280,9 @@ def _open(
 ) -> tuple[Source, Columns, set[str]]:
     """Open a file; return it, the columns as it names them, and the given names that it spells in another way.
 
-    Each name in `columns.id` is split at its commas, unless a column has this name.
+    `columns.time` and each name in `columns.id` are split at their commas, unless a column has this name.
     """
-    split = _with_ids(columns, frozenset())
+    split = _split_names(columns, frozenset())
     source = open_source(place, rejects, options, split.used)
     first = None
     is_flat = bool(source.layout)  # CSV, whose rejected lines would be counted again if it is opened again
@@ -292,13 +293,14 @@ def _open(
     names = source.names or []
     if isinstance(first, RecordChunk) and split != columns:
         names = list({name for record in first.records for name in record})
-    columns = _with_ids(columns, frozenset([*names, *meant_names(columns.id, names, None)]))
+    columns = _split_names(columns, frozenset([*names, *meant_names([columns.time, *columns.id], names, None)]))
     meant = meant_names(columns.used, names, first)
     notes = [
         f"--{option} {name!r} is the column {meant[name]!r}" for option, name in columns.by_option if name in meant
     ]
     owner, at, *ids = (meant.get(name, name) for name in (columns.owner, columns.time, *columns.id))
-    columns = Columns(owner, at, tuple(ids), columns.value and meant.get(columns.value, columns.value))
+    value, clock = (name and meant.get(name, name) for name in (columns.value, columns.clock))
+    columns = Columns(owner, at, tuple(ids), value, clock)
     if columns != split and source.names is not None:  # the names also determine the layout of the file
         source = open_source(place, rejects, options, columns.used)
     source.notes.extend(notes)
@@ -307,8 +309,10 @@ def _open(
     return source, columns, set(meant)
 
 
-def _with_ids(columns: Columns, known: frozenset[str]) -> Columns:
+def _split_names(columns: Columns, known: frozenset[str]) -> Columns:
     ids = [name for text in columns.id for name in ([text] if text in known else _split(text, known))]
+    if columns.time not in known and len(names := _split(columns.time, known)) == 2:
+        columns = replace(columns, time=names[0], clock=names[1])
     return replace(columns, id=tuple(ids))
 
 

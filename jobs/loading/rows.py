@@ -1,7 +1,7 @@
 """Convert rows of a file to items: owner, timestamp, id and value.
 
 - **owner**: text, bytes or an integer (its decimal digits), at most 255 bytes (`item_fields.py`).
-- **time**: a number, an Arrow timestamp or date, or unambiguous text (`times.py`).
+- **time**: a number, an Arrow timestamp or date, or unambiguous text (`times.py`); or a date and a time of day.
 - **id**: the given columns, joined with the byte 0x1F (unit separator); a missing value is empty.
 - **value**: all other columns as one compact JSON object in UTF-8, in the order of the schema (JSON lines: of the
   line). Timestamps become text, bytes base64 (`item_fields.py`). Or one column, as it is: then owner, id and value come
@@ -47,12 +47,21 @@ from .times import TimeReader
 
 @dataclass(frozen=True)
 class Columns:
-    """Names of the columns that form an item. `id`: may be empty, for empty ids. `value`: None for all others."""
+    """Names of the columns that form an item. `id`: may be empty, for empty ids. `value`: None for all others.
+
+    `clock`: has the time of day, if `time` has only the date.
+    """
 
     owner: str
     time: str
     id: tuple[str, ...] = ()
     value: str | None = None
+    clock: str | None = None
+
+    @property
+    def time_name(self) -> str:
+        """What messages call the column, or the two columns, of the time."""
+        return self.time if self.clock is None else f"{self.time},{self.clock}"
 
     @property
     def used(self) -> list[str]:
@@ -63,7 +72,8 @@ class Columns:
     def by_option(self) -> list[tuple[str, str]]:
         """Each name with the option that gives it: owner, time, those of the id, and the value."""
         value = [] if self.value is None else [("value", self.value)]
-        return [("owner", self.owner), ("time", self.time), *(("id", name) for name in self.id), *value]
+        clock = [] if self.clock is None else [("time", self.clock)]
+        return [("owner", self.owner), ("time", self.time), *clock, *(("id", name) for name in self.id), *value]
 
 
 @dataclass(frozen=True)
@@ -130,7 +140,13 @@ def without_names(
         yield chunk
 
 
-def cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
+def time_cells(chunk: ColumnChunk | RecordChunk, columns: Columns, times: TimeReader) -> list[Any]:
+    """Return the time of each row as it is written, in one cell."""
+    cells = _cells_in(chunk, columns.time)
+    return cells if columns.clock is None else times.join(cells, _cells_in(chunk, columns.clock))
+
+
+def _cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
     """Return the cells of a column, bytes as text; none if it is missing."""
     if isinstance(chunk, RecordChunk):
         return [_pick(record, name) for record in chunk.records]
@@ -218,7 +234,7 @@ def _value(record: dict[str, Any], columns: Columns, used: frozenset[str]) -> by
 
 
 def _from_records(chunk: RecordChunk, columns: Columns, times: TimeReader, rejects: Rejects) -> ItemBatch:
-    timestamps, problems = times.of_cells([_pick(record, columns.time) for record in chunk.records], columns.time)
+    timestamps, problems = times.of_cells(time_cells(chunk, columns, times), columns.time_name)
     owners, ids, values, kept = [], [], [], []
     used = frozenset(columns.used)
     pick = _pick if columns.value is None else _pick_exact
@@ -244,7 +260,10 @@ def _from_columns(chunk: ColumnChunk, columns: Columns, times: TimeReader, rejec
     batch = chunk.batch
     fields = {name: _field(batch, option, name) for option, name in columns.by_option}
     owners, suspect = owners_of(fields[columns.owner], columns.owner)
-    timestamps, problems = times.of_array(fields[columns.time], columns.time)
+    if columns.clock is None:
+        timestamps, problems = times.of_array(fields[columns.time], columns.time)
+    else:
+        timestamps, problems = times.of_cells(time_cells(chunk, columns, times), columns.time_name)
     suspect[list(problems)] = True
     ids, bad_ids = ids_of([fields[name] for name in columns.id], columns.id, batch.num_rows)
     if columns.value is None:

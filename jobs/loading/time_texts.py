@@ -13,6 +13,8 @@ from datetime import UTC, date, datetime, timedelta
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
+from .clock_texts import usual_form
+
 _EPOCH_DAY = date(1970, 1, 1).toordinal()
 
 # English, German, French, Spanish, Italian, Portuguese and Dutch: no name stands for two months.
@@ -80,7 +82,8 @@ _FORMS += [  # as `date`, C's ctime and git write it, with the year after the ti
 _DATE_AND_ZONE = re.compile(r"(\d{4}-\d\d-\d\d)([Zz]|[+-]\d\d:\d\d)")  # XML; Python would take the zone for the time
 _COMPACT = re.compile(r"(\d{8})(\d{6}(?:\.\d+)?Z)")  # of directories (LDAP)
 _MONTH_ALONE = re.compile(r"(\d{4})-(\d{2})")
-_ISO_DATE_AND_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[ Tt]\d\d.*)?|\d{8}[Tt ]\d.*|\d{4}-?W.*", re.DOTALL)
+# Not "20.49", in which Python would take the minutes for a fraction of a second.
+_ISO_DATE_AND_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[ Tt]\d\d(?!\.).*)?|\d{8}[Tt ]\d.*|\d{4}-?W.*", re.DOTALL)
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 _NUMBERS_ALONE = re.compile(
     rf"(?P<one>\d{{1,2}}) (?P<dash>[-/.]) (?P<two>\d{{1,2}}) (?P=dash) (?P<three>\d{{4}}|\d{{2}}) \b \.?"
@@ -143,8 +146,13 @@ def read_text(text: str) -> Moment:
 
 
 def read_format(text: str, form: str) -> Moment:
-    """Read a text in a given format. Raises ValueError."""
-    return of_datetime(datetime.strptime(text, form))
+    """Read a text in a given format, as it is or in its `usual_form`. Raises ValueError."""
+    try:
+        return of_datetime(datetime.strptime(text, form))
+    except ValueError:
+        if "%p" in form and "%I" not in form:  # `strptime` would ignore the half of the day
+            raise
+        return of_datetime(datetime.strptime(usual_form(text), form))
 
 
 def check_format(form: str) -> None:
@@ -287,6 +295,8 @@ def _ambiguous(text: str, found: re.Match[str]) -> ValueError:
 def _unknown(text: str) -> ValueError:
     if re.fullmatch(r"[\d.,]+E\+?\d+", text):
         return ValueError(f"{text!r} was rounded by a spreadsheet: format the column as text there")
+    if re.fullmatch(r"\d\d?:\d\d(:\d\d)?\D{0,20}", text):
+        return ValueError(f"{text!r} has no date: name both columns, as in --time DATE,TIME")
     return ValueError(f"{_short(text)!r} is not in a recognised date format: pass --time-format")
 
 

@@ -28,6 +28,7 @@ from ...cluster.errors import InvalidRequest
 from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ...cluster.support import formatting
 from ...cluster.support.arrow_cells import cells_of, decoded, is_text
+from .clock_texts import is_empty, joined, usual_form
 from .date_order import DateOrder
 from .options import TimeOptions
 from .time_numbers import (
@@ -174,6 +175,13 @@ class TimeReader:
             return self.of_array(array, name)
         return self._one_by_one(cells, name)
 
+    def join(self, days: Sequence[object], clocks: Sequence[object]) -> list[object]:
+        """Return cells for `of_cells` from a column of dates and one of times of day."""
+        pairs, as_written = list(zip(days, clocks, strict=False)), self.options.format is not None
+        if not as_written and any(is_empty(clock) and not is_empty(day) for day, clock in pairs):
+            self._notes["midnight"] = "some rows have a date but no time of day: they are taken as midnight"
+        return [joined(day, clock, as_written=as_written) for day, clock in pairs]
+
     def _of_texts(self, texts: pa.Array, name: str) -> tuple[Numbers, Problems]:
         if self.options.format is None:
             # Not by `if_else`: for a slice of texts that of pyarrow 21 returns an invalid array.
@@ -292,6 +300,7 @@ class TimeReader:
         moments: dict[int, Moment] = {}
         unclear: dict[int, AmbiguousDate] = {}
         if self.options.format is None:
+            cells = _in_usual_form(cells)
             self._learn_order(cells, name)
         for at, cell in enumerate(cells):
             try:
@@ -322,13 +331,15 @@ class TimeReader:
         self._order.learn(cells, name)
         if self._order.is_open:
             for others in self.all_cells():
-                self._order.learn(others, name)
+                self._order.learn(_in_usual_form(others), name)
                 if not self._order.is_open:
                     return
             self.all_cells = tuple  # they have no more to show
 
     def _read(self, cell: object) -> int | Decimal | Moment | None:
         """Return a number, a moment, or None if there is none. Raises ValueError."""
+        if isinstance(cell, ValueError):  # from `join`
+            raise cell
         if isinstance(cell, float):
             if math.isnan(cell):
                 return None
@@ -492,6 +503,10 @@ class TimeReader:
                 if name == moment.abbreviation:
                     return moment.seconds - offset
         raise ValueError(f"the time zone {moment.abbreviation!r} is ambiguous: pass --time-zone")
+
+
+def _in_usual_form(cells: Sequence[object]) -> list[object]:
+    return [usual_form(cell) if isinstance(cell, str) else cell for cell in cells]
 
 
 def _number(number: int | Decimal) -> int | Decimal:

@@ -203,8 +203,8 @@ def test_dates_with_several_readings_are_refused_with_the_formats_that_settle_th
         "column 'at' has times with several readings: '03/04/2024' may be 2024-04-03 (--time-format '%d/%m/%Y') or "
         "2024-03-04 (--time-format '%m/%d/%Y')"
     )
-    with pytest.raises(InvalidRequest, match=r"'03.02.2024 9:15 Uhr', .* pass --time-format '%d.%m.%Y %H:%M Uhr' if"):
-        read(["03.02.2024 9:15 Uhr", "15.01.2024 10:00 Uhr"])
+    with pytest.raises(InvalidRequest, match=r"'03.02.2024 9:15 Ort', .* pass --time-format '%d.%m.%Y %H:%M Ort' if"):
+        read(["03.02.2024 9:15 Ort", "15.01.2024 10:00 Ort"])
     assert read(["03/04/2024"], format="%d/%m/%Y")[0] == [us("2024-04-03")]
     assert read(["03/04/2024 9:15 PM"], format="%m/%d/%Y %I:%M %p")[0] == [us("2024-03-04 21:15")]
 
