@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
+from graphlib import TopologicalSorter
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -72,6 +73,17 @@ def test_it_has_the_version_and_the_error_codes_of_the_gateway() -> None:
     assert json.loads((ROOT / CLIENT / "package.json").read_text())["version"] == timetier.__version__
     codes = re.findall(r'^  "(\w+)",$', (ROOT / CLIENT / "src" / "errors.ts").read_text(), re.MULTILINE)
     assert set(codes) == {code for code, _ in CODES.values()}
+
+
+def test_its_imports_form_no_circle_not_even_those_of_types() -> None:
+    imports = {
+        path: {
+            (path.parent / f"{name}.ts").resolve() for name in re.findall(r"""["'](\.\S+)\.js["']""", path.read_text())
+        }
+        for path in (ROOT / CLIENT / "src").resolve().rglob("*.ts")
+    }
+    order = list(TopologicalSorter(imports).static_order())  # its error names the circle
+    assert set(order) == set(imports) and order[-1].name == "index.ts"
 
 
 @pytest.mark.long

@@ -1,6 +1,6 @@
 // The client's error, and which ones are worth another attempt.
 
-import type { OnceKey } from "./types.js";
+import type { OnceKey } from "./keys.js";
 
 export const CODES = [
   "invalid_request",

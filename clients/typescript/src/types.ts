@@ -1,6 +1,9 @@
 // Arguments and results of the calls.
 
 import type { TimeTierError } from "./errors.js";
+import type { OnceKey } from "./keys.js";
+
+export type { OnceKey };
 
 /** An owner or an id. In results it is a string if its bytes are UTF-8. */
 export type Name = string | Uint8Array;
@@ -37,13 +40,6 @@ export interface Warning {
 export interface CallOptions {
   /** Ends the call with the signal's reason. A write may still be applied. */
   signal?: AbortSignal;
-}
-
-/** An `idempotencyKey` that stands for one write to a timeline, whatever its content: `{ once: "reply/42" }`. */
-export interface OnceKey {
-  once: string;
-  /** Set by each call: true if it got the answer of an earlier one with other arguments, and wrote nothing. */
-  differed?: boolean;
 }
 
 export interface KeyedOptions extends CallOptions {
