@@ -38,7 +38,7 @@ async function chat(name: string): Promise<void> {
   const watch = await table.watch(ROOM, {
     after: RESTART,
     restartLimit: SHOWN,
-    onStatus: (error) => (status.textContent = error ? "reconnecting…" : `online as ${name}`),
+    onStatus: (error) => (status.textContent = error ? `connecting… (${error.message})` : `online as ${name}`),
   });
   enableSending(table, open("/upload-token").table("pictures", bytes), name);
   for await (const change of watch) show(change);

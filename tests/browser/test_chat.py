@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -100,14 +101,14 @@ def browser(chat: Chat) -> Iterator[Browser]:
         yield launched
 
 
-def join(browser: Browser, url: str, name: str) -> Page:
+def join(browser: Browser, url: str, name: str, shows: str = "#send:visible, #problem:visible") -> Page:
     """Open the chat with cookies of its own."""
     page = browser.new_page(ignore_https_errors=True)
     page.set_default_timeout(1_000 * TIMEOUT_S)
     page.goto(url)
     page.evaluate(COUNT_ROWS)
     enter(page, name, "#name")
-    page.wait_for_selector("#send:visible, #problem:visible")
+    page.wait_for_selector(shows)
     return page
 
 
@@ -128,15 +129,22 @@ def serving_gateways() -> set[int]:
 
 
 def test_a_picture_is_shown_and_a_page_is_not_run(folder: Path, tmp_path: Path) -> None:
-    (tmp_path / "any.yaml").write_text((folder / "cluster.yaml").read_text().replace("http://127.0.0.1:3000", "*"))
     dev = [f"{Path(sys.executable).parent}/timetier", "dev", "--config=any.yaml", "--port=0", "--json"]
     variables = {"TIMETIER_DATA": str(tmp_path / "default"), "RAY_ADDRESS": ""}
     with ExitStack() as stack:
+        reserved = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        port = str(reserved.getsockname()[1])
+        (tmp_path / "any.yaml").write_text((folder / "cluster.yaml").read_text().replace("3000", port))
         gateway = json.loads(first_line(stack, dev, tmp_path, **variables))["url"]
         token = create_token(folder, **variables)
-        url = first_line(stack, SERVER, folder, TIMETIER_URL=gateway, TIMETIER_TOKEN=token, PORT="0")
+        reserved.close()
+        url, unlisted = (
+            first_line(stack, SERVER, folder, TIMETIER_URL=gateway, TIMETIER_TOKEN=token, PORT=one)
+            for one in (port, "0")
+        )
         browser = stack.enter_context(closing(launch_chromium(stack.enter_context(sync_playwright()))))
-        ann, bob = (join(browser, url, name) for name in ("ann", "bob"))
+        ann, bob = join(browser, url, "ann"), join(browser, url.replace("127.0.0.1", "localhost"), "bob")
+        join(browser, unlisted, "cy", shows=f"#status:has-text('gateway.cors_origins has {unlisted}')").close()
 
         def send(name: str, content: bytes) -> None:
             ann.set_input_files("#file", {"name": name, "mimeType": "image/png", "buffer": content})

@@ -31,8 +31,13 @@ export class Watch<V> implements AsyncIterableIterator<Change<V>> {
     const watch = new Watch(transport, path, codec, owners, options);
     throwIfAborted(options.signal);
     options.signal?.addEventListener("abort", watch.close);
+    const attempt = () =>
+      watch.connect().catch((error: unknown) => {
+        if (!watch.closing.signal.aborted && transport.mayRetry(error)) options.onStatus?.(error);
+        throw error;
+      });
     try {
-      await transport.retry(() => watch.connect(), watch.closing.signal);
+      await transport.retry(attempt, watch.closing.signal);
     } catch (error) {
       watch.close();
       throw error;
