@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.scripting.drive import drive
 from timetier.cluster.timelines.partitions import CONSUMERS
 
 from .cluster import Shape
@@ -53,6 +55,28 @@ class Consumers(Session):
                     consumer.stop()
         assert not self._is_behind(table), f"the group of {table} lacks changes"
         self.wait()  # or late messages would count towards the cost of the next call
+
+    def retry_group(self, table: str) -> None:
+        """Fail at some work, and end its pauses as `timetier consumers retry` does. All of it must come again."""
+
+        def run(script: Any) -> Any:
+            return self.loop.run(drive(script, self.client.carrier))
+
+        has_groups = CONSUMERS.is_open(self.client.view.routing.topology.cluster_version)
+        with pytest.raises(InvalidRequest, match="has no group" if has_groups else "upgrade"):
+            run(Group(self.client.view, table, "unknown").retry())
+        if not has_groups:
+            return
+        with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
+            works = consumer.take_many()
+            for work in works:
+                work.retry()
+        group = Group(self.client.view, table, "g")
+        assert run(group.retry()) == len(works)
+        pending = run(group.positions.all_pending(run(group.read()).membership.generation))
+        failed = {one.owner: (one.failures, one.pause_s) for one in pending if one.failures}
+        assert failed == {raw(work.owner): (work.failures + 1, 0) for work in works}
+        self.consume(table)
 
     def _is_behind(self, table: str) -> bool:
         """Return whether there is an item that the group has not had."""

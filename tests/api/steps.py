@@ -263,8 +263,8 @@ class Steps:
 
     def _watch(self) -> Step:
         choice = self._random.choice
-        kind = choice(["watch", "watch", "follow", "mark", "resume", "consume", "consume"])
-        if kind == "consume":
+        kind = choice(["watch", "watch", "follow", "mark", "resume", "consume", "retry_group"])
+        if kind in ("consume", "retry_group"):
             return step(kind, self._table)
         if kind != "watch" and self._api.left_off is not None:
             return step(kind if self._api.watcher is not None else "resume")

@@ -173,3 +173,12 @@ def test_revocations_outlast_restarts(over_http: bool) -> None:
         api.restart()
         api.issue_token("ann")
         api.revoke_subject("bo")
+
+
+@both_ways
+@pytest.mark.medium
+def test_failed_work_is_retried_by_an_operator(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.retry_group("plain")
+        api.write("plain", [("a", NOW_US, b"one"), (b"\xff", NOW_US, b"two")])
+        api.retry_group("plain")

@@ -6,6 +6,8 @@ from contextlib import suppress
 from typing import Any
 
 from timetier import Consumer, OnceKey, Table
+from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.client.sync_store import run_script
 
 from ..outcomes import is_transient
 from ..settings import PRIVATE
@@ -33,12 +35,16 @@ def answering_workers(context: Context) -> None:
                 expect(workers[-1].take_many(), [], "work after stop()")
                 workers.pop().close()
                 workers.append(_join(context, questions))
+            has_failed = was_retried = False
             while number % 2 and any(done[owner] < len(its) for owner, its in asked.items()):
                 context.pause(0.0)
+                if has_failed and not was_retried and not context.over_http:
+                    was_retried = _end_pauses(context, name)
                 for worker in workers:
                     with suppress(TimeoutError):
                         for work in worker.take_many() if number == 1 else [next(worker)]:
                             if not _answer(context, context.calls.counted(work), answers, done):
+                                has_failed = True
                                 continue
                             if number == 1:
                                 worker.done_many([work])
@@ -61,6 +67,18 @@ def _join(context: Context, table: Table[Any]) -> Consumer[Any]:
             if not is_transient(error):
                 raise
             context.pause()
+
+
+def _end_pauses(context: Context, table: str) -> bool:
+    """Do as `timetier consumers retry` does, beside running workers. Return False if it was interrupted."""
+    try:
+        owners = run_script(context.store, lambda view: Group(view, table, "bots").retry())
+    except Exception as error:
+        if not is_transient(error):
+            raise
+        return False
+    assert owners <= OWNERS, f"retry of {table} counts {owners} owners"
+    return True
 
 
 def _answer(context: Context, work: Any, answers: Table[str], done: dict[str, int]) -> bool:
