@@ -89,6 +89,7 @@ __all__ = [
     "connect_async",
     "local",
     "local_async",
+    "to_json",
 ]
 
 if TYPE_CHECKING:
@@ -249,6 +250,19 @@ async def local_async(
     from .local_store.store import AsyncLocalStore
 
     return await AsyncLocalStore.open(folder, config)
+
+
+def to_json(result: object) -> Any:
+    """Return a `result` as dicts and lists with named fields, for FastAPI, Flask or `json.dumps`.
+
+    It takes an item, page, feed, change or other result of a call, and lists and dicts of them. Anything else raises
+    InvalidRequest. As at the gateway, timestamps become text, since JavaScript would round them; bytes become text, or
+    a field `NAME_base64` if they are not UTF-8. A typed value becomes the JSON that is stored, and a `BadValue` the
+    field `value_error`.
+    """
+    from .cluster.client import json_results
+
+    return json_results.to_json(result)
 
 
 def TableSink(table: Table[Any] | AsyncTable[Any]) -> Any:  # noqa: N802  (a class would have to import Ray Data)

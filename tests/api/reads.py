@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
+from timetier import to_json
 from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
 from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
 from timetier.cluster.client.types import Item, Page
@@ -26,6 +28,8 @@ class Reads(BadValues):
         with self._costs(table, [owner], 1, limit=1):
             item = self._reader(table).get(owner, timestamp, **options)
         self._check_item(table, owner, item, key_of(table, timestamp, options.get("id", b"")))
+        named = json.loads(json.dumps(to_json(item)))
+        assert (named and (int(named["timestamp"]), named["version"])) == (item and (item.timestamp, item.version))
 
     def get_many(self, table: str, keys: Sequence[Any]) -> None:
         with self._costs(table, [key[0] for key in keys], len(keys), limit=1):

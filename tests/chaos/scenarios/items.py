@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from timetier import AsyncLargeValues, BadValue, Change, Item, LargeValues, Table, Unavailable
+from timetier import AsyncLargeValues, BadValue, Change, Item, LargeValues, Table, Unavailable, to_json
 from timetier.cluster.client.sync_store import Watch
 from timetier.cluster.keys import MAX_VALUE_BYTES
 
@@ -59,7 +59,10 @@ def _past_a_bad_value(context: Context, table: Table[Any], owner: str, value: Ca
         expect(found, {0: value("below"), 1: b"\xff", 2: value("above")}, f"{reader} of {owner} with a bad value")
 
     version = context.retry(table.put_many, [(owner, 0, value("below")), (owner, 2, value("above"))])[0]
-    expect_all(context.retry(table.timeline, owner).items, "page")
+    page = context.retry(table.timeline, owner)
+    expect_all(page.items, "page")
+    named = [(one["timestamp"], "value" in one) for one in context.calls.make("to_json", to_json, page)["items"]]
+    expect(named, [("2", True), ("1", False), ("0", True)], f"JSON of {owner} with a bad value")
     expect_all(context.retry(table.feed, [owner]).items, "feed")
     expect_all(context.retry(table.get_many, [(owner, at) for at in range(3)]), "get_many")
     expect_all(context.retry(lambda: list(table.iterate(owner, limit_per_page=2))), "iterate")
