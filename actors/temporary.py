@@ -43,18 +43,19 @@ class TemporaryStore(Store):
         return {**super().status(timeout_s=timeout_s), "gateways": wait_for_gateways(self._namespace, timeout_s)}
 
     def _add_gateway(self, namespace: str, timeout_s: float) -> None:
-        from ..cluster.client.store import AsyncStore
+        from ..cluster.connection.cluster_store import ClusterStore
         from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
         from ..cluster.http.gateway.tokens import create_token
         from .control.gateways import start_gateways
 
-        assert isinstance(self._store, AsyncStore), "it talks to the nodes"
+        assert isinstance(self._store, ClusterStore), "it talks to the nodes"
         rights = Rights(name="dev", tables=(ALL_TABLES,), verbs=(*VERBS, "consume", "issue"))
         token = self.run(create_token(self._store, rights))
         (gateway,) = start_gateways(namespace, timeout_s)
         if gateway["state"] != SERVING:
             raise Unavailable(f"the gateway does not serve: {gateway['reason']}")
         self._namespace, self._access = namespace, GatewayAccess(gateway["url"], token)
+        self._store.own_gateway = self._access
 
 
 @contextlib.contextmanager

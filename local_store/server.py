@@ -81,6 +81,11 @@ class LocalServer:
         with contextlib.suppress(InvalidRequest), contextlib.closing(self._stop()) as stop:  # in a forked process
             self._thread.run(stop)
 
+    @property
+    def running_gateway(self) -> GatewayAccess | None:
+        """The gateway, if it has been started."""
+        return self._gateway
+
     async def gateway(self, port: int | None) -> GatewayAccess:
         """Start the gateway unless it runs. `port`: None for the configured one. Raises ConfigError."""
         return await self._on_own_loop(self._start_gateway(port))

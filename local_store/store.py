@@ -63,6 +63,9 @@ class AsyncLocalStore(LocalClient):
             raise InvalidRequest(f"port={port!r}: pass a number up to 65535, or 0 for any free one")
         return await self._server.gateway(port)
 
+    async def _running_gateway(self) -> GatewayAccess | None:
+        return self._server.running_gateway
+
     async def set_policy(self, table: str, **policy: Any) -> None:
         """Change the policy of a `table`, as `timetier tables set` does, but without asking.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
@@ -34,10 +35,6 @@ from .watch_marks import WatchMark
 if TYPE_CHECKING:
     from ..admin.explanation import SinkOutlook
     from ..datasets.table_data import LiveData, WholeTable
-
-_NEEDS_PARENT = (
-    "needs the store of a gateway: connect(URL, token=...) with a token from `timetier token create --issue`"
-)
 
 
 class OpenWorker(Protocol):
@@ -121,8 +118,8 @@ class TableStore(Protocol):
     ) -> IssuedToken:
         """Return a short-lived token for the end user `subject`. The cluster does not keep it.
 
-        The store must be that of a gateway, or InvalidRequest is raised. Its token, the *parent*, must have `--issue`
-        and all rights that it passes on, or Forbidden is raised.
+        The store must be that of a gateway, or a local store after `gateway()`, or InvalidRequest is raised. Its token,
+        the *parent*, must have `--issue` and all rights that it passes on, or Forbidden is raised.
 
         `verbs`: some of "read", "append", "write", "delete" and "list". `tables`: by default the parent's. Pass one of
         `owners` (up to 100, or none), `prefix`, and `all_owners`, which means all of the parent's.
@@ -135,7 +132,22 @@ class TableStore(Protocol):
         `max_value_bytes`: the largest value that it may write. `requests_per_s`, `bytes_per_s`: limits for the subject
         at each gateway, the latter at least 16,384.
         """
-        raise InvalidRequest(f"issue_token() {_NEEDS_PARENT}")
+        async with self._issuer("issue_token") as issuer:
+            return await issuer.issue_token(
+                subject,
+                verbs=verbs,
+                tables=tables,
+                owners=owners,
+                prefix=prefix,
+                all_owners=all_owners,
+                expires_in_s=expires_in_s,
+                max_ahead_s=max_ahead_s,
+                max_behind_s=max_behind_s,
+                author_field=author_field,
+                max_value_bytes=max_value_bytes,
+                requests_per_s=requests_per_s,
+                bytes_per_s=bytes_per_s,
+            )
 
     async def issue_link(
         self,
@@ -160,14 +172,34 @@ class TableStore(Protocol):
         by default the table and the timestamp. `subject`: the link ends when this user is revoked, and counts towards
         their limits. `expires_in_s`, `requests_per_s`, `bytes_per_s`: see `issue_token`.
         """
-        raise InvalidRequest(f"issue_link() {_NEEDS_PARENT}")
+        async with self._issuer("issue_link") as issuer:
+            return await issuer.issue_link(
+                table,
+                owner,
+                timestamp,
+                id=id,
+                content_type=content_type,
+                filename=filename,
+                subject=subject,
+                expires_in_s=expires_in_s,
+                requests_per_s=requests_per_s,
+                bytes_per_s=bytes_per_s,
+            )
 
     async def revoke_subject(self, subject: str) -> None:
         """End all tokens that this store's token has issued to `subject`, and their streams, within five seconds.
 
         Tokens that are issued afterwards work. It needs the same store as `issue_token`. After an error, call it again.
         """
-        raise InvalidRequest(f"revoke_subject() {_NEEDS_PARENT}")
+        async with self._issuer("revoke_subject") as issuer:
+            await issuer.revoke_subject(subject)
+
+    def _issuer(self, call: str) -> AbstractAsyncContextManager[TableStore]:
+        """Return the store of a gateway that makes a call about tokens for this one. Raises InvalidRequest."""
+        raise InvalidRequest(
+            f"{call}() needs the store of a gateway: connect(URL, token=...) with a token from `timetier token create "
+            "--issue`. On a store from local(), call gateway() first"
+        )
 
     @abstractmethod
     async def status(self, *, timeout_s: float = 2.0) -> dict[str, Any]:

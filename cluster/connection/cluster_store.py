@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..carriers.direct import DirectCarrier
 from ..client.store import AsyncStore
+from ..client.store_interface import TableStore
+from ..client.types import GatewayAccess
 from ..config.model import Config, SinkConfig
 from ..config.tls import client_tls
 from ..errors import ConfigError, TimeTierError
@@ -21,6 +25,7 @@ from ..status.sink_runs import SinkRun, SinkStatus
 from ..support import formatting
 from .router_calls import RouterCalls
 
+_ISSUING_AT_ONCE = 4  # each such call has a connection to the gateway
 _SLACK_S = 5.0  # added to the time that the Router itself may wait
 
 logger = logging.getLogger(__name__)
@@ -54,6 +59,7 @@ class ClusterStore(AsyncStore):
     """An `AsyncStore` that also gives jobs access to the Router. `config`: the cluster's configuration."""
 
     is_in_ray = False
+    own_gateway: GatewayAccess | None = None  # of a temporary cluster
 
     def __init__(self, carrier: Carrier, topology: Topology, stub: RouterCalls, config: Config) -> None:
         source = RouterSource(stub, topology, self._reconfigure)
@@ -61,6 +67,27 @@ class ClusterStore(AsyncStore):
         self.config = config
         self._direct = carrier if isinstance(carrier, DirectCarrier) else None
         self._stub = stub
+        self._issuing = asyncio.Semaphore(_ISSUING_AT_ONCE)
+
+    async def _running_gateway(self) -> GatewayAccess | None:
+        """Return the gateway whose token this store may use, if there is one."""
+        return self.own_gateway
+
+    @asynccontextmanager
+    async def _issuer(self, call: str) -> AsyncIterator[TableStore]:
+        self._check_open()
+        async with self._issuing:
+            access = await self._running_gateway()
+            issuer = super()._issuer(call) if access is None else await self._connect_to(access)
+            async with issuer as store:
+                yield store
+
+    async def _connect_to(self, gateway: GatewayAccess) -> TableStore:
+        """Connect anew, which also brings the current tables."""
+        from ..http.client.store import connect  # few stores need it
+
+        certificate = self.config.gateway.tls_cert
+        return await connect(gateway.url, gateway.token, None if certificate is None else str(certificate))
 
     def _reconfigure(self, config: Config) -> None:
         """Follow a replaced configuration. The limits of batches and queues stay as they were."""

@@ -14,6 +14,8 @@ import sys
 import threading
 from datetime import timedelta
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import timetier
@@ -136,6 +138,31 @@ def test_the_gateway_issues_tokens_and_its_own_outlives_a_stop(tmp_path: Path) -
     (tmp_path / "gateway-token").unlink()
     with timetier.local(tmp_path) as store, pytest.raises(timetier.Unauthorized):
         timetier.connect(store.gateway().url, token=token)
+
+
+@pytest.mark.medium
+def test_a_store_with_a_gateway_issues_links_and_tokens_itself() -> None:
+    def fetch(url: str) -> bytes | int:
+        try:
+            with build_opener(ProxyHandler({})).open(url) as response:
+                return bytes(response.read())
+        except HTTPError as error:
+            with error:
+                return error.code
+
+    with timetier.local(config=FEW_BUCKETS) as store:
+        item = store.table("t").append("a", b"picture")
+        with pytest.raises(InvalidRequest, match=r"call gateway\(\) first"):
+            store.issue_link("t", "a", item.timestamp)
+        url = store.gateway().url
+        link = store.issue_link("t", "a", item.timestamp, id=item.id, subject="ann")
+        assert (link.url, fetch(link.url)) == (url + link.path, b"picture")
+        with timetier.connect(url, token=store.issue_token("ann", verbs=["read"], owners=["a"]).token) as ann:
+            assert ann.table("t").count("a") == 1
+            with pytest.raises(timetier.Forbidden):
+                ann.table("t").count("b")
+        store.revoke_subject("ann")
+        until(lambda: fetch(link.url) == 401, "the link ends")
 
 
 def test_what_needs_ray_is_refused() -> None:
