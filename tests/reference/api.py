@@ -18,7 +18,7 @@ from .markup import FOLDER, document, either, paragraph
 PAGE = FOLDER / "api.md"
 
 FUNCTIONS: list[Callable[..., Any]] = [timetier.connect, timetier.connect_async, timetier.local, timetier.local_async]
-FUNCTIONS += [timetier.TableSink, temporary_cluster]
+FUNCTIONS += [timetier.to_json, timetier.TableSink, temporary_cluster]
 CLASSES: list[type] = [timetier.Store, timetier.LocalStore, timetier.Table, timetier.Batch, Watch]
 CLASSES += [timetier.Consumer, timetier.Work]
 """Each stands for its asynchronous twin, too."""
@@ -31,7 +31,7 @@ _INTRODUCTION = """\
 
 <!-- Written from the docstrings by `python -m tests.reference`. Edit those, not this page. -->
 
-[Connecting](#connecting) · [Store](#store) · [LocalStore](#localstore) · [Table](#table) · [Batch](#batch) ·
+[Functions](#functions) · [Store](#store) · [LocalStore](#localstore) · [Table](#table) · [Batch](#batch) ·
 [Watch](#watch) · [Consumer](#consumer) · [Work](#work) · [Data types](#data-types) · [Errors](#errors). For an
 introduction with examples, see [Applications](../guide/applications.md).
 
@@ -47,7 +47,7 @@ def page() -> str:
     errors = sorted((one for one in classes if issubclass(one, Exception)), key=_ancestry)
     shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncLocalStore, timetier.AsyncTable}
     shown |= {timetier.LargeValues, timetier.AsyncLargeValues, timetier.AsyncConsumer, timetier.AsyncWork}
-    parts = [_INTRODUCTION, "## Connecting"]
+    parts = [_INTRODUCTION, "## Functions"]
     for function in FUNCTIONS:
         module = "timetier" if function.__name__ in timetier.__all__ else function.__module__
         parts += _call(module, function)
