@@ -53,12 +53,20 @@ def _listed(target: Target, name: str) -> ListedBackup:
         if manifest.is_from_survivors:
             listed.state, listed.problem = SALVAGED, "; ".join(describe_losses(manifest))
         require_all(target, manifest)
-        listed.tables = sorted({table for table, _, may_have_items in _timelines(target, manifest) if may_have_items})
+        listed.tables = sorted(table for table, has_items in tables_in(target, manifest).items() if has_items)
         if listed.has_cold_files:
             ColdSource(target, manifest, None).require_all()
     except (Corrupt, InvalidRequest) as error:
         listed.state, listed.problem = DAMAGED, error.message
     return listed
+
+
+def tables_in(target: Target, manifest: Manifest) -> dict[str, bool]:
+    """Return the tables with timelines in a backup, and whether each may have items. Raises Corrupt, Unavailable."""
+    tables: dict[str, bool] = {}
+    for table, _, may_have_items in _timelines(target, manifest):
+        tables[table] = may_have_items or tables.get(table, False)
+    return tables
 
 
 def latest_with_items(target: Target, like: Manifest, table: str, owner: bytes | None) -> Manifest | None:

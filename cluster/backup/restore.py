@@ -1,6 +1,6 @@
 """Restores a backup to an empty cluster, which may have other numbers of groups, and another store for cold files.
 
-1. Check that all parts exist, that the number of buckets is the same, and that every storage replica is empty.
+1. Check that all parts exist, that buckets and units are the same, and that every storage replica is empty.
    Claim the prefix, if the cold groups are in an object store: another cluster's is refused.
    Record that version numbers will be reused (`client/watch_marks.py`). Hold the consumer groups.
 2. The Router closes the cluster durably (`Topology.restoring`). Each replica confirms that it knows this and is still
@@ -8,7 +8,8 @@
 3. Cold files are sent to the cold nodes and verified on their disks. States are sent to *all* replicas of their group,
    the links of a bucket before its timelines, and are durable there.
 4. Each replica reports its content by bucket, read back from its engine: counts and digest must match the backup.
-5. The replicas learn the time that the backup's cluster had reached (`data_time.py`). The Router opens the cluster.
+5. The tables get their policies (`policies.py`), and the replicas the time that the backup's cluster had reached
+   (`data_time.py`). The Router opens the cluster.
 6. Release the consumer groups (`group_restore.py`).
 
 If interrupted, the cluster stays closed; run the same command again to resume. It compares what is already there.
@@ -20,7 +21,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..carriers.base import CallError, Carrier
 from ..client.chunk_notes import FOUND, write_notes
@@ -45,7 +46,7 @@ from ..messages import (
     unpack_i64,
 )
 from ..placement.rebalancing import Rebalancing
-from ..placement.topology import BEGINNING, COPYING, TablePolicy
+from ..placement.topology import BEGINNING, COPYING
 from ..replica.queries.chunk_search import has_chunks
 from ..replica.upkeep.restores import DIGEST_BYTES, BucketDigest
 from ..scaling.placement_log import read_rebalancing
@@ -61,13 +62,13 @@ from .data_time import time_to_expect, warning_of
 from .format import Manifest, has_plain_groups
 from .group_restore import hold_groups, release_groups, remove_held_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
+from .policies import PolicyPlan, SetPolicy
 from .reader import ColdSource, read_part, require_all
 from .salvage import describe_losses
 from .target import Target
 
 _PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 2.0
-_UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}  # of timestamps, by their number in a second
 
 M = TypeVar("M", bound=Message)
 
@@ -115,6 +116,7 @@ class RestoreReport:
     mb_per_s: float = 0.0
     warnings: list[str] = field(default_factory=list)
     groups: list[str] = field(default_factory=list)  # of consumers, as TABLE/NAME
+    policies: dict[str, dict[str, Any]] = field(default_factory=dict)  # that it has set, by table
 
 
 async def restore_backup(
@@ -124,6 +126,7 @@ async def restore_backup(
     target: Target,
     manifest: Manifest,
     *,
+    set_policy: SetPolicy | None = None,
     elsewhere: Target | None = None,
     settings: RestoreSettings | None = None,
     progress: Callable[[str, int, int], None] = lambda what, done, total: None,
@@ -131,13 +134,14 @@ async def restore_backup(
     """Restore a backup. From the first call of `progress` on, the cluster stays closed until the restore has ended.
 
     `elsewhere`: location of the cold files, for a backup that only names them. `progress`: called with (step, amount
-    done, total).
+    done, total). `set_policy`: see `PolicyPlan`.
 
     Raises InvalidRequest if this cluster can't take the backup (then nothing was changed), Corrupt with the name of a
     part that is missing or damaged, Unavailable if a node does not respond. After errors other than InvalidRequest the
     cluster may stay closed.
     """
-    return await _RestoreRun(view, carrier, control, target, manifest, elsewhere, settings, progress).run()
+    restore = _RestoreRun(view, carrier, control, target, manifest, elsewhere, settings, progress)
+    return await restore.run(PolicyPlan(set_policy))
 
 
 async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl) -> str:
@@ -154,7 +158,7 @@ async def abandon_restore(view: View, carrier: Carrier, control: RestoreControl)
     if held:
         raise InvalidRequest(
             f"{', '.join(held)} hold a part of the backup: finish it by `timetier restore`; or, for an empty cluster, "
-            "stop this one by `timetier down`, remove its data folders, and start it again"
+            "stop this one, remove its data folders, and start it again"
         )
     await control.set_restoring(restoring.restore, "")
     await nodes.wait_for_phase("")
@@ -205,14 +209,16 @@ class _RestoreRun:
         self.waiting_bytes = 0
         self.with_chunks: set[bytes] = set()  # timelines
 
-    async def run(self) -> RestoreReport:
+    async def run(self, plan: PolicyPlan) -> RestoreReport:
         began_s = self.view.now()
         self._check_shape()
         await asyncio.to_thread(require_all, self.target, self.manifest)
         source = await asyncio.to_thread(ColdSource, self.target, self.manifest, self.elsewhere)
         await asyncio.to_thread(source.require_all)
         if not await self._release_if_copied():
-            await self._restore(source)
+            await asyncio.to_thread(plan.add_backup, self.view.routing.topology, self.target, self.manifest)
+            self.report.warnings += plan.warnings
+            await self._restore(source, plan)
             await drive(release_groups(self.view, self.manifest), self.carrier)
         self.report.groups = [f"{one.table}/{one.name}" for one in self.manifest.saved_groups.groups]
         self.report.seconds = self.view.now() - began_s
@@ -228,13 +234,14 @@ class _RestoreRun:
             return False
         return await drive(release_groups(self.view, self.manifest), self.carrier)
 
-    async def _restore(self, source: ColdSource) -> None:
+    async def _restore(self, source: ColdSource, plan: PolicyPlan) -> None:
         await self._close()
         try:
             await self._copy(source)
         finally:
             source.close()
         await self._verify()
+        self.report.policies = await plan.apply()  # only now, so that an abandoned restore leaves none
         await self._pass_on_time()
         await self.control.set_restoring(self.restore, "")
         await self.nodes.wait_for_phase("")
@@ -281,15 +288,6 @@ class _RestoreRun:
             )
         if topology.map_checksum != manifest.map_checksum:
             self.report.warnings.append("the map from buckets to groups differs: cold files are rewritten")
-        names = sorted({*topology.tables, *manifest.tables})
-        for table in names:
-            now, then = topology.policy(table), manifest.tables.get(table, manifest.default_table)
-            if then is None or now == then:
-                continue
-            if now is None:
-                self.report.warnings.append(f"table {table!r} is not configured here: its items can't be reached")
-            else:
-                self.report.warnings.append(f"table {table!r} has another policy here: {_differences(now, then)}")
 
     # ------------------------------------------------------------ closing
 
@@ -538,28 +536,3 @@ def _require_no_rebalancing(growth: Rebalancing | None) -> None:
             f"the number of storage groups is changing between {growth.low} and {growth.high}: restore the backup when "
             "that is done; `timetier scale status` shows the progress"
         )
-
-
-def _differences(now: TablePolicy, then: TablePolicy) -> str:
-    """Describe in which fields two policies differ, with their names in the configuration."""
-    fields = zip(_fields(now), _fields(then), strict=True)
-    return ", ".join(f"{name} = {here} (in the backup {there})" for (name, here), (_, there) in fields if here != there)
-
-
-def _fields(policy: TablePolicy) -> list[tuple[str, str]]:
-    each = policy.per_second
-    return [
-        ("timestamp_unit", _UNITS.get(each, f"1/{each} s")),
-        ("cold_after", _duration(policy.cold_after / each)),
-        ("window", _duration(policy.window / each)),
-        ("retention", _duration(policy.retention / each) if policy.retention else "never"),
-        ("keep_last", f"{policy.keep_last:,}" if policy.keep_last else "all"),
-        ("idle_after", _duration(policy.idle_after / each) if policy.idle_after else "never"),
-        ("max_ahead", _duration(policy.max_ahead / each) if policy.max_ahead else "any"),
-        ("max_behind", _duration(policy.max_behind / each) if policy.max_behind else "any"),
-    ]
-
-
-def _duration(seconds: float) -> str:
-    """Write a duration as the configuration has it."""
-    return f"{seconds / 86_400:.0f}d" if seconds % 86_400 == 0 else f"{seconds:.12g}s"

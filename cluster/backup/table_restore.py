@@ -19,6 +19,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from typing import Any
 
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
@@ -39,6 +40,7 @@ from .cold_files import rate_limiter
 from .contents import latest_with_items
 from .format import Manifest
 from .group_restore import TableGroups
+from .policies import PolicyPlan, SetPolicy
 from .reader import ColdSource, require_all
 from .salvage import describe_losses
 from .table_items import TableItems
@@ -78,6 +80,7 @@ class TableRestoreReport:
     Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
     `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since the table's retention
     has passed them since the backup. `groups`: the consumer groups that have come back, as TABLE/NAME.
+    `policies`: the one that the table has got from the backup, if any.
     """
 
     name: str
@@ -93,6 +96,7 @@ class TableRestoreReport:
     seconds: float = 0.0
     warnings: list[str] = field(default_factory=list)
     groups: list[str] = field(default_factory=list)
+    policies: dict[str, dict[str, Any]] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -126,11 +130,12 @@ async def restore_table(
     manifest: Manifest,
     choice: TableChoice,
     *,
+    set_policy: SetPolicy | None = None,
     elsewhere: Target | None = None,
     bytes_per_s: float = 0.0,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> TableRestoreReport:
-    """Restore a table or a timeline. `progress`: called with (parts done, total).
+    """Restore a table or a timeline. `progress`: called with (parts done, total). `set_policy`: see `PolicyPlan`.
 
     Raises InvalidRequest, and then nothing was written; Corrupt, Unavailable, OutcomeUnknown: run it again.
     """
@@ -138,19 +143,15 @@ async def restore_table(
     into = choice.table if choice.into is None else choice.into
     table, _ = table_bytes(choice.table), table_bytes(into)
     owner = None if choice.owner is None else owner_bytes(choice.owner)
-    now, then = view.routing.policy(into), manifest.tables.get(choice.table, manifest.default_table)
-    if then is not None and then.per_second != now.per_second:
-        raise InvalidRequest(
-            f"table {into!r} has another timestamp_unit than {choice.table!r} in the backup: restore it --as a table "
-            "with the same unit"
-        )
+    plan = PolicyPlan(set_policy)
+    await drive(plan.add_table(view, manifest, choice.table, into), carrier)
     await asyncio.to_thread(require_all, target, manifest)
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
     groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
     report = TableRestoreReport(manifest.name, choice.table, into)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, groups, report, bytes_per_s)
+        run = _TableRestore(view, carrier, choice, items, groups, plan, report, bytes_per_s)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
@@ -171,8 +172,9 @@ async def restore_table(
     if report.items_expired:
         report.warnings.append(
             f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, restore "
-            "--as a table with a longer retention"
+            "--as a table that you have given a longer retention"
         )
+    report.warnings += plan.warnings
     report.seconds = view.now() - began_s
     return report
 
@@ -187,6 +189,7 @@ class _TableRestore:
         choice: TableChoice,
         items: TableItems,
         consumers: TableGroups,
+        plan: PolicyPlan,
         report: TableRestoreReport,
         bytes_per_s: float,
     ) -> None:
@@ -195,6 +198,7 @@ class _TableRestore:
         self.choice = choice
         self.items = items
         self.consumers = consumers
+        self.plan = plan
         self.report = report
         self.has_seen_items = False  # in the backup
         self.limiter = rate_limiter(bytes_per_s, view.now)
@@ -242,6 +246,8 @@ class _TableRestore:
             else:
                 report.changed += 1
                 self._leave_out(one)
+        if wanted:  # a restore that writes nothing sets nothing
+            report.policies |= await self.plan.apply()
         while wanted:
             # Those that have begun come first, so that few of them hold a long chunk.
             some, count, size = [], 0, 0

@@ -6,14 +6,14 @@ To add a policy:
    nodes and clients get, with a default: stored topologies and backups lack it. Pass it on in `TableConfig.policy`.
 2. Enforce it. Policies that delete are in `sink/auto_delete.py`; `sink/script.py` calls them, and `sink/report.py`
    counts what they did.
-3. Give it an option, a preview and a column in `jobs/commands/tables.py`, and a line in the comparison of
-   `backup/restore.py`. `idle_after` is a complete example.
+3. Give it an option, a preview and a column in `jobs/commands/tables.py`, and a line in `policy_fields`, by which a
+   restore brings it along. `idle_after` is a complete example.
 """
 
 from __future__ import annotations
 
 from fractions import Fraction
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_validator
 
@@ -23,12 +23,18 @@ from ..support.formatting import duration
 from .fields import Duration, Section
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
+UNIT_NAMES = {count: name for name, count in _UNITS_PER_SECOND.items()}
+MAX_TABLES = 10_000  # with a policy of their own
 _SHORT_WINDOW_S = 3_600
+
+
+def _shortest_window_s(cold_after_s: float | None) -> float:
+    return min(_SHORT_WINDOW_S, cold_after_s or _SHORT_WINDOW_S)
 
 
 def _check_window(window_s: float, info: ValidationInfo) -> float:
     """Refuse a window that would make thousands of tiny blocks, as `30` in place of `30d` does."""
-    if window_s < min(_SHORT_WINDOW_S, info.data.get("cold_after") or _SHORT_WINDOW_S):
+    if window_s < _shortest_window_s(info.data.get("cold_after")):
         raise ValueError("write at least 1h, or as much as cold_after if that is less")
     return window_s
 
@@ -82,6 +88,12 @@ class TableConfig(Section):
                 )
         return self
 
+    @classmethod
+    def of(cls, policy: TablePolicy) -> TableConfig:
+        """Return the section that gives a policy; a window that is too short for one is raised. Raises ValueError."""
+        fields = policy_fields(policy)
+        return cls.model_validate(fields | {"window": max(fields["window"], _shortest_window_s(fields["cold_after"]))})
+
     def policy(self) -> TablePolicy:
         """Convert the policy to units of the table's timestamps."""
         per_second = _UNITS_PER_SECOND[self.timestamp_unit]
@@ -93,6 +105,21 @@ class TableConfig(Section):
         limits = retention, self.keep_last or 0, units(self.idle_after or 0)
         bounds = units(self.max_ahead or 0), units(self.max_behind or 0)
         return TablePolicy(per_second, units(self.cold_after), units(self.window), *limits, *bounds)
+
+
+def policy_fields(policy: TablePolicy) -> dict[str, Any]:
+    """Return a policy as in the configuration, durations in seconds."""
+    each = policy.per_second
+    return {
+        "timestamp_unit": UNIT_NAMES[each],
+        "cold_after": policy.cold_after / each,
+        "window": policy.window / each,
+        "retention": policy.retention / each if policy.retention else None,
+        "keep_last": policy.keep_last or None,
+        "idle_after": policy.idle_after / each if policy.idle_after else None,
+        "max_ahead": policy.max_ahead / each if policy.max_ahead else None,
+        "max_behind": policy.max_behind / each if policy.max_behind else None,
+    }
 
 
 def check_table_name(name: str) -> str:

@@ -279,6 +279,7 @@ def _restore_table(
                 target,
                 manifest,
                 choice,
+                set_policy=_RouterControl(store).set_policy,
                 elsewhere=_cold_source(cold_from, store.view.routing.topology),
                 bytes_per_s=mb_per_s * _MB,
                 progress=advance,
@@ -339,6 +340,11 @@ class _RouterControl:
         """Close the cluster, or open it; see `RouterState.set_restoring`."""
         await self._store.router_call("set_restoring", restore, phase)
 
+    async def set_policy(self, table: str, policy: dict[str, Any]) -> None:
+        """See `SetPolicy`. The restore has checked that the table has no data in another unit."""
+        await self._store.router_call("set_table", table, policy, True)
+        await self._store.refresh_topology()
+
 
 @asynccontextmanager
 async def _backup_in_use(
@@ -379,12 +385,14 @@ async def _run_restore(
         settings = RestoreSettings(
             bytes_per_s=mb_per_s * _MB, request_id_entries=store.config.storage.request_id_entries
         )
+        control = _RouterControl(store)
         return await restore_backup(
             store.view,
             store.carrier,
-            _RouterControl(store),
+            control,
             target,
             manifest,
+            set_policy=control.set_policy,
             elsewhere=_cold_source(cold_from, store.view.routing.topology),
             settings=settings,
             progress=progress,
@@ -459,8 +467,15 @@ def _restore_text(report: RestoreReport) -> str:
     return (
         f"restored backup {report.name}: the storage tier and {count(report.files, 'cold file')} "
         f"({report.files_written:,} written); every replica was read back and compared\n"
-        f"{size(report.bytes)} in {report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s{_groups_text(report.groups)}"
+        f"{size(report.bytes)} in {report.seconds:.1f} s, {size(report.mb_per_s * 1e6)}/s"
+        f"{_policies_text(report.policies)}{_groups_text(report.groups)}"
     )
+
+
+def _policies_text(policies: dict[str, dict[str, Any]]) -> str:
+    from ...cluster.backup.policies import describe_policy
+
+    return "".join(f"\ntable {name} has the backup's policy: {describe_policy(one)}" for name, one in policies.items())
 
 
 def _groups_text(groups: list[str]) -> str:
@@ -486,7 +501,7 @@ def _table_text(report: TableRestoreReport) -> str:
     if report.left_out:
         more = ", ..." if report.changed + report.deleted > len(report.left_out) else ""
         lines.append(f"owners left out: {', '.join(map(repr, report.left_out))}{more}")
-    return "\n".join(lines) + _groups_text(report.groups)
+    return "\n".join(lines) + _policies_text(report.policies) + _groups_text(report.groups)
 
 
 def _check_text(report: CheckReport) -> str:

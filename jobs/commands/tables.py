@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from ...actors.client.connection import ClusterStore
     from ...cluster.client.catalog.table_drop import DroppedTable
     from ...cluster.client.catalog.table_listing import TableFacts, TableSize
-    from ...cluster.placement.topology import TablePolicy
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
 
@@ -319,21 +318,6 @@ async def _older(store: ClusterStore, name: str, unit: str, kept_s: float) -> li
 # ---------------------------------------------------------------- output
 
 
-def _policy_fields(policy: TablePolicy) -> dict[str, Any]:
-    """Return a policy as in the configuration, durations in seconds."""
-    each = policy.per_second
-    return {
-        "timestamp_unit": _UNITS[each],
-        "cold_after": policy.cold_after / each,
-        "window": policy.window / each,
-        "retention": policy.retention / each if policy.retention else None,
-        "keep_last": policy.keep_last or None,
-        "idle_after": policy.idle_after / each if policy.idle_after else None,
-        "max_ahead": policy.max_ahead / each if policy.max_ahead else None,
-        "max_behind": policy.max_behind / each if policy.max_behind else None,
-    }
-
-
 def _source(facts: TableFacts, were_set: Container[str]) -> str:
     if facts.policy is None:
         return "none: it does not sink"
@@ -341,9 +325,11 @@ def _source(facts: TableFacts, were_set: Container[str]) -> str:
 
 
 def _fields(facts: TableFacts, were_set: Container[str]) -> dict[str, Any]:
+    from ...cluster.config.tables import policy_fields
+
     return {
         "name": facts.name,
-        "policy": None if facts.policy is None else _policy_fields(facts.policy),
+        "policy": None if facts.policy is None else policy_fields(facts.policy),
         "policy_from": _source(facts, were_set),
         "owners": facts.owners,
         "items": facts.items,
@@ -353,7 +339,9 @@ def _fields(facts: TableFacts, were_set: Container[str]) -> dict[str, Any]:
 
 
 def _row(facts: TableFacts, were_set: Container[str]) -> list[str]:
-    policy = {} if facts.policy is None else _policy_fields(facts.policy)
+    from ...cluster.config.tables import policy_fields
+
+    policy = {} if facts.policy is None else policy_fields(facts.policy)
     about = "" if facts.exact else "~"
     return [
         facts.name,

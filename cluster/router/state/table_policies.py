@@ -15,12 +15,10 @@ import msgspec
 from pydantic import ValidationError
 
 from ...config.model import Config, TableConfig
-from ...config.tables import check_table_name
+from ...config.tables import MAX_TABLES, check_table_name
 from ...errors import InvalidRequest
 from ...identity.folder_identity import Refused
 from ...placement.topology import Topology
-
-MAX_TABLES = 10_000  # as the configuration allows
 
 logger = logging.getLogger(__name__)
 
