@@ -81,6 +81,7 @@ class Nodes:
             await asyncio.sleep(_POLL_S)
         if status["state"] not in SERVING_STATES:
             raise Unavailable(f"the data in {identity.folder} can't be served: {status['reason']}")
+        await storage.save_time()
 
     def update(self, topology: Topology) -> None:
         """Give the nodes a changed topology."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import warnings
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
@@ -16,6 +18,7 @@ from ..cluster.connection.local_connection import LocalClient
 from ..cluster.connection.sink_following import follow_run
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.router.sink_options import SinkOptions
+from ..cluster.scripting.clocks import read_clocks
 from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import SUCCEEDED
 
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from .server import FolderLike, LocalServer
 
 _POLL_S = 0.01
+_RETRY_S = 0.1
 _LONGEST_ADVANCE_S = 100 * 365 * 86_400  # timestamps in nanoseconds end in 2262
 
 
@@ -88,7 +92,7 @@ class AsyncLocalStore(LocalClient):
         """Run the sink once, and return the report of `timetier sink --json`. Raises Unavailable if the run fails.
 
         It moves old items to the cold tier, and applies `retention`, `keep_last` and `idle_after`. `before`,
-        `by_event_time`, `purge`: as the options of that command.
+        `by_event_time`, `purge`: as the options of that command. It warns while expiry waits for `confirm_clock()`.
         """
         self._check_open()
         if not isinstance(before, int | str | None):
@@ -97,7 +101,29 @@ class AsyncLocalStore(LocalClient):
         report = await follow_run(self._stub, await self.router_call("start_sink", options), poll_s=_POLL_S)
         if report["state"] != SUCCEEDED:
             raise Unavailable(f"the run of the sink has not succeeded: {report['reason'] or report['state']}")
+        if report.get("expiry_held_at"):
+            warnings.warn(
+                "the store was closed for more than a day, or the clock has jumped, so retention and idle_after don't "
+                "count that time: if this machine's clock is right, call store.confirm_clock() before sink()",
+                stacklevel=1,  # the caller of a blocking store is in another thread
+            )
         return dict(report)
+
+    async def confirm_clock(self) -> None:
+        """Accept this machine's clock after a stop of over 26 hours, or a jump, as `timetier clocks --confirm` does.
+
+        The next `sink()` deletes for good what has expired by it. Raises Unavailable.
+        """
+        self._check_open()
+        nodes = self.view.routing.storage_nodes(0)
+        ends_s = self.view.now() + self.view.settings.timeout_s
+        while True:  # another process may be taking the store over
+            (reading,) = (await drive(read_clocks(self.view, nodes, confirm=True), self.carrier)).values()
+            if not isinstance(reading, str):
+                return
+            if self.view.now() > ends_s:
+                raise Unavailable(f"the clock is not confirmed: {reading}")
+            await asyncio.sleep(_RETRY_S)
 
     async def advance_clock(self, by: timedelta | float | str) -> None:
         """Move the store's clock forward `by` a duration: a `timedelta`, seconds, or text such as "90d".
@@ -153,6 +179,10 @@ class LocalStore(Store):
         self, *, before: int | str | None = None, by_event_time: bool = False, purge: bool = False
     ) -> dict[str, Any]:
         return self.run(self._local.sink(before=before, by_event_time=by_event_time, purge=purge))
+
+    @documented_by(AsyncLocalStore.confirm_clock)
+    def confirm_clock(self) -> None:
+        self.run(self._local.confirm_clock())
 
     @documented_by(AsyncLocalStore.advance_clock)
     def advance_clock(self, by: timedelta | float | str) -> None:

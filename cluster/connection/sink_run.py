@@ -68,6 +68,8 @@ async def sink_once(
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
     report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence)
     _log_end(run, report)
+    if report.expiry_held_at and cadence is not None:  # nobody reads the report of a scheduled run
+        warn("expiry waits after a long stop or a jump of the clock: if that is right, run `timetier clocks --confirm`")
     errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
     waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
     fields: SinkRun = {
@@ -163,7 +165,10 @@ async def run_sink(
     """Run the sink with a connected store, and report its progress to the Router if that responds."""
     config = store.config
     settings = replace(
-        settings_of(config.sink), keys_for_s=config.storage.keys_for, has_disk_caches=bool(config.cache.disk_mb)
+        settings_of(config.sink),
+        keys_for_s=config.storage.keys_for,
+        has_disk_caches=bool(config.cache.disk_mb),
+        expects_long_stops=not store.is_in_ray,
     )
     last: list[SinkProgress] = []
     script = sink(

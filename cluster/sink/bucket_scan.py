@@ -153,7 +153,8 @@ def _links_of(run: SinkRun, task: TableSink, page: Scanned) -> Script[list[Link]
 
 def _agreed_now_us(run: SinkRun, policy: TablePolicy, their_now_us: int) -> int:
     ahead_us = run.now_us - their_now_us
-    if policy.retention and ahead_us > _MAX_CLOCK_SKEW_US and not run.is_ahead:
+    is_expected = run.settings.expects_long_stops and run.unconfirmed_us is not None
+    if policy.retention and ahead_us > _MAX_CLOCK_SKEW_US and not run.is_ahead and not is_expected:
         run.is_ahead = True
         run.report.add_error(
             f"this machine's clock is {formatting.duration(ahead_us / 1e6)} ahead of a storage node's time, by "

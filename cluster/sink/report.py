@@ -33,6 +33,7 @@ class SinkReport:
     idle_timelines: int = 0  # timelines that were deleted by the table's `idle_after`
     # By table in which this run has expired items: those with an earlier timestamp. Seconds since 1970.
     expired_before: dict[str, float] = field(default_factory=dict)
+    expiry_held_at: float = 0.0  # unless 0, the time that `retention` and `idle_after` use until the clock is confirmed
     deleted_parts: int = 0  # parts of large values that no item refers to, or whose upload never finished
     converted_values: int = 0  # large values that an earlier release stored in chunks, and that are now one item
     removed_chunked_values: int = 0  # such values that had been replaced, deleted or abandoned

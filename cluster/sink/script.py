@@ -137,6 +137,7 @@ class _Sinker:
         run.report.epoch = run.epoch.number
         if any(task.policy.retention or task.policy.idle_after for task in run.tables):
             run.unconfirmed_us = yield from unconfirmed_time(run.view)
+            run.report.expiry_held_at = (run.unconfirmed_us or 0) / 1e6
         if cadence is not None:
             yield from self.turns.choose(cadence)
         self.garbage.recall()

@@ -32,7 +32,8 @@ class SinkSettings:
     `merge_files`: number of files of one table and group, similar in size and below `file_bytes` / 4, that are merged
     into one. `used_buckets`: the only buckets that will ever have items, if that is known, as in a simulation.
     `keys_for_s`: the setting `storage.keys_for`, for the parts of large values that were popped.
-    `has_disk_caches`: a purge needs the cache nodes too.
+    `has_disk_caches`: a purge needs the cache nodes too. `expects_long_stops`: as a local store does, so that a clock
+    which waits for its confirmation is no error. Nothing is deleted by such a clock in any case.
     """
 
     block_rows: int = defaults.SINK_BLOCK_ROWS
@@ -54,6 +55,7 @@ class SinkSettings:
     used_buckets: frozenset[int] | None = None
     keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
     has_disk_caches: bool = False
+    expects_long_stops: bool = False
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:

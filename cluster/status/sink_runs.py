@@ -34,6 +34,7 @@ class SinkFigures(TypedDict, total=False):
     shortened_timelines: int
     idle_timelines: int
     expired_before: dict[str, float]  # since 0.5
+    expiry_held_at: float  # since 0.6
     deleted_parts: int
     converted_values: int
     removed_chunked_values: int

@@ -63,6 +63,11 @@ class ClockMonitor:
             engine.put(CLOCK_KEY, expected_us.to_bytes(width, "little", signed=True))
             self._saved_us, self._saved_bytes, self._is_jump_durable = expected_us, width, False
 
+    async def save_durably(self) -> None:
+        """Put the expected time on the disk, if the stored one is outdated."""
+        if self._row_bytes() != self._saved_bytes or abs(self._clock.expected_us() - self._saved_us) >= _SAVE_EVERY_US:
+            await self._flush()
+
     def _row_bytes(self) -> int:
         if not self._clock.has_seen_jump():
             return _ROW_BYTES
@@ -93,8 +98,8 @@ class ClockMonitor:
             clock.confirm()
         if message.data_time_us:
             clock.go_back(message.data_time_us)
-            if not await self._flush():
-                raise Unavailable(f"{self._node.name} can't store its time: {self._life.failed}")
+        if (message.confirm or message.data_time_us) and not await self._flush():
+            raise Unavailable(f"{self._node.name} can't store its time: {self._life.failed}")
         return ClockReading(clock.own_us(), clock.now_us(), clock.passed_us(), clock.error_us(), clock.jump_us())
 
     async def _flush(self) -> bool:

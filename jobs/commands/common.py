@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
 
 import click
 
-from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir
+from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir, is_connected
 from ...actors.runtime.store_choice import local_store_for
+from ...cluster.connection.local_stores import has_data, is_local_folder
 from ...cluster.errors import InvalidRequest, TimeTierError
 from ...cluster.support import formatting
 
@@ -47,7 +48,7 @@ data_dir_option = click.option(
     "--data-dir",
     type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
     envvar=DATA_DIR_VARIABLE,
-    help=f"Data folder of the local cluster.  [default: ${DATA_DIR_VARIABLE} or ~/.timetier]",
+    help=f"Data folder of the local store or cluster.  [default: ${DATA_DIR_VARIABLE} or ~/.timetier]",
 )
 address_option = click.option(
     "--address", envvar="RAY_ADDRESS", help="Address of a Ray cluster, as in ray.init.  [default: $RAY_ADDRESS]"
@@ -169,12 +170,28 @@ class ClusterOptions(NamedTuple):
         """Connect this process to the cluster's Ray. Raises Unavailable."""
         enter(self.data_dir, self.address)
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the options select a local store, be it open or closed. Raises InvalidRequest for a namespace."""
+        folder = local_folder(self.data_dir, self.address)
+        if folder is not None and self.namespace != NAMESPACE:
+            raise InvalidRequest(f"the local store in {folder} has no namespace {self.namespace!r}: leave that out")
+        return folder is not None
+
     def reach(self) -> None:
-        """Like `enter`, for a command that a local store serves too: `connect_async` then finds the one that runs."""
-        if local_store_for(self.address, self.namespace, self.data_dir) is None:
+        """Like `enter`, for a command that a local store serves too: `connect_async` then finds that.
+
+        The command has the store's folder open until it ends, so it doesn't matter which programs come and go.
+        """
+        if not self.is_local:
             self.enter()
-        elif self.data_dir is not None:
-            click.get_current_context().with_resource(_as_default(self.data_dir))
+            return
+        folder, context = self.data_dir or default_data_dir(), click.get_current_context()
+        context.with_resource(as_default(folder))
+        if has_data(folder) and local_store_for(None, NAMESPACE) is None:  # else it only leads to `timetier dev`
+            from ...local_store.store import AsyncLocalStore, LocalStore
+
+            context.with_resource(LocalStore.open(lambda: AsyncLocalStore.open(folder, None)))
 
     @contextlib.contextmanager
     def open(self) -> Iterator[Store]:
@@ -187,7 +204,8 @@ class ClusterOptions(NamedTuple):
 
 
 @contextlib.contextmanager
-def _as_default(data_dir: Path) -> Iterator[None]:
+def as_default(data_dir: Path) -> Iterator[None]:
+    """Make a folder the default data folder of this process during the block."""
     before = os.environ.get(DATA_DIR_VARIABLE)
     os.environ[DATA_DIR_VARIABLE] = str(data_dir)
     try:
@@ -197,12 +215,22 @@ def _as_default(data_dir: Path) -> Iterator[None]:
         os.environ.update({} if before is None else {DATA_DIR_VARIABLE: before})
 
 
+def local_folder(data_dir: Path | None, address: str | None) -> Path | None:
+    """Return the folder of the local store that a command gets in place of a cluster, be it open or closed."""
+    if address is not None or is_connected():
+        return None
+    folder = data_dir or default_data_dir()
+    if (running := local_store_for(address, NAMESPACE, folder)) is not None:
+        return Path(running.folder)
+    return folder if is_local_folder(folder) and has_data(folder) else None
+
+
 def require_cluster(folder: Path, address: str | None) -> None:
     """Raise InvalidRequest if a command for clusters would get a local store."""
-    if (local := local_store_for(address, NAMESPACE, folder)) is not None:
+    if (local := local_folder(folder, address)) is not None:
         raise InvalidRequest(
-            f"this command needs a cluster, but process {local.pid} runs a local store in {local.folder}: end that "
-            "with Ctrl-C, and start a cluster with `timetier up`"
+            f"this command does not apply to the local store in {local}, which has one node in each tier, and starts "
+            "and ends with the programs that open it"
         )
 
 

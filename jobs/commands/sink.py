@@ -87,7 +87,8 @@ def sink(
         with progress("sinking") as advance:
             found = run_async(follow_sink(cluster.namespace, options, advance))
     except KeyboardInterrupt:
-        note("a run that has started continues: follow it with `timetier sink --follow`")
+        until = " while a program has the store open" * cluster.is_local
+        note(f"a run that has started continues{until}: follow it with `timetier sink --follow`")
         raise
     ok = found["state"] == SUCCEEDED
     show(found, report_text(found), as_json=cluster.as_json)
@@ -150,6 +151,11 @@ def report_text(found: SinkResult) -> str:
         f"table {table}: items from before {formatting.instant(int(at_s * 1e6))} have expired"
         for table, at_s in found.get("expired_before", {}).items()
     ]
+    if held_at := found.get("expiry_held_at"):
+        lines.append(
+            f"items expire as of {formatting.instant(int(held_at * 1e6))}, after a long stop or a jump of the clock: "
+            "if the clock is right, run `timetier clocks --confirm`"
+        )
     counts = cast(Mapping[str, int], found)  # to look up fields by name
     for name, label in _COUNT_LABELS.items():
         if counts.get(name):

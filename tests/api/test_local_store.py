@@ -13,8 +13,7 @@ from unittest import mock
 
 import pytest
 import timetier
-from support.waiting import TIMEOUT_S, until
-from timetier.cluster.messages import AskClock
+from support.waiting import until
 from timetier.cluster.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
@@ -67,7 +66,7 @@ class LocalChecked(Checked):
         self.client = self.store._store
         self.cluster.topology = self.client.view.routing.topology
         # Days that were skipped since the node last stored its time look like a long stop, which an operator confirms.
-        self.store.run(self.client.carrier.call("storage-0-0", AskClock(confirm=True), TIMEOUT_S))
+        self.store.confirm_clock()
 
     def _run(self, work: Coroutine[Any, Any, Any] | None) -> Any:
         return None if work is None else self.store.run(work)

@@ -78,6 +78,7 @@ def local_stores(context: Context) -> None:
         found = context.calls.make("local_async", lambda: asyncio.run(count_in_another()))
         expect(found, 0, f"count of {owner} in another local store")
         local.advance_clock("91d")
+        local.confirm_clock()
         local.sink()
         expect(local.table(PRIVATE).count(owner), 0, f"count of {owner} after its retention")
 
