@@ -106,7 +106,8 @@ async def back_up_survivors(
 
 def _configured_uri(store: ClusterStore) -> str:
     if store.config.backup.uri is None:
-        raise InvalidRequest("pass the URI of the backups, or set backup.uri in the configuration")
+        otherwise = ", or set backup.uri in the configuration" if store.is_in_ray else ", such as a folder"
+        raise InvalidRequest(f"pass the URI of the backups{otherwise}")
     return store.config.backup.uri
 
 

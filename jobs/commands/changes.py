@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, note, show, timeout_option
+from .common import ClusterOptions, cluster_options, note, run_async, show, timeout_option
+
+if TYPE_CHECKING:
+    from ...cluster.config.model import Config
 
 
 @click.group()
@@ -24,15 +28,33 @@ def show_config(cluster: ClusterOptions) -> None:
     The output is YAML with every key, which `timetier up --config` and `timetier restart --config` accept. It includes
     what `timetier scale` and `timetier tables set` have changed, and no credentials.
     """
-    cluster.enter()
-    from ...actors.control.running_config import shown_config
+    cluster.reach()
     from ...cluster.config.changes import to_yaml
 
-    found, older, silent = shown_config(cluster.namespace)
+    found, older, silent = _shown_config(cluster)
     remarks = [f"# {_older(older)}"] if older else []
     remarks += [f"# not known for nodes that do not respond: {', '.join(silent)}"] if silent else []
     result = {"config": json.loads(found.to_json()), "older": older, "not_responding": silent}
     show(result, "\n".join([*remarks, to_yaml(found).rstrip()]), as_json=cluster.as_json)
+
+
+def _shown_config(cluster: ClusterOptions) -> tuple[Config, list[str], list[str]]:
+    """See `shown_config`."""
+    if cluster.is_local:
+        return run_async(_local_config()), [], []
+    from ...actors.control.running_config import shown_config
+
+    return shown_config(cluster.namespace)
+
+
+async def _local_config() -> Config:
+    from ...actors.client.connection import connect_async
+    from ...cluster.config.tables import TableConfig
+
+    async with await connect_async() as store:
+        overrides = await store.router_call("set_tables")
+    policies = {name: TableConfig.model_validate(one) for name, one in overrides.items()}
+    return store.config.model_copy(update={"tables": store.config.tables | policies})
 
 
 @config.command("rotate-secret")

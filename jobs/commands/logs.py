@@ -12,6 +12,7 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
+from ...cluster.connection.local_stores import is_local_folder
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.logs.lines import FOLDER, LEVELS, Event
 from ...cluster.logs.reader import Merger, Query, read_folder
@@ -127,6 +128,8 @@ def _through_ray(namespace: str, folder: Path, merger: Merger) -> tuple[Path, _R
 
 def _why_nothing(merger: Merger, folder: Path) -> str:
     """Return what is wrong if there is no log at all, or none of a node that was asked for; else ""."""
+    if not merger.nodes and is_local_folder(folder):
+        return f"the local store in {folder} keeps no logs: they go to its program's `logging`, under the name timetier"
     if not merger.nodes:
         return f"there are no logs in {folder}"
     unknown = [node for node in merger.query.nodes if not any(map(Query((node,)).selects, merger.nodes))]

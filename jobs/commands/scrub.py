@@ -73,7 +73,7 @@ def scrub(
     if mb_per_s is not None and not begin:
         raise click.UsageError("--mb-per-s sets the rate of a new round: add --now")
 
-    cluster.enter()
+    cluster.reach()
     states = run_async(_run(cluster.namespace, node, begin, mb_per_s or 0.0))
     good = all(map(_is_good, states.values()))
     show({"ok": good, "nodes": states}, scrub_text(states), as_json=cluster.as_json)

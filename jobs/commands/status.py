@@ -11,6 +11,7 @@ import click
 
 from ...actors.runtime.local_ray import find_local_ray
 from ...actors.runtime.ray_session import default_data_dir
+from ...cluster.connection.local_stores import find_local_store
 from ...cluster.errors import Unavailable
 from ...cluster.node_names import group_of, tier_of
 from ...cluster.status.actors import ActorStatus
@@ -24,7 +25,7 @@ from ...cluster.status.storage import percent_of
 from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
-from .common import ClusterOptions, cluster_options, enter, one_line, require_cluster, show, table_of
+from .common import ClusterOptions, as_default, cluster_options, enter, one_line, run_async, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
@@ -49,10 +50,19 @@ def status(figures: bool, tasks: bool, strict: bool, cluster: ClusterOptions) ->
     """
     folder = cluster.data_dir or default_data_dir()
     has_ray, history = _read_folder(folder, cluster.address)
+    if not has_ray and cluster.is_local and (running := find_local_store(folder)) is not None:
+        from .local_status import local_status
+
+        with as_default(folder):
+            local = run_async(local_status(running.pid))
+        place = f"The local store in {one_line(running.folder)} runs in process {running.pid}."
+        show(local, f"{place}\n{status_text(local, figures=figures, tasks=tasks)}", as_json=cluster.as_json)
+        return 0 if local["state"] == "serving" and not (strict and local["alarms"]) else 1
     if not has_ray:
+        closed = f"the local store in {folder} is closed: commands for data, such as `timetier tables`, open it"
         no_actors: dict[str, object] = {"router": None, "nodes": [], "gateways": [], "versions": None}
         result = {"namespace": cluster.namespace, "state": "down", **no_actors, **history}
-        show(result, not_running_text(folder, history), as_json=cluster.as_json)
+        show(result, closed if cluster.is_local else not_running_text(folder, history), as_json=cluster.as_json)
         return 1
     enter(folder, cluster.address)
     from ...actors.monitoring.status import cluster_status
@@ -68,7 +78,6 @@ def _read_folder(folder: Path, address: str | None) -> tuple[bool, LocalHistory]
 
     def read() -> None:
         try:
-            require_cluster(folder, address)
             found.set_result(
                 (find_local_ray(folder) is not None, local_history(folder)) if address is None else (True, {})
             )

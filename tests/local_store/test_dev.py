@@ -87,6 +87,8 @@ def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp
             "export t out.jsonl": "exported 2 items",
             "tables": "set",
             "tiers": "cold",
+            "status": f"runs in process {dev['pid']}",
+            "config show": "cold_after: 10d",
             "clocks": "storage-0-0",
             "token create web --table t --read": "created token web",
             "token list": "dev",
@@ -96,8 +98,8 @@ def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp
         }
         for (line, wanted), (status, text) in zip(told.items(), shell.commands(*told), strict=True):
             assert status == 0 and wanted in text, (line, text)
-        for status, text in shell.commands("status", "down", "scale --cache-nodes 2", "dashboard", "upgrade"):
-            assert status == 1 and "needs a cluster" in text and text.count("\n") == 1, text
+        for status, text in shell.commands("down", "scale --cache-nodes 2", "dashboard", "upgrade"):
+            assert status == 1 and "does not apply" in text and text.count("\n") == 1, text
         assert shell.run(sys.executable, "-c", COUNT).stdout == "2\n"
         with timetier.connect(dev["url"], token=dev["token"]) as store:
             assert store.table("t").count("a") == 2
@@ -166,11 +168,20 @@ def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: Non
         local.table("t").delete("a", 1)
         local.sink(before=1, by_event_time=True)
         page = local.table("t").timeline("a")
-        assert shell.commands("backup copies --data-dir data")[0][0] == 0
+        local.set_policy("ms", timestamp_unit="ms", retention="90d")
+        events = local.table("ms")
+        events.append("a", b"done")
+        for work in events.consume("g", drain=True):
+            work.done()
+        events.append("a", b"waits")
+    assert shell.commands("backup copies --data-dir data")[0][0] == 0
     with temporary_cluster(namespace="test-way-up") as cluster:
         cluster.run(_run_restore("test-way-up", str(tmp_path / "copies")))
         url, token = cluster.gateway()
         with timetier.connect(url, token=token) as remote:
             assert remote.table("t").timeline("a") == page
             assert remote.table("t").put("a", 5, b"next", if_version=4) == 5
+            assert remote.table("ms").policy == events.policy
+            with remote.table("ms").consume("g", drain=True) as worker:
+                assert [change.value for change in next(worker).changes] == [b"waits"]
         assert [one["url"] for one in cluster.status()["gateways"]] == [url]

@@ -1,0 +1,142 @@
+"""Commands on the folder of a local store, its clock after a long stop, and the policies that a restore brings."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import time
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import timetier
+from timetier.cluster.config.tables import TableConfig
+from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.placement.topology import TablePolicy
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
+
+pytestmark = pytest.mark.medium
+
+SMALL = {"buckets": 64, "sink": {"orphan_grace": 1}}
+WEEKEND_S = 60 * 3_600
+
+
+@pytest.fixture(autouse=True)
+def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands run as in a process of their own, whatever Ray other tests have connected this one to."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    for module in ("actors.runtime.store_choice", "jobs.commands.common"):
+        monkeypatch.setattr(f"timetier.{module}.is_connected", lambda: False)
+
+
+def run(line: str, folder: str = "data", *, status: int = 0) -> str:
+    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
+        found = run_command(commands, [*line.split(), "--data-dir", folder])
+    text = output.getvalue()
+    assert found == status and "timetier up" not in text, (line, text)
+    return text
+
+
+def policies(folder: str) -> dict[str, Any]:
+    return dict(json.loads(run("config show --json", folder))["config"]["tables"])
+
+
+def test_commands_for_data_open_a_closed_folder_with_its_configuration() -> None:
+    timetier.local("data", config=SMALL | {"tables": {"t": {"timestamp_unit": "s"}}}).close()
+    Path("in.csv").write_text("who,when,what\na,2020-01-01,old\na,2021-01-01,newer\n")
+    for line, wanted in {
+        "load in.csv --table t --owner who --time when --value what": "loaded: 2",
+        "tables set t --keep-last 7": "keep_last = 7",
+        "config show": "keep_last: 7",
+        "sink --before 2020-06-01 --by-event-time": "1 row left the storage tier",
+        "timeline --table t a --json": "1577836800,",
+        "export t out.jsonl": "exported 2 items",
+        "scrub --now": "cold-0-0",
+        "backup copies": "1 cold file",
+        "erase a --yes --no-purge": "2 items in table t",
+    }.items():
+        assert wanted in run(line), line
+    assert find_local_store(Path("data")) is None
+    for line, wanted in {
+        "status": "is closed",
+        "logs": "keeps no logs",
+        "down": "does not apply",
+        "restart": "does not apply",
+        "tables --namespace other": "has no namespace",
+    }.items():
+        assert wanted in run(line, status=1), line
+
+
+@pytest.mark.parametrize("by_command", [False, True])
+def test_after_a_weekend_only_expiry_waits_for_a_confirmed_clock(by_command: bool) -> None:
+    now, now_ns = time.time, time.time_ns
+    tables = {
+        "expiring": {"retention": "1d", "cold_after": "1h"},
+        "idle": {"idle_after": "1d"},
+        "short": {"keep_last": 1},
+    }
+    on_friday = mock.patch.multiple(time, time=lambda: now() - WEEKEND_S, time_ns=lambda: now_ns() - WEEKEND_S * 10**9)
+    with on_friday, timetier.local("data", config=SMALL | {"tables": tables}) as store:
+        for name in tables:
+            store.table(name).append_many([("a", b"1"), ("a", b"2"), ("b", b"3")])
+    if by_command:
+        assert "has these items any more" in run("erase b --yes")
+        assert "clocks --confirm" in run("sink")
+        run("clocks --confirm")
+    else:
+        with timetier.local("data") as store:
+            with pytest.warns(UserWarning, match="confirm_clock"):
+                report = store.sink(before=now_ns() // 1_000)
+            assert report["rows"] and report["expiry_held_at"] == pytest.approx(now() - WEEKEND_S, abs=3_600)
+            assert [store.table(name).count("a") for name in tables] == [2, 2, 1]
+            assert "ALARM storage-0-0: the clock is" in run("status")
+            store.confirm_clock()
+            assert "the clock is" not in run("status --figures --tasks")
+    with timetier.local("data") as store:
+        assert store.sink()["expiry_held_at"] == 0
+        assert [store.table(name).count("a") for name in tables] == [0, 0, 1]
+
+
+def back_up_two_tables() -> dict[str, Any]:
+    """Return the policy of `own`. The table `plain` follows a default in seconds."""
+    with timetier.local("data", config=SMALL | {"default_table": {"timestamp_unit": "s"}}) as store:
+        store.set_policy("own", timestamp_unit="ms", retention="90d", keep_last=9, idle_after="1y", max_ahead="1h")
+        for name in ("own", "plain"):
+            store.table(name).append("a", b"x")
+        store.sink()
+        run("backup copies")
+        return dict(policies("data")["own"])
+
+
+def test_a_restore_brings_policies_and_refuses_another_unit() -> None:
+    own = back_up_two_tables()
+    with timetier.local("new", config=SMALL | {"default_table": None}) as store:
+        assert "table own has the backup's policy: timestamp_unit = ms" in run("restore copies", "new")
+    assert policies("new") == {"own": own, "plain": TableConfig(timestamp_unit="s").model_dump()}
+    with timetier.local("other", config=SMALL | {"tables": {"plain": {"keep_last": 5}}}) as store:
+        remedy = run("restore copies", "other", status=1).split("`")[1]
+        assert list(policies("other")) == ["plain"] and store.table("plain").count("a") == 0
+        run(remedy.removeprefix("timetier"), "other")
+        assert "keep_last = 5 (in the backup all)" in run("restore copies", "other")
+        assert (policies("other")["own"], policies("other")["plain"]["keep_last"]) == (own, 5)
+
+
+def test_a_restored_table_gets_its_policy_unless_it_has_data_or_a_chosen_one() -> None:
+    own = back_up_two_tables()
+    with timetier.local("data") as store:
+        run("restore copies --table own --as copy")
+        assert "--as a new table" in run("restore copies --table own --as plain --overwrite", status=1)
+        run("restore copies --table own --owner nobody --as unused", status=1)
+        store.set_policy("kept", timestamp_unit="ms")
+        assert "retention = never (in the backup 90d)" in run("restore copies --table own --as kept")
+        store.drop_table("own")
+        run("restore copies --table own --undelete")
+        assert policies("data") == {"own": own, "copy": own, "kept": TableConfig(timestamp_unit="ms").model_dump()}
+
+
+def test_a_window_that_is_no_longer_allowed_does_not_stop_a_restore() -> None:
+    assert TableConfig.of(TablePolicy(1, cold_after=86_400, window=30)).window == 3_600
