@@ -147,7 +147,7 @@ class Corrupt(TimeTierError):
     """Bytes on disk are damaged, and no good copy was found.
 
     `file`, `offset`: the cold block, "" and -1 if it is none. If the call requested several items or timelines,
-    `results` has the outcome of each, in the order of the call: what the call would have returned, or its error.
+    `results` has the result or error of each, in order.
     """
 
     file: str = ""

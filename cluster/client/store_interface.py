@@ -58,23 +58,22 @@ class TableStore(Protocol):
         """Return the table called `name`. Raises InvalidRequest, which lists the known tables, if it is not configured.
 
         If the configuration has a `default_table`, any name is accepted, and the table exists from its first item on. A
-        warning is then logged if the table is new and its name is similar to another one.
+        new name that resembles another logs a warning.
 
         `values`: what this table's calls take and give. "bytes"; "text": `str`, stored as UTF-8; "json": dicts, lists
         and the like, stored as JSON; or a Pydantic model or a type that msgspec can encode, such as a dataclass, stored
         as JSON too. A value that would not be read back equal, such as NaN, raises InvalidRequest.
 
-        `bad_values`: what a read does with a stored value that doesn't decode. "raise": it raises `BadValue`.
-        "return": the item or change comes in its place, with that error as its `value`. Choose this if writers may
-        store what you don't expect: then no value can keep you from reading the others.
+        `bad_values`: what a read does with a stored value that doesn't decode. "raise": it raises `BadValue`. "return":
+        the item or change comes in its place, with that error as its `value`. Then no unexpected value keeps you from
+        reading the others.
         """
 
     @abstractmethod
     async def tables(self) -> list[TableFacts]:
         """Return all tables that are configured or have data, sorted by name, with their policies and rough sizes.
 
-        The size of a large table is estimated from a sample of its owners. The call scans all buckets, which takes
-        seconds in a cluster with tens of thousands of them.
+        The call scans all buckets, which takes seconds in a cluster with tens of thousands of them.
         """
 
     @abstractmethod
@@ -87,9 +86,9 @@ class TableStore(Protocol):
     ) -> DroppedTable:
         """Delete all items of the table `name` in all tiers, its consumer groups, and any policy of `tables set`.
 
-        It is like `delete_timeline` for one owner after the other, and takes that long. Everything that was
-        acknowledged before the call is gone when it returns; a write during the call may survive. After an error or an
-        interruption the table is partly deleted: call it again. The next runs of the sink remove the cold files.
+        It takes as long as `delete_timeline` for each owner. Everything acknowledged before the call is gone when it
+        returns; a write during the call may survive. After an error or an interruption the table is partly deleted:
+        call it again. The next runs of the sink remove the cold files.
 
         The name can be used again. Version numbers continue, and what had expired by a retention stays expired. A table
         that is in the configuration remains, empty. `progress` is called on the store's event loop with the number of

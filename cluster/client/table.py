@@ -482,9 +482,8 @@ class AsyncTable(Generic[V]):
     async def count(self, owner: str | bytes, *, before: Bound | None = None, after: Bound | None = None) -> int:
         """Return the number of items in a timeline, or in the span between `after` and `before` (see `timeline`).
 
-        No values are sent to the caller, but the nodes read the items unless they have them in memory: counting 100,000
-        items costs as much as reading them page by page, minus the transfer. More than 10,000 items, or a few MB, are
-        counted in steps, so items that are written meanwhile may or may not count.
+        Unless the nodes have the items in memory, counting costs as much as reading them, minus the transfer. More than
+        10,000 items, or a few MB, are counted in steps, so items that are written meanwhile may or may not count.
         """
         per_second = self.policy.per_second
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
@@ -526,9 +525,9 @@ class AsyncTable(Generic[V]):
     ) -> Feed[V]:
         """Return the newest items of at most 10,000 `owners`, merged into one list, newest first, across all tiers.
 
-        `before`, `after`: as for `timeline`. A `FeedItem` or the `next` of a feed is an exact position, even among
-        other owners' items with the same timestamp and id. For the next page, pass `next` as `before`, with the same
-        `after`. A token never expires, and works with a different list of owners too. `limit`: 1 to 10,000 items.
+        `before`, `after`: as for `timeline`. A `FeedItem` or `next` is an exact position, even among other owners'
+        items with the same timestamp and id. For the next page, pass `next` as `before`, with the same `after`. A token
+        never expires, and works with a different list of owners too. `limit`: 1 to 10,000 items.
 
         The items of each timeline are consistent in themselves; two timelines may be read at different instants. Cache
         nodes do the merging: a call costs little more than a check of each timeline's version, and transfers no more
@@ -601,11 +600,11 @@ class AsyncTable(Generic[V]):
         after the watch has started. A synchronous watch starts at once, an asynchronous one with `async with` or else
         with its first step.
 
-        To resume after a restart of your program, save `changes.marks`, or `table.mark(change.version)` once you have
-        processed a change with `is_last`, and pass it as `after`. The store remembers a few hundred versions of a
-        timeline. If that does not reach back to `after`, or if you stay slower than the writers for long, you get the
-        whole timeline again: a change of the kind "restart", then its items, newest first. The same happens if `after`
-        is ahead of the timeline, or may come from another cluster (see `mark`).
+        To resume later, save `changes.marks`, or `table.mark(change.version)` once you have processed a change with
+        `is_last`, and pass it as `after`. The store remembers a few hundred versions of a timeline. If that does not
+        reach back to `after`, or if you stay slower than the writers for long, you get the whole timeline again: a
+        change of the kind "restart", then its items, newest first. The same happens if `after` is ahead of the
+        timeline, or may come from another cluster (see `mark`).
 
         `restart_limit`: a restart has only that many of the timeline's newest items, or none for 0; `timeline` reads
         the older ones. Later changes all come, also those of older items. None: the whole timeline.
@@ -613,7 +612,7 @@ class AsyncTable(Generic[V]):
         `timeout_s`: a step raises `TimeoutError` if no change comes within that many seconds. None: it waits forever.
 
         The iterator waits through outages of the cluster. Any thread may close it. If a step raises `TimeoutError` or
-        `Unavailable`, or is cancelled or interrupted by Ctrl-C, no change is lost and you can take the next step.
+        `Unavailable`, or is cancelled or interrupted by Ctrl-C, you can continue without losing a change.
         """
         timelines = watched_timelines(self._raw, self._buckets, owners)
         starts = starts_of(self._raw, self._buckets, timelines, after)
@@ -668,9 +667,8 @@ class AsyncTable(Generic[V]):
     def mark(self, version: int) -> str:
         """Return a mark for `watch(after=...)`: a `version` from this cluster together with the cluster's id, as text.
 
-        A cluster that was restored from a backup issues versions again that the lost cluster had issued. There, a mark
-        of the lost cluster leads to a "restart". So does any plain version except 0, until `timetier restore
-        --trust-versions` is run.
+        A cluster restored from a backup reuses versions, so a mark of the lost cluster leads to a "restart". So does
+        any plain version except 0, until `timetier restore --trust-versions` is run.
         """
         return mark_of(version, self.store.cluster_id)
 
@@ -722,7 +720,7 @@ class AsyncTable(Generic[V]):
         at a time; a `scanner`, as DuckDB uses it, reads up to 1 GiB ahead of a slow reader. `join` and `sort_by` first
         copy the items to a temporary file. A scan uses no cache node, and yields to other clients.
 
-        Columns, `text`, `times` and the use under asyncio: see `cold_dataset`. Values are bytes, as they are stored.
+        Columns, `text`, `times` and asyncio: see `cold_dataset`. Values are the stored bytes.
         """
         self.store.require_direct("dataset")
         await asyncio.to_thread(_import_datasets)
@@ -748,16 +746,16 @@ class AsyncTable(Generic[V]):
     async def cold_dataset(self, *, text: bool = False, times: bool = False) -> ds.Dataset:
         """Return the cold tier's rows as a `pyarrow.dataset.Dataset` that pyarrow, DuckDB and Polars read in place.
 
-        It has the rows that had sunk to the cold tier by some instant after this call, each timeline as of one instant,
-        without those that were replaced, deleted or expired by then. Rows in the storage tier are not included. Blocks
-        are read on demand; a filter on `timestamp` skips blocks where possible.
+        It has only the rows that had sunk by some instant after this call, each timeline as of one instant, without
+        those replaced, deleted or expired by then. Blocks are read on demand; a filter on `timestamp` skips blocks
+        where possible.
 
-        The columns are `owner`, `timestamp`, `id`, `value`, `version` and `written`. `text`: the owner is a string
-        column instead of a binary one. `times`: `timestamp` and `written` are timestamps in UTC instead of int64.
+        The columns are `owner`, `timestamp`, `id`, `value`, `version` and `written`. `text`: `owner` is a string, not
+        binary. `times`: `timestamp` and `written` are timestamps in UTC instead of int64.
 
-        A dataset is a fixed snapshot. Once a later run of the sink has replaced files and their grace period
-        (`sink.orphan_grace`) is over, reading them raises `Unavailable`: then create the dataset again. It is read in
-        threads, through this store's event loop, so under asyncio use `await asyncio.to_thread(dataset.to_table)`.
+        A dataset is a fixed snapshot. Reading files that the sink replaced over `sink.orphan_grace` ago raises
+        `Unavailable`: create the dataset again. It is read in threads, through this store's event loop, so under
+        asyncio use `await asyncio.to_thread(dataset.to_table)`.
         """
         self.store.require_direct("cold_dataset")
         await asyncio.to_thread(_import_datasets)

@@ -58,8 +58,8 @@ name_option = click.option(
 cold_from_option = click.option(
     "--cold-from",
     metavar="URI",
-    help="Folder or URI that contains the cold files which the backup references but does not include. "
-    "A URI without options is on the server of cold.endpoint.",
+    help="Folder or URI of the cold files that the backup only references. A URI without options is on the "
+    "server of cold.endpoint.",
 )
 rate_option = click.option(
     "--rate",
@@ -111,9 +111,9 @@ def backup(
 ) -> int:
     """Write a consistent backup, or check an existing one.
 
-    Reads, writes and the sink continue meanwhile. URI is the folder that holds all backups: a local one, or an
-    address such as s3://bucket/folder?endpoint=https://host:9000, gs://... or az://... Cold files that an earlier
-    backup has copied there are not copied again. Without URI: backup.uri of the configuration.
+    Reads, writes and the sink continue meanwhile. URI is the folder that holds all backups: a local one, or an address
+    such as s3://bucket/folder?endpoint=https://host:9000, gs://... or az://... Cold files are copied there only once.
+    Default: the configured backup.uri.
     """
     uri = None if uri is None else absolute_uri(uri)
     if from_survivors and (verify or keep is not None or take_over or not copy_cold):
@@ -207,10 +207,10 @@ def restore(
 ) -> int:
     """Restore a backup, or one table of it.
 
-    URI is the folder that holds the backups. If the command is interrupted, run it again to resume.
+    URI is the folder that holds the backups. If interrupted, run it again to resume.
 
-    A full restore needs an empty cluster, which may have other numbers of groups than the one that was backed up. It
-    serves no requests until every replica holds the data of the backup.
+    A full restore needs an empty cluster, whose numbers of groups may differ. It serves no requests until every replica
+    holds the data.
 
     With --table the cluster keeps serving. Timelines that were changed or deleted since the backup are left as they
     are, and the exit status is 1, unless you pass --overwrite or --undelete.

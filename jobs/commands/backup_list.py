@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 def list_command(uri: str | None, cluster: ClusterOptions) -> None:
     """List backups with their times and tables.
 
-    URI is the folder that holds the backups; it needs no cluster. Without URI: backup.uri of the configuration. A
-    backup is `complete` (in JSON: `whole`) if all its files are there; `timetier backup --verify` also reads them.
+    URI is the folder that holds the backups; it needs no cluster. Default: the configured backup.uri. A backup is
+    `complete` (in JSON: `whole`) if all its files are there; `timetier backup --verify` also reads them.
     """
     from ...cluster.backup.contents import list_backups
     from ...cluster.backup.target import Target

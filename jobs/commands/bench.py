@@ -55,9 +55,8 @@ def bench(
 ) -> None:
     """Measure the speed of a running cluster.
 
-    Runs each workload several times, from one process, and reports medians. It writes timelines of its own to the
-    table, and deletes them at the end. To compare the cluster with other stores, run `python -m benchmarks.compare` in
-    a checkout.
+    Repeats each workload from one process, and reports medians. It writes its own timelines, and deletes them at the
+    end. To compare with other stores, run `python -m benchmarks.compare` in a checkout.
     """
     from ..bench.run import BenchOptions
     from ..bench.workloads import WORKLOADS

@@ -66,8 +66,8 @@ async def _local_config() -> Config:
 def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOptions) -> None:
     """Replace the secret of nodes and clients.
 
-    Connected clients get the new one, and no call fails. Afterwards the old one opens nothing, and the connections
-    that were made with it are closed. If this is interrupted, run it again.
+    Connected clients get the new one, and no call fails. Afterwards the old one is refused, and its connections are
+    closed. If interrupted, run it again.
     """
     cluster.enter()
     from ...actors.control import rotation
@@ -104,9 +104,9 @@ def restart(
 ) -> None:
     """Restart nodes one at a time, without an outage.
 
-    Restarts the named nodes and gateways, or all. Each reloads its certificates. A node stops only while the others
-    of its group serve and keep up, no data move and no sink runs. A gateway finishes its requests, and its port is then
-    closed for some seconds. If this is interrupted, run it again.
+    Restarts the named nodes and gateways, or all. Each reloads its certificates. A node stops only while the others of
+    its group serve and keep up, no data move and no sink runs. A gateway finishes its requests, and its port is then
+    closed for some seconds. If interrupted, run it again.
     """
     if undo and config_file is not None:
         raise click.UsageError("pass --config or --undo, not both")

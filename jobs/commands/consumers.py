@@ -26,8 +26,8 @@ T = TypeVar("T")
 def consumers(table: str | None, cluster: ClusterOptions) -> None:
     """List, retry, reset or remove consumer groups.
 
-    Without a subcommand it lists the groups with their workers, how many owners and versions wait for them, and for how
-    long the oldest change has waited. Below come the owners whose work has failed most often, or is held too long.
+    Alone, it lists each group's workers, waiting owners and versions, and longest wait; then the owners whose work has
+    failed most often, or is held too long.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return

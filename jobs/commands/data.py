@@ -94,9 +94,8 @@ def get(
 ) -> int:
     """Print the value of one item.
 
-    TIMESTAMP is as in `timetier put`. A value that is not valid UTF-8 is printed as base64. A file or a pipe gets text
-    unchanged, and a newline; on a terminal control characters are escaped. The exit status is 1 if there is no such
-    item.
+    TIMESTAMP is as in `timetier put`. Text is printed with a newline, and escaped on a terminal; other bytes as base64.
+    The exit status is 1 if there is no such item.
     """
     if raw and cluster.as_json:
         raise click.UsageError("--raw and --json can't be combined")

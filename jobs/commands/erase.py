@@ -51,8 +51,7 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
 
     Deletes the timeline of OWNER in every table, purges as `timetier sink --purge` does, and names the backups that may
     still have the data. It first shows what it has found, and asks. The exit status is 1 if no table ever had this
-    owner, if the purge fails, if the owner was written meanwhile, or if anything could not be checked; it is safe to
-    run the command again.
+    owner, the purge fails, the owner was written meanwhile, or anything could not be checked. Repeating it is safe.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(

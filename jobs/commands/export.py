@@ -48,8 +48,8 @@ def export(
 ) -> int:
     """Write a table to a Parquet, JSON lines or CSV file.
 
-    URI is a file that ends in .parquet, .jsonl or .csv: a local one, or any that pyarrow can open, such as
-    s3://bucket/events.parquet; or - for standard output. The file appears complete or not at all.
+    URI is a .parquet, .jsonl or .csv file, local or any that pyarrow can open, such as s3://bucket/events.parquet; or -
+    for standard output. The file appears complete or not at all.
 
     It has each item of all tiers once, in no order, with all that was written before the command began. At the end the
     command prints the `timetier load` that takes the file back byte for byte.

@@ -53,7 +53,7 @@ _CLEAR_LINE = "\r\x1b[K"
     "--format", "file_format", help="parquet, arrow, csv, tsv, jsonl or whatsapp.  [default: from the file name]"
 )
 @click.option("--encoding", help="Encoding of text files, such as cp1252.  [default: detected]")
-@click.option("--separator", help="Character between the fields of CSV files, or tab.  [default: detected]")
+@click.option("--separator", help="CSV delimiter: a character, or tab.  [default: detected]")
 @click.option("--records", help="Name of the list of records in a JSON document, such as messages or data.items.")
 @click.option(
     "--max-record-mb",
@@ -65,16 +65,15 @@ _CLEAR_LINE = "\r\x1b[K"
 @click.option(
     "--time-unit",
     type=click.Choice(_TIME_UNITS),
-    help="Unit of numeric times: s, ms, us or ns since 1970, or digits such as 2024 (year), 20240115 (date) and "
-    "20240115090000 (datetime).  "
-    "[default: detected]",
+    help="Unit of numeric times since 1970, or digits such as 2024 (year), 20240115 (date) and "
+    "20240115090000 (datetime).  [default: detected]",
 )
 @click.option("--time-format", help="How times are written, as for strptime: '%d.%m.%Y %H:%M'.  [default: detected]")
 @click.option("--time-zone", help="Time zone of times without one, such as Europe/Berlin.  [default: UTC]")
 @click.option(
     "--rejects",
     type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
-    help="File for the rows that can't be loaded, each with the reason.",
+    help="File for rejected rows, with reasons.",
 )
 @click.option("--dry-run", is_flag=True, help="Write nothing; report what would be loaded.")
 @click.option("--strict", is_flag=True, help="Write nothing, and fail, if a row can't be loaded or is overwritten.")
@@ -108,8 +107,8 @@ def load(
     FILE is a file, a folder, a pattern, an address such as s3://bucket/events, or - for standard input. Several files
     are loaded as one. A nested field is named with dots: --owner actor.login.
 
-    Rows that can't be loaded, and rows older than the table's retention, are skipped and counted in the report.
-    Loading the same files again changes nothing. The exit status is 1 if every row was rejected.
+    Bad rows, and those older than the table's retention, are skipped and counted. Loading the same files again changes
+    nothing. The exit status is 1 if every row was rejected.
     """
     names = [_absolute(name) for name in file]
     from ...cluster.client.sync_store import mark_reads_as_own

@@ -19,7 +19,7 @@ _PAGE_OWNERS = 1_000
 @click.command()
 @click.argument("table")
 @click.option("--prefix", default="", help="Only owners that begin with this.")
-@click.option("--after", metavar="TOKEN", help="Continue a listing, from the token that it printed at its end.")
+@click.option("--after", metavar="TOKEN", help="Continue from the token that a listing printed.")
 @click.option(
     "--limit", default=100, show_default=True, type=click.IntRange(1, 10_000), help="Maximum number of owners."
 )

@@ -41,10 +41,8 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
 @click.command(cls=WithSubcommands)
 @click.option("--cache-nodes", type=click.IntRange(1, 64), help="Number of cache nodes per storage group.")
 @click.option("--gateways", type=click.IntRange(0, 64), help="Number of HTTP gateways per zone, on consecutive ports.")
-@click.option(
-    "--storage-groups", type=click.IntRange(1, 1_000), help="Number of storage groups; data moves to or from them."
-)
-@click.option("--cold-groups", type=click.IntRange(1, 1_000), help="Number of cold groups; files move to or from them.")
+@click.option("--storage-groups", type=click.IntRange(1, 1_000), help="Number of storage groups.")
+@click.option("--cold-groups", type=click.IntRange(1, 1_000), help="Number of cold groups.")
 @click.option(
     "--cold-url",
     metavar="URL",

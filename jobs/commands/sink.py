@@ -67,9 +67,8 @@ def sink(
 ) -> int:
     """Move old items to the cold tier now.
 
-    Starts a run of the sink and waits for its end. It runs as a Ray job, or as a Ray task if Ray has no dashboard. It
-    asks first if --before seems to be in the wrong unit. With --json the report also has the sizes of blocks and files,
-    and the time of each step.
+    Runs the sink as a Ray job (a task, if Ray has no dashboard), and waits. It asks first if --before seems to be in
+    the wrong unit. With --json the report also has the sizes of blocks and files, and the time of each step.
 
     With --purge the exit status is 0 only if, in all tables, every value that was deleted, replaced or had expired
     before the run is gone from all files. That may rewrite the whole cold tier.

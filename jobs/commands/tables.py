@@ -98,9 +98,9 @@ def set_command(
 ) -> None:
     """Change the policy of a table while the cluster runs.
 
-    NAME may also be a new table, before its first write. The policy replaces what the configuration file says about
-    the table, also after `timetier down` and `up`, until that section of the file is edited. If items would expire or
-    be deleted, the command first shows how many, and asks.
+    NAME may also be a new table, before its first write. The policy overrides the configuration file, also across
+    restarts, until the table's section there is edited. If items would expire or be deleted, the command first shows
+    how many, and asks.
     """
     given = {"retention": retention, "cold_after": cold_after, "window": window, "timestamp_unit": timestamp_unit}
     changes: dict[str, Any] = {field: value for field, value in given.items() if value is not None}

@@ -29,7 +29,7 @@ rate_option = click.option(
     type=click.FloatRange(min=1.0),
     default=20_000.0,
     show_default=True,
-    help="Maximum number of timelines to compare per second.",
+    help="Maximum rate of comparison.",
 )
 named_option = click.option(
     "--named",
@@ -37,7 +37,7 @@ named_option = click.option(
     type=click.IntRange(min=1, max=100_000),
     default=1_000,
     show_default=True,
-    help="Maximum number of differences to list; the others are only counted.",
+    help="Differences to list; further ones are only counted.",
 )
 
 

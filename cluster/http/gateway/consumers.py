@@ -53,8 +53,8 @@ async def _changes(request: Request, partitions: int, cursor: str | None, wait_s
 async def renew_lease(request: Request) -> Lease:
     """Join a consumer group, renew a worker's lease, or leave. The first request creates the group.
 
-    This and the other routes of a group are the steps of `consume` in the Python client. They need a token for all
-    owners that may also read. If one answers 412, the group was reset: renew the lease.
+    A group's routes are the steps of `consume` in the Python client. They need a token for all owners that may also
+    read. If one answers 412, the group was reset: renew the lease.
     """
     calls = _calls(request)
     async with scan_slot(request.call):

@@ -48,8 +48,8 @@ async def get_watch(request: Request) -> web.StreamResponse:
     """Follow the changes of up to 250 timelines as server-sent events.
 
     The stream begins with a `start` event. Each unnamed event carries a list of changes. A `problem` event reports an
-    error and ends the stream. Ignore events with any other name, and note that an event's name may come after its data.
-    After a disconnection, a browser's `EventSource` resumes automatically.
+    error and ends the stream. Ignore other events. An event's name may come after its data. A browser's `EventSource`
+    resumes automatically.
     """
     owners = list(dict.fromkeys(request.require_owners(request.query.owner)))
     if len(owners) > (limit := events.MAX_OWNERS_WITH_IDS):

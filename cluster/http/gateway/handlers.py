@@ -138,7 +138,7 @@ async def count_items(request: Request) -> types.Count:
 async def put_item(request: Request) -> types.Written:
     """Store the request body as one item, replacing any item with the same timestamp and id.
 
-    Send `If-None-Match: *` to write only if the item does not exist. That also requires the right to read.
+    `If-None-Match: *` also needs the right to read.
     """
     check_value(request.rights, request.body)
     await check_times(request, [(request.owner, request.timestamp)])
@@ -387,7 +387,7 @@ async def get_pages(request: Request) -> types.Pages:
 
 
 async def get_feed(request: Request) -> types.Feed:
-    """Read a feed: the items of many timelines, merged into one list with the newest first."""
+    """Read a feed: many timelines merged, newest first."""
     return await _feed(request, request.require_owners(request.query.owner), request.query)
 
 
