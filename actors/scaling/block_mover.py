@@ -26,7 +26,7 @@ from ...cluster.sink.settings import settings_of
 from ...cluster.status.job_states import ENDED
 from ...cluster.status.scaling import BlockMoveStatus
 from ...cluster.status.sink_runs import SinkRun
-from ...cluster.support.backoff import Backoff
+from ...cluster.support.backoff import Backoff, doubled_s
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.formatting import size
 from ...cluster.support.task_runner import TaskRunner
@@ -114,7 +114,7 @@ class BlockMover:
         return None
 
     async def _pause(self, *, has_moved: bool) -> None:
-        self._pause_s = _FIRST_PAUSE_S if has_moved else min(2 * self._pause_s, _LONGEST_PAUSE_S)
+        self._pause_s = _FIRST_PAUSE_S if has_moved else doubled_s(self._pause_s, 1, _LONGEST_PAUSE_S)
         try:
             async with asyncio.timeout(self._pause_s):
                 await self._wake.wait()

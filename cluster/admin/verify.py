@@ -29,6 +29,7 @@ from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
 from ..scripting.bucket_ownership import served_between
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..support.backoff import Backoff
 from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, trusting, verdict
 
 DIGEST_BYTES = 16
@@ -253,7 +254,7 @@ class _Comparison:
         Return none if a timeline that is asked for by name is moving to another group.
         """
         found: dict[int, Digests] = {}
-        waited_s, pause_s = 0.0, 0.1
+        waited_s, backoff = 0.0, Backoff(0.1, self.settings.pause_max_s)
         timeout_s, ping_s = self.settings.call_timeout_s, self.settings.call_timeout_s / 2
         while waiting := [replica for replica in self.live if replica not in found]:
             answers = yield [Call(self._node(r), message, timeout_s, ping_s, ping_s) for r in waiting]
@@ -274,8 +275,8 @@ class _Comparison:
                 for replica, reason in reasons.items():
                     self._leave_out(replica, reason)
             elif reasons:
-                yield Sleep(pause_s)
-                waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, self.settings.pause_max_s)
+                yield Sleep(pause_s := backoff.next_s())
+                waited_s += pause_s
         return found
 
     def _unusable_reason(self, message: AskDigests, answer: Message | CallFailed) -> str:
@@ -356,12 +357,11 @@ class _Comparison:
         target = {name: max((a.version for a in answers.values()), default=0) for name, answers in reports.items()}
         differences: dict[bytes, Difference] = {}
         undecided = self._record_verdicts(reports, last, target, differences)
-        pause_s = self.settings.pause_s
+        backoff = Backoff(self.settings.pause_s, self.settings.pause_max_s)
         for _ in range(self.settings.rounds):
             if not undecided or len(self.live) < 2:
                 break
-            yield Sleep(pause_s)
-            pause_s = min(2 * pause_s, self.settings.pause_max_s)
+            yield Sleep(backoff.next_s())
             past = yield from self._ask_by_name({name: target[name] for name in undecided})
             gone = {name for name in undecided if _is_gone(past[name], last[name], target[name])}
             undecided = self._still_here(self._record_verdicts(past, last, target, differences))
@@ -401,15 +401,14 @@ class _Comparison:
         """Have the outliers replace their state, and record which timelines are equal afterwards."""
         repairable = {d.timeline: d for d in differences if d.outliers}
         ends_s = (yield Sleep(0)) + self.settings.mend_patience_s
-        now_s, pause_s = 0.0, self.settings.pause_s
+        now_s, backoff = 0.0, Backoff(self.settings.pause_s, self.settings.pause_max_s)
         while now_s < ends_s and len(self.live) >= 2:
             waiting = [d for d in repairable.values() if not d.mended]
             if not waiting:
                 return
             # Requested again each time: a state that arrived for an outdated version was useless.
             yield from self._request_repairs(waiting)
-            now_s = yield Sleep(pause_s)
-            pause_s = min(2 * pause_s, self.settings.pause_max_s)
+            now_s = yield Sleep(backoff.next_s())
             reports = yield from self._ask_by_name({d.timeline: -1 for d in waiting})
             unequal = {difference.timeline for difference in (yield from self._judge(reports))}
             for difference in waiting:

@@ -39,6 +39,7 @@ from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import ask_first
+from ..support.backoff import doubled_s
 from ..timelines.heads import MARKER
 
 _ATTEMPT_FACTOR = 4  # times `SinkSettings.attempts`
@@ -101,7 +102,7 @@ class GroupDump:
         first = self._sender if position.version >= 0 else 0
         for attempt in range(_ATTEMPT_FACTOR * self._settings.attempts):
             if attempt:
-                yield Sleep(min(_PAUSE_S * 2 ** (attempt - 1), _LONGEST_PAUSE_S))
+                yield Sleep(doubled_s(_PAUSE_S, attempt - 1, _LONGEST_PAUSE_S))
             try:
                 page = yield from self._attempt(position, known, (first + attempt) % len(self._nodes), floors, links)
             except Unavailable as error:

@@ -57,6 +57,7 @@ from ..sink.chunk_search import BLOCKS, ROWS
 from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ..sink.run_record import Fenced, compare_all_next
 from ..sink.settings import SinkSettings
+from ..support.backoff import Backoff
 from .cold_files import ColdTier, RateLimiter, rate_limiter
 from .data_time import time_to_expect, warning_of
 from .format import Manifest, has_plain_groups
@@ -487,7 +488,7 @@ class _Replicas:
     async def ask(self, node: str, message: Message, want: type[M]) -> M:
         """Return a replica's response, with retries. Raises Unavailable if it is unavailable for too long."""
         ends_s = self._view.now() + self._settings.max_wait_s
-        pause_s = _PAUSE_S
+        backoff = Backoff(_PAUSE_S, _LONGEST_PAUSE_S)
         while True:
             try:
                 answer = await self._carrier.call(node, message, self._settings.calls.call_timeout_s)
@@ -501,8 +502,7 @@ class _Replicas:
                         f"{node} is required for the restore, but does not respond ({error.message}): run the same "
                         "command again to resume"
                     ) from None
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            await asyncio.sleep(backoff.next_s())
             if isinstance(message, Restore):
                 await self._begin_again(node)
 

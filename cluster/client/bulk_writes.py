@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
+from ..support.backoff import Backoff
 from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .row_sources import RowReader, parts_of
 from .types import Put
@@ -126,7 +127,7 @@ class BulkWrite:
         if not self._is_repeatable:
             return rows
         now = asyncio.get_running_loop().time
-        pause_s, deadline = _FIRST_PAUSE_S, now() + RETRY_S
+        backoff, deadline = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), now() + RETRY_S
         while True:
             try:
                 size = await self._table._agree_on_batch(self._key, self._written, len(rows))
@@ -134,7 +135,7 @@ class BulkWrite:
             except TimeTierError as error:
                 if not isinstance(error, self._retried) or now() >= deadline:
                     raise self._with_position(f"row {self._written}", error) from None
-                pause_s = await _pause(pause_s, error)
+                await _pause(backoff, error)
         is_cut_short = self._failure is not None and len(rows) == len(self._batch)
         return [] if is_cut_short and (size is None or size > len(rows)) else rows[:size]
 
@@ -142,7 +143,7 @@ class BulkWrite:
         """Write rows. Return False if they are too many for a proxy, and no attempt can have passed it."""
         pending, now = rows, asyncio.get_running_loop().time
         may_split = self._has_own_key and len(rows) > 1
-        pause_s, deadline = _FIRST_PAUSE_S, now() + RETRY_S
+        backoff, deadline = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), now() + RETRY_S
         key, failed, is_in_doubt = None, len(pending), False
         if self._key is not None:
             key = IdempotencyKey(f"{self._key}/rows/{self._written}").with_(unordered_form=self._unordered_form)
@@ -159,14 +160,16 @@ class BulkWrite:
             # The rows of a timeline share their outcome, so those that are left keep their order.
             left = [item for item, result in zip(pending, results, strict=True) if isinstance(result, TimeTierError)]
             if len(left) < failed:
-                pause_s, deadline, failed = _FIRST_PAUSE_S, now() + RETRY_S, len(left)
+                backoff.reset()
+                deadline, failed = now() + RETRY_S, len(left)
             errors = [result for result in results if isinstance(result, TimeTierError)]
             problem = next((error for error in errors if not isinstance(error, self._retried)), errors[0])
             is_in_doubt |= any(isinstance(error, OutcomeUnknown) for error in errors)
             if not isinstance(problem, self._retried) or now() >= deadline:
                 span = f"rows {self._written} to {self._written + len(rows) - 1}, of which some may be written"
                 raise self._with_position(span, after_doubt(problem) if is_in_doubt else problem)
-            pending, pause_s = left if key is None else pending, await _pause(pause_s, problem)
+            pending = left if key is None else pending
+            await _pause(backoff, problem)
         return True
 
     def _result(self) -> int:
@@ -182,10 +185,9 @@ class BulkWrite:
         return type(error)(message, **error.fields | {"written": self._written})
 
 
-async def _pause(pause_s: float, error: TimeTierError) -> float:
-    """Wait before a retry, and return the next pause."""
-    await asyncio.sleep(min(_MAX_PAUSE_S, max(pause_s, getattr(error, "retry_after_s", None) or 0.0)))
-    return min(_MAX_PAUSE_S, 2 * pause_s)
+async def _pause(backoff: Backoff, error: TimeTierError) -> None:
+    """Wait before a retry."""
+    await asyncio.sleep(min(_MAX_PAUSE_S, max(backoff.next_s(), getattr(error, "retry_after_s", None) or 0.0)))
 
 
 def _json_bytes(row: Put) -> int:

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct, field
 from ..errors import InvalidRequest
 from ..gates import Gate
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
+from ..support.backoff import doubled_s
 from ..timelines.partitions import CONSUMERS, PARTITIONS
 from .catalog.table_changes import ChangesPage
 from .changes import Change
@@ -227,4 +228,4 @@ def digest_of(owner: bytes) -> bytes:
 
 def retry_pause_s(failures: int) -> float:
     """Return how long an owner pauses after failing that many times in a row."""
-    return float(min(FIRST_RETRY_S * 2 ** min(failures - 1, 32), LONGEST_RETRY_S)) if failures else 0.0
+    return doubled_s(FIRST_RETRY_S, failures - 1, LONGEST_RETRY_S) if failures else 0.0

@@ -36,6 +36,7 @@ from ..scripting.drive import ScriptRun
 from ..scripting.effects import Call, CallFailed, Script, reason_of
 from ..scripting.suspicion import hint_s
 from ..scripting.view import View
+from ..support.backoff import doubled_s
 from .store_interface import TableStore
 
 _log = logging.getLogger(__name__)
@@ -308,9 +309,7 @@ class Subscriptions:
         self._failed_at = now
         if self._failures == 1:
             return 0.0
-        return min(FIRST_PAUSE_S * 2.0 ** min(self._failures - 2, 16), longest_s) * (
-            0.5 + self.view.random.random() / 2
-        )
+        return doubled_s(FIRST_PAUSE_S, self._failures - 2, longest_s) * (0.5 + self.view.random.random() / 2)
 
     def refused(self, node: str, timelines: Iterable[bytes], error: TooLarge) -> None:
         """Handle a node that has too many watched timelines: raise its error in the readers if no replica has room."""

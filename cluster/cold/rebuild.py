@@ -25,6 +25,7 @@ from ..messages import DiskList, Files, raise_failure, unpack_i64
 from ..messages.cold import DISK_REASON, DISK_REPLACING
 from ..scripting.rate_limits import TokenBucket
 from ..status.cold import RebuildStatus
+from ..support.backoff import Backoff
 from .disk import Disk
 from .disk_lanes import DiskLanes
 from .file_store import FileStore
@@ -109,7 +110,7 @@ class Rebuild:
 
     async def run(self) -> None:
         """Fill the disk. Returns when it serves, or was taken out."""
-        pause_s = FIRST_PAUSE_S
+        backoff = Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S)
         while self.disk.state == DISK_REPLACING:
             try:
                 copied, left = await self._pass()
@@ -122,8 +123,7 @@ class Rebuild:
             if not copied and self.disk.state == DISK_REPLACING:
                 self.progress.phase = WAITING
                 logger.warning("disk %d waits to be filled: %s", self.disk.ordinal, self.progress.reason)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                await asyncio.sleep(backoff.next_s())
 
     async def _pass(self) -> tuple[int, int]:
         """Copy what the peers have and this disk lacks.

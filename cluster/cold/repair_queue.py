@@ -22,7 +22,7 @@ from functools import partial
 from ..carriers.base import Carrier
 from ..errors import TimeTierError, Unavailable
 from ..status.cold import RepairStatus
-from ..support.backoff import Backoff
+from ..support.backoff import Backoff, doubled_s
 from ..support.counters import Counters
 from ..support.task_runner import TaskRunner
 from .disk_lanes import DiskLanes
@@ -215,7 +215,7 @@ class RepairQueue:
     def _postpone(self, one: OpenRepair, reason: str) -> None:
         one.attempts += 1
         one.reason = reason
-        one.due_s = self._clock() + min(_BACK_OFF_S * 2 ** min(one.attempts, 30), _LONGEST_BACK_OFF_S)
+        one.due_s = self._clock() + doubled_s(_BACK_OFF_S, one.attempts, _LONGEST_BACK_OFF_S)
         if one.attempts == QUICK_ATTEMPTS:
             self._counters.add("repairs_failed")
             logger.error("%s: can't restore %s at %d: %s", self.name, one.repair.file, one.repair.offset, reason)

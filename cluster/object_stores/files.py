@@ -29,6 +29,7 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix, checked_region
 from ..errors import ConfigError
+from ..support.backoff import Backoff
 from ..support.interruption import is_interrupted
 from .address import StoreAddress, parse_address
 from .client import endpoint_of, new_client
@@ -192,7 +193,7 @@ class BucketFiles:
         """Send a request. Until the first success, also discover the S3 region and whether the bucket is public."""
         address = self._address
         may_discover = address.scheme == "s3" and not self._has_answered
-        pause_s = _FIRST_PAUSE_S
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         while True:
             store = self._client(address, read_timeout_s)
             try:
@@ -207,8 +208,7 @@ class BucketFiles:
             elif may_discover and diagnosis == OTHER_REGION and not address.region and (region := _region_of(address)):
                 address = replace(address, region=region)
             elif self._is_worth_waiting(diagnosis):
-                time.sleep(pause_s)
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                time.sleep(backoff.next_s())
             else:
                 raise _RequestFailed(
                     NO_CREDENTIALS if address.is_anonymous and diagnosis.status in (401, 403) else diagnosis

@@ -29,6 +29,7 @@ from ..messages import (
 )
 from ..placement.rebalancing import Rebalancing, moving_buckets, owners_during
 from ..placement.routing import Routing
+from ..support.backoff import doubled_s
 from ..support.lazy_numpy import np, npt
 from .effects import Call, CallFailed, Script, Sleep, reason_of
 from .view import View
@@ -128,7 +129,7 @@ def ask_group(view: View, group: int, ask: Callable[[], Script[T]]) -> Script[T 
 def await_move(view: View, attempt: int) -> Script[None]:
     """Request a new topology, and wait until the buckets of a batch may be served again. `attempt`: from 1."""
     view.on_stale()
-    yield Sleep(min(_MOVE_PAUSE_S * 2 ** (attempt - 1), _LONGEST_MOVE_PAUSE_S))
+    yield Sleep(doubled_s(_MOVE_PAUSE_S, attempt - 1, _LONGEST_MOVE_PAUSE_S))
 
 
 def served_versions(

@@ -27,6 +27,7 @@ from zlib import crc32
 
 from ..messages import Failure, Message, Ping
 from ..placement.topology import Topology
+from ..support.backoff import doubled_s
 from .effects import CallFailed
 
 _RELAPSE_FACTOR = 4.0
@@ -278,7 +279,7 @@ class Suspicion:
         return not record.suspected and self._now() >= record.trusted_at + self._probation_s
 
     def _postpone_probe(self, record: _Record, now: float) -> None:
-        record.pause_s = max(record.pause_s, min(2 * record.pause_s, self._longest_s))
+        record.pause_s = max(record.pause_s, doubled_s(record.pause_s, 1, self._longest_s))
         record.probe_at = now + record.pause_s
 
 

@@ -18,6 +18,7 @@ from ..config import defaults
 from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..support.adaptive_timeout import AdaptiveTimeout
+from ..support.backoff import doubled_s
 from ..timelines.request_stamps import stamp_at
 from .suspicion import Suspicion
 
@@ -237,7 +238,7 @@ class View:
 
     def back_off_s(self, repeats: int) -> float:
         """Return the pause before attempt `repeats` + 1: doubling, jittered between half and full length."""
-        longest_s = min(self.settings.back_off_s * 2.0 ** min(repeats, 32), self.settings.back_off_max_s)
+        longest_s = doubled_s(self.settings.back_off_s, repeats, self.settings.back_off_max_s)
         return longest_s * (0.5 + 0.5 * self.random.random())
 
 

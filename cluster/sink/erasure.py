@@ -47,6 +47,7 @@ from ..messages import DELETE, DISK_CACHES, Purge, Purged
 from ..node_names import in_tiers
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..support.backoff import Backoff
 from ..timelines.heads import MANIFEST_TIMESTAMP
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, versioned_links
@@ -419,7 +420,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     message = Purge(view.random.randbytes(16))
     waiting, failures = dict.fromkeys(nodes, ""), dict.fromkeys(nodes, 0)
     recent: deque[list[str]] = deque(maxlen=_RECENT_STATES)
-    changed_s, pause_s = view.now(), settings.back_off_s / 4
+    changed_s, backoff = view.now(), Backoff(settings.back_off_s / 4, _LONGEST_POLL_S)
     # A move may bring rows from a node that has yet to purge to one that is done.
     while view.routing.topology.growth == growth and (growth is None or not growth.is_under_way):
         if not waiting:
@@ -446,6 +447,5 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         if max(failures.values()) >= settings.attempts or view.now() - changed_s > STALL_TIMEOUT_S:
             return [waiting[node] for node in sorted(waiting, key=lambda node: not failures[node])]
         if waiting:
-            yield Sleep(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+            yield Sleep(backoff.next_s())
     return [_MOVING]

@@ -4,6 +4,13 @@ from __future__ import annotations
 
 from random import Random
 
+_MOST_DOUBLINGS = 64  # enough to reach any limit, and far from an overflow
+
+
+def doubled_s(first_s: float, times: int, longest_s: float) -> float:
+    """Return a pause that has doubled so many `times`, up to a limit. For callers that count their attempts anyway."""
+    return min(first_s * 2.0 ** min(times, _MOST_DOUBLINGS), longest_s)
+
 
 class Backoff:
     """Exponential back-off up to a limit. With `random`, each pause is shortened by up to a half."""
@@ -15,7 +22,7 @@ class Backoff:
 
     def next_s(self) -> float:
         """Return the seconds to wait before the next attempt."""
-        pause_s, self._next_s = self._next_s, min(2 * self._next_s, self._longest_s)
+        pause_s, self._next_s = self._next_s, doubled_s(self._next_s, 1, self._longest_s)
         return pause_s if self._random is None else pause_s * self._random.uniform(0.5, 1.0)
 
     def reset(self) -> None:

@@ -16,6 +16,7 @@ from ...cluster.client.types import AddressLike, Item, Put, PutLike
 from ...cluster.errors import OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ...cluster.keys import MAX_BATCH_BYTES
 from ...cluster.placement.topology import TablePolicy
+from ...cluster.support.backoff import doubled_s
 from .rows import ItemBatch
 
 _BATCH_BYTES = MAX_BATCH_BYTES // 2  # leaves room for keys and framing
@@ -107,7 +108,7 @@ def _write(table: LoadTable, batch: ItemBatch, stop: threading.Event, dry_run: b
         except (Unavailable, OutcomeUnknown) as error:
             problem = error
         hint = getattr(problem, "retry_after_s", None) or 0.0
-        pause = min(MAX_PAUSE_S, max(hint, 0.05 * 2 ** min(attempt, 10)))
+        pause = max(min(hint, MAX_PAUSE_S), doubled_s(0.05, attempt, MAX_PAUSE_S))
         attempt += 1
         if time.monotonic() + pause > last_success + RETRY_S or stop.wait(pause):
             raise problem

@@ -27,6 +27,7 @@ from ...messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i
 from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
+from ...support.backoff import Backoff
 from ...timelines.fences import new_fence_id
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
@@ -255,12 +256,11 @@ class _ReplicaWaiter:
             for node in view.routing.storage_nodes(group):
                 left.setdefault(node, []).append(timeline)
         progress_s = dict.fromkeys(left, view.now())
-        pause_s = _FIRST_PAUSE_S
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         likely_done: set[str] = set()
         while nodes := [node for node, its in left.items() if its and node not in self.absent]:
             if not likely_done.issuperset(nodes):
-                yield Sleep(pause_s)  # peers learn a moment later what was chosen
-                pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+                yield Sleep(backoff.next_s())  # peers learn a moment later what was chosen
             asked = [
                 left[node] if node in likely_done else left[node][:: -1 - len(left[node]) // _SAMPLE] for node in nodes
             ]

@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 from ...keys import timeline_key
+from ...support.backoff import doubled_s
 from ...timelines.partitions import partition_of
 from ..group_calls import Batch, Lease, Noted, Progress, digest_of
 from .batches import BATCH_BYTES
@@ -197,7 +198,7 @@ class OwnersBehind:
     def read_failed(self, owners: list[Owner], now: float) -> None:
         """Halve the owners of a read that has failed, until the one that is to blame pauses alone."""
         if len(owners) == 1:
-            self._pause(owners[0], now + min(FIRST_PROBLEM_S * 2 ** min(owners[0].problems, 32), LONGEST_PROBLEM_S))
+            self._pause(owners[0], now + doubled_s(FIRST_PROBLEM_S, owners[0].problems, LONGEST_PROBLEM_S))
             owners[0].problems += 1
             return
         for owner in owners:

@@ -11,6 +11,7 @@ from ...carriers.base import Carrier, use_secret
 from ...errors import TimeTierError
 from ...placement.topology import Topology
 from ...scripting.view import View
+from ...support.backoff import doubled_s
 
 POLL_S = 30.0
 PATIENCE_S = 10.0  # beyond POLL_S: then the request is considered lost and repeated
@@ -80,7 +81,7 @@ class TopologyPoller:
                     told = reason
                     _log.warning("can't update the topology, continuing with epoch %d: %s", self._epoch(), reason)
                 self.last_error = reason
-                pause_s = min(pause_s * 2.0 ** min(failures, 16), LONGEST_PAUSE_S)
+                pause_s = doubled_s(pause_s, failures, LONGEST_PAUSE_S)
                 failures += 1
             await self._pause(pause_s)
 

@@ -36,6 +36,7 @@ from ...errors import (
     Unavailable,
     WriteManyError,
 )
+from ...support.backoff import Backoff
 from ..schema.errors import Problem, RateLimited, error_of
 from ..schema.idempotency_header import (
     DIFFERED_HEADER,
@@ -144,7 +145,8 @@ class GatewayClient:
         unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time
-        deadline, backoff_s, lost, is_in_doubt = now() + waits_s + RETRY_TIMEOUT_S, _MIN_BACKOFF_S, 0, False
+        deadline, lost, is_in_doubt = now() + waits_s + RETRY_TIMEOUT_S, 0, False
+        backoff = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
         error: TimeTierError
         async with nullcontext() if waits_s else self._slots:
             while True:
@@ -170,11 +172,11 @@ class GatewayClient:
                 hint_s = error.fields.get("retry_after_s")
                 if hint_s is None or self.closing:
                     break
+                pause_s = max(hint_s, backoff.next_s())
                 # Always retry the first lost response, even after the deadline: a new connection may work.
-                if now() + max(hint_s, backoff_s) > deadline and not (is_lost and lost == 1):
+                if now() + pause_s > deadline and not (is_lost and lost == 1):
                     break
-                await asyncio.sleep(max(hint_s, backoff_s) * random.uniform(1.0, 1.25))
-                backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
+                await asyncio.sleep(pause_s * random.uniform(1.0, 1.25))
         if is_in_doubt and effect != "read":
             unknown = after_doubt(error, if_version)
             if isinstance(error, RateLimited):

@@ -20,6 +20,7 @@ from ...client.store_interface import check_loop
 from ...client.watch_marks import NO_CLUSTER, WatchMark
 from ...errors import OutcomeUnknown, ProtocolError, Unauthorized, Unavailable
 from ...keys import owner_bytes
+from ...support.backoff import Backoff
 from ..schema import events
 from ..schema.consumers import change_of
 from ..schema.errors import Problem, error_of
@@ -61,7 +62,7 @@ class RemoteWatch(BaseWatch):
         self._path = f"/v1/tables/{quoted(table.encode())}/watch"
         self._timelines = {owner_bytes(owner): timeline for timeline, owner in timelines.items()}
         self._events: AsyncGenerator[tuple[str, bytes], None] | None = None  # asyncio closes a discarded generator
-        self._backoff_s = MIN_BACKOFF_S
+        self._backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         self._is_closed = False
         self._watchdog: AbstractContextManager[None] = CancellationWatchdog(self._hang_up)
 
@@ -130,8 +131,7 @@ class RemoteWatch(BaseWatch):
             await self._disconnect()
             if not self._delivered or self.is_over:
                 raise
-            backoff_s = max(self._backoff_s, getattr(error, "retry_after_s", None) or 0.0)
-            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
+            backoff_s = max(self._backoff.next_s(), getattr(error, "retry_after_s", None) or 0.0)
             # Jitter, because all watches of a gateway disconnect together.
             await asyncio.sleep(backoff_s * random.uniform(1.0, 1.5))
         except Exception:
@@ -168,7 +168,7 @@ class RemoteWatch(BaseWatch):
             self._delivered = {timeline: int(version) for timeline, (version, _, _) in marks.items()}
             self._without_version = {timeline for timeline, (_, _, of) in marks.items() if of == NO_CLUSTER}
             self._cluster = start.cluster
-        self._backoff_s = MIN_BACKOFF_S
+        self._backoff.reset()
 
     def _timeline(self, one: events.Watched | events.Change) -> bytes:
         return self._timelines[joined("owner", one.owner, one.owner_base64)]

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 from support import virtual_time
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.support.backoff import Backoff
+from timetier.cluster.support.backoff import Backoff, doubled_s
 from timetier.cluster.support.task_runner import FAILING_S, OVERDUE_S, TICK_S, WITHIN_S, TaskRunner
 
 
@@ -243,3 +243,7 @@ def test_a_back_off_with_jitter_follows_its_seed_and_its_limit() -> None:
 
     assert pauses() == pauses()
     assert all(most / 2 <= pause_s < most for pause_s, most in zip(pauses(), (1, 2, 4, 4, 4), strict=True))
+
+
+def test_a_pause_stays_at_its_limit_after_any_number_of_attempts() -> None:
+    assert [doubled_s(0.5, times, 3.0) for times in (0, 1, 2, 3, 10**9)] == [0.5, 1.0, 2.0, 3.0, 3.0]
