@@ -1,4 +1,4 @@
-"""Watches a caller's requests for slow nodes, and has the caller go round them. `slow_nodes.py` has the rules.
+"""Measures the nodes of a group when a request to one of them is late. `suspicion.py` judges them.
 
 It costs nothing while calls are quick. A late one starts rounds of pings to its node's group, which are few and do not
 grow with the number of calls. So unlike requests that are sent twice, they can't feed an overload.
@@ -39,7 +39,7 @@ from ..messages import (
     Write,
 )
 from ..placement.topology import Topology
-from .slow_nodes import MARGINS_S, Delays, GroupSpeeds, delay_s, group_of
+from .slow_nodes import MARGINS_S, Delays, delay_s, group_of
 from .suspicion import Suspicion
 
 LATE_S = min(MARGINS_S.values())
@@ -69,12 +69,11 @@ class _Group:
 
     def __init__(self, nodes: tuple[str, ...]) -> None:
         self.nodes = nodes
-        self.speeds = GroupSpeeds(nodes)
         self.pinged_at = -math.inf
 
 
 class SpeedWatch(CarrierLayer):
-    """A carrier that tells `suspicion` of slow nodes. The calls that wait for such a node then fail, and so move on.
+    """A carrier that reports delays to `suspicion`. Calls that wait for a slow node then fail, and so move on.
 
     Writes keep waiting. Giving one up would leave its outcome unknown, which the next replica can't always resolve.
 
@@ -160,9 +159,10 @@ class SpeedWatch(CarrierLayer):
         is_watching = False
         for group in list(self._groups.values()):
             if group_of(group.nodes[0], topology) != group.nodes:
-                self._suspicion.take_back(self._groups.pop(group.nodes).speeds.slow)
+                self._suspicion.forget_group(self._groups.pop(group.nodes).nodes)
                 continue
-            pause_s = TICK_S / 2 if group.speeds.is_in_doubt else AVOIDING_S if group.speeds.slow else USUAL_S
+            speeds = self._suspicion.speeds(group.nodes)
+            pause_s = TICK_S / 2 if speeds.is_in_doubt else AVOIDING_S if speeds.slow else USUAL_S
             is_watching |= pause_s < USUAL_S
             if now >= group.pinged_at + pause_s and (pause_s < USUAL_S or group.nodes in troubled):
                 self._begin_round(group, now)
@@ -186,7 +186,7 @@ class SpeedWatch(CarrierLayer):
             if len(delays) + len(silent) == len(group.nodes):
                 group.pinged_at = began + USUAL_S * bool(silent)
                 if not silent and self._groups.get(group.nodes) is group:
-                    self._judge(group, delays)
+                    self._end_round(group, delays)
 
         group.pinged_at = math.inf
         for node in group.nodes:
@@ -195,13 +195,8 @@ class SpeedWatch(CarrierLayer):
             except Exception as error:
                 on_pong(node, error)
 
-    def _judge(self, group: _Group, delays: Delays) -> None:
-        speeds = group.speeds
-        self._suspicion.take_back(speeds.slow)
-        is_news = speeds.note(self._now(), delays)
-        if speeds.slow:
-            self._suspicion.avoid(speeds.slow, group.nodes, speeds.returned)
-        if is_news and speeds.slow in self._suspicion:
-            for call in [call for call in self._calls if call.node == speeds.slow and not call.is_write]:
+    def _end_round(self, group: _Group, delays: Delays) -> None:
+        if slow := self._suspicion.note_round(group.nodes, delays):
+            for call in [call for call in self._calls if call.node == slow and not call.is_write]:
                 self._ended(call, CallError(f"{call.node} is much slower than its peers", sent=True))
-        self._tick_again(speeds.is_in_doubt and self._now() < self._called_at + IDLE_S)
+        self._tick_again(self._suspicion.speeds(group.nodes).is_in_doubt and self._now() < self._called_at + IDLE_S)

@@ -1,4 +1,14 @@
-"""Failure detection: which nodes failed recently, and when to try them again (*pure*).
+"""The judge of each node's health: its state, and when to try it again (*pure*).
+
+    state        begins when the node               ends                                  the node is asked
+    HEALTHY                                                                               in its turn
+    SUSPECTED    does not respond                   with a response                       last
+    RESTING      responds "not yet"                 after the time that it has named      last
+    SLOW         is far slower than its peers       after a hold, timeline by timeline    last
+    RECOVERING   is no longer suspected             after its probation                   in its turn
+
+Callers only bring evidence: the outcomes of requests, of probes (`client/transport/probes.py`), and of rounds of pings
+(`speed_watch.py`).
 
 A node that did not respond is *suspected*: tried last, until it has responded to something. A caller that *probes*
 sends it a small request, apart from all user requests, after a pause that doubles, so that no user request waits for
@@ -23,18 +33,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from zlib import crc32
 
 from ..messages import Failure, Message, Ping
 from ..placement.topology import Topology
 from ..support.backoff import doubled_s
 from .effects import CallFailed
+from .slow_nodes import Delays, GroupSpeeds
 
 _RELAPSE_FACTOR = 4.0
 _ANSWERS_AFTER_RELAPSE = 4
 _URGENT_PAUSE_S = 0.1
 MAX_HINT_S = 60.0  # limit for the pause that a node can request
 _PING = Ping()
+
+
+class Health(Enum):
+    """The state of a node. If several apply, the first one counts."""
+
+    SUSPECTED = auto()
+    RESTING = auto()
+    SLOW = auto()
+    RECOVERING = auto()
+    HEALTHY = auto()
+
+
+_ASKED_LAST = (Health.SUSPECTED, Health.RESTING, Health.SLOW)
 
 
 @dataclass(slots=True)
@@ -58,7 +83,7 @@ class _Record:
 
 
 class Suspicion:
-    """Suspected, resting and avoided nodes, and those that were suspected recently. `now`: monotonic seconds."""
+    """The `Health` of all nodes, as one caller sees it. `now`: monotonic seconds."""
 
     def __init__(
         self,
@@ -85,6 +110,7 @@ class Suspicion:
         self._records: dict[str, _Record] = {}
         self._resting: dict[str, float] = {}  # end of each rest
         self._slow: dict[str, tuple[Sequence[str], float]] = {}  # see `avoid`
+        self._speeds: dict[tuple[str, ...], GroupSpeeds] = {}
         self._hosts: dict[str, str] = {}
 
     # ------------------------------------------------------------ state of nodes
@@ -98,9 +124,19 @@ class Suspicion:
         self._slow = {node: found for node, found in self._slow.items() if node in nodes}
         self._hosts = hosts if len(set(hosts.values())) > 1 else {}
 
+    def health(self, node: str, timeline: bytes = b"") -> Health:
+        """Return the state of a node. `timeline`: that of a request, which a slow node may have got back."""
+        if self._is_suspected(node):
+            return Health.SUSPECTED
+        if self._rests(node):
+            return Health.RESTING
+        if self._is_avoided(node, timeline):
+            return Health.SLOW
+        return Health.RECOVERING if self.on_probation(node) else Health.HEALTHY
+
     def __contains__(self, node: str) -> bool:
-        """Return whether a node is suspected, rests or is avoided."""
-        return self.is_down(node) or self._is_avoided(node)
+        """Return whether a node is asked last."""
+        return self.health(node) in _ASKED_LAST
 
     def is_down(self, node: str) -> bool:
         """Return whether a node is suspected or rests."""
@@ -127,15 +163,14 @@ class Suspicion:
     def last(self, nodes: Sequence[str], timeline: bytes = b"") -> list[str]:
         """Reorder nodes, so that suspected, resting and avoided ones come last.
 
-        Before them come those on the machine of a node that has just failed. `timeline`: that of the request, which a
-        node that is no longer slow may have got back.
+        Before them come those on the machine of a node that has just failed. `timeline`: see `health`.
         """
         if not self.remembers:
             return list(nodes)
         near = self._just_failed_hosts()
 
         def rank(node: str) -> int:
-            return 2 if self.is_down(node) or self._is_avoided(node, timeline) else int(self._hosts.get(node) in near)
+            return 2 if self.health(node, timeline) in _ASKED_LAST else int(self._hosts.get(node) in near)
 
         return sorted(nodes, key=rank)
 
@@ -191,14 +226,6 @@ class Suspicion:
         """Record that a node asked for a pause of `seconds`."""
         self._resting[node] = max(self._resting.get(node, 0.0), self._now() + seconds)
 
-    def avoid(self, node: str, group: Sequence[str], returned: float = 0.0) -> None:
-        """Record that a node is the slow one of a group. `returned`: the share of its timelines that it has back."""
-        self._slow[node] = group, returned
-
-    def take_back(self, node: str) -> None:
-        """Record that a node is no longer slow, if it was."""
-        self._slow.pop(node, None)
-
     def trust(self, node: str, *, at_once: bool = False) -> None:
         """Record a response. After a relapse only one per second counts, unless the node is needed `at_once`."""
         record = self._records.get(node)
@@ -217,6 +244,32 @@ class Suspicion:
             if record.missing:
                 return
         record.suspected, record.trusted_at = False, now
+
+    # ------------------------------------------------------------ rounds of pings
+
+    def speeds(self, group: tuple[str, ...]) -> GroupSpeeds:
+        """Return the recent rounds of a group, which are kept until `forget_group`."""
+        if group not in self._speeds:
+            self._speeds[group] = GroupSpeeds(group)
+        return self._speeds[group]
+
+    def note_round(self, group: tuple[str, ...], delays: Delays) -> str:
+        """Record a round in which all nodes have responded. Return the node that calls should leave now, or ""."""
+        speeds = self.speeds(group)
+        self._slow.pop(speeds.slow, None)
+        is_news = speeds.note(self._now(), delays)
+        if speeds.slow:
+            self.avoid(speeds.slow, group, speeds.returned)
+        return speeds.slow if is_news and speeds.slow in self else ""
+
+    def avoid(self, node: str, group: Sequence[str], returned: float = 0.0) -> None:
+        """Record that a node is the slow one of a group. `returned`: the share of its timelines that it has back."""
+        self._slow[node] = group, returned
+
+    def forget_group(self, group: tuple[str, ...]) -> None:
+        """Drop the rounds and the verdict of a group whose members have changed."""
+        if (speeds := self._speeds.pop(group, None)) is not None:
+            self._slow.pop(speeds.slow, None)
 
     # ------------------------------------------------------------ probes
 

@@ -12,7 +12,7 @@ from support.waiting import wait_for
 from timetier.cluster.messages import Ping, Pong, Settle, Write
 from timetier.cluster.scripting.slow_nodes import LONGEST_HOLD_S, GroupSpeeds, delay_s, group_of
 from timetier.cluster.scripting.speed_watch import SpeedWatch
-from timetier.cluster.scripting.suspicion import Suspicion
+from timetier.cluster.scripting.suspicion import Health, Suspicion
 from timetier.cluster.support.wait_times import WaitTimes
 
 NODES = A, B, C = ("storage-0-0", "storage-0-1", "storage-0-2")
@@ -93,6 +93,28 @@ def test_a_slow_node_comes_last_unless_a_peer_is_down_or_it_has_got_the_timeline
     assert 200 < sum(suspicion.last(NODES, b"timeline %d" % n)[0] == A for n in range(1_000)) < 300
     suspicion.suspect(B)
     assert suspicion.last(NODES) == [A, C, B] and A not in suspicion
+
+
+def test_a_node_passes_through_all_states_of_health() -> None:
+    now = 0.0
+    suspicion = Suspicion(lambda: now, first_s=1.0, longest_s=8.0)
+    left = []
+    for _ in range(4):
+        now += 0.25
+        left.append(suspicion.note_round(NODES, dict(zip(NODES, SLOW_B, strict=True))))
+    assert left == ["", "", B, ""]
+    assert suspicion.health(B) is Health.SLOW
+    suspicion.rest(B, 5.0)
+    suspicion.suspect(B)
+    assert suspicion.health(B) is Health.SUSPECTED
+    suspicion.trust(B)
+    assert suspicion.health(B) is Health.RESTING
+    now += 5
+    assert suspicion.health(B) is Health.SLOW
+    suspicion.forget_group(NODES)
+    assert suspicion.health(B) is Health.RECOVERING and B not in suspicion
+    now += 60
+    assert suspicion.health(B) is Health.HEALTHY
 
 
 def test_the_delay_of_a_disk_shows_a_hang_and_repeated_stalls_but_no_past_hiccup() -> None:
