@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-import numpy as np
 from timetier.cluster.cache.lookups import ItemLookup, Lookup, PageLookup
 from timetier.cluster.cache.pages.page import CachedPage, TimelineRows
 from timetier.cluster.cache.pages.page_cache import PageCache
@@ -41,6 +40,7 @@ from timetier.cluster.messages import (
     Same,
     decode,
     encode,
+    pack_i64,
     pack_u32,
     unpack_u32,
 )
@@ -96,7 +96,7 @@ class ReadPath:
         page.label = Label(digest, VERSION, (HORIZON_HASH,) * MAX_REPLICAS, order).packed()
         self._cache.put(timeline, page)
         for replica in self._replicas.values():
-            replica.cache.note(digest, np.array([VERSION]))
+            replica.cache.note(digest, pack_i64([VERSION]))
 
     def _timed(self, step: str, work: Callable[[], T]) -> T:
         began = time.process_time_ns()

@@ -6,17 +6,14 @@ fallback. docs/internals/safety-rules.md lists the pairs.
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
-import numpy as np
-
-from ...messages import NO_BALLOT, pack_i64, unpack_i64
+from ...messages import NO_BALLOT, unpack_i64
 from ...placement.bucket_set import BucketSet
 from ...support.native_code import is_wanted, load_native_module
 from . import loops as loops_in_python
 from .timeline import Timeline
-from .version_cache import HEADER_BYTES, CacheOwner, Ints, VersionCache, require_digests
+from .version_cache import HEADER_BYTES, CacheOwner, VersionCache, require_digests
 
 _module = load_native_module(__package__)
 IN_USE = _module is not None and is_wanted()
@@ -41,33 +38,22 @@ class NativeBucketSet(_Buckets, BucketSet):  # type: ignore[misc]
 
 
 class NativeVersionCache(VersionCache):
-    """A version cache that processes entries one by one, in C."""
-
-    few = sys.maxsize
+    """A version cache whose loops over entries are in C."""
 
     def __init__(self, memory: memoryview | bytearray, owner: CacheOwner) -> None:
         assert _module is not None, "the module could not be built"
         super().__init__(memory, owner)
         self._native = _module.Versions(memory, HEADER_BYTES, self.rows)
 
-    def look_up(self, digests: bytes) -> Ints:
+    def look_up(self, digests: bytes) -> list[int]:
         require_digests(digests)
-        return np.frombuffer(self._native.look_up(digests), "<i8")
-
-    def look_up_few(self, digests: bytes) -> list[int]:
-        return list(unpack_i64(self._native.look_up(digests)))
+        return unpack_i64(self._native.look_up(digests))
 
     def differing(self, digests: bytes, versions: bytes) -> list[int]:
         found: list[int] = self._native.differing(digests, versions)
         return found
 
-    def note(self, digests: bytes, versions: Ints) -> None:
-        self.entries += self._native.note(digests, np.asarray(versions, dtype="<i8").tobytes())
-
-    def note_few(self, digests: bytes, versions: list[int]) -> None:
-        self.entries += self._native.note(digests, pack_i64(versions))
-
-    def note_column(self, digests: bytes, versions: bytes) -> None:
+    def note(self, digests: bytes, versions: bytes) -> None:
         self.entries += self._native.note(digests, versions)
 
     def mark_dirty(self, digests: bytes) -> None:

@@ -169,7 +169,7 @@ def test_a_node_estimates_its_owners_and_raises_alarms_while_its_caches_are_too_
                 versions.others(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
                 assert await advised() == ["engine_cache_mb", "link_cache_mb"], "an empty cache misses, too"
             assert service.status()["capacity"]["timelines"] == pytest.approx(20_000, rel=0.03)
-            versions.cache.note_column(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
+            versions.cache.note(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
             versions.others(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
             assert await advised() == ["version_cache_mb"]
             assert await advised() == []

@@ -8,10 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import numpy as np
 import pytest
 from fakes.small_disk import small_disk
 from timetier.cluster.identity.folder_identity import Identity, open_identity
+from timetier.cluster.messages import pack_i64
 from timetier.cluster.storage import version_memory as version_home
 from timetier.cluster.storage.version_memory import (
     PrivateVersions,
@@ -39,7 +39,7 @@ def node(tmp_path: Path, name: str = "storage-0-0") -> Identity:
 
 
 def note_one(home: SharedVersions | PrivateVersions, identity: Identity, version: int) -> None:
-    home.open(owner_of(identity, 64, [1, 2], 5)).note(DIGEST, np.array([version]))
+    home.open(owner_of(identity, 64, [1, 2], 5)).note(DIGEST, pack_i64([version]))
 
 
 def version_in(shared: Path, identity: Identity, owned: list[int]) -> int:

@@ -10,7 +10,7 @@ from timetier.cluster.client.restore_record import restore_record_timeline
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
-from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY, Ints
+from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
 from timetier.cluster.sink.run_record import run_timeline
@@ -50,28 +50,18 @@ class VersionCacheChecks:
         """Observe a life from its start."""
         self._by_digest = self._by_digest or {versions.digest(key): key for key in self._timelines}
         cache = versions.cache
-        many, few = cache.look_up, cache.look_up_few
+        unchecked = cache.look_up
 
-        def check(digests: bytes, found: list[int]) -> None:
+        def look_up(digests: bytes) -> list[int]:
+            found = unchecked(digests)
             names = [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
             for digest, version in zip(names, found, strict=True):
                 if version != DIRTY:
                     self.answers += 1
                     self._check(name, engine, disk, digest, version)
-
-        def look_up(digests: bytes) -> Ints:
-            found = many(digests)
-            if len(digests) > cache.few * DIGEST_BYTES:  # otherwise it calls `look_up_few`
-                check(digests, found.tolist())
-            return found
-
-        def look_up_few(digests: bytes) -> list[int]:
-            found = few(digests)
-            check(digests, found)
             return found
 
         cache.look_up = look_up  # type: ignore[method-assign]
-        cache.look_up_few = look_up_few  # type: ignore[method-assign]
         for digest, version in clean_entries(versions.cache):
             self.finds += 1
             self._check(name, engine, disk, digest, version)

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import numpy as np
-from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, Ints, VersionCache, Words
+from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, Ints, VersionCache
 
 from .disk import SimDisk
 from .loop import Life
@@ -57,7 +57,6 @@ class _Crashing(VersionCache):
 
     def __init__(self, memory: memoryview, owner: CacheOwner, random: Random, disk: SimDisk, life: Life) -> None:
         super().__init__(memory, owner)
-        self.few = random.choice([0, 0, 24])  # 0: use the array code for small batches, too
         self._random = random
         self._disk = disk
         self._life = life
@@ -66,7 +65,7 @@ class _Crashing(VersionCache):
         if self._random.random() < POINTS:
             self._disk.point(self._life, what)
 
-    def note(self, digests: bytes, versions: Ints) -> None:
+    def note(self, digests: bytes, versions: bytes) -> None:
         self._point("note versions")
         super().note(digests, versions)
         self._point("noted versions")
@@ -75,10 +74,6 @@ class _Crashing(VersionCache):
         self._point("mark versions dirty")
         super().mark_dirty(digests)
         self._point("marked versions dirty")
-
-    def _store(self, rows: Ints, low: Words, high: Words, versions: Ints) -> None:
-        self._tear(rows)
-        super()._store(rows, low, high, versions)
 
     def _put_first(self, row: int, *entry: Any) -> None:
         self._tear(np.array([row]))

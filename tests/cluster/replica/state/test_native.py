@@ -53,17 +53,14 @@ def test_both_leave_the_same_bytes_after_any_operations(seed: int) -> None:
         versions = np.array([rng.choice([0, 1, 5, 1 << 62]) for _ in range(len(batch) // 16)], dtype=np.int64)
         calls: list[tuple[str, Any] | tuple[str, Any, Any]] = [
             ("look_up", batch),
-            ("look_up_few", batch),
             ("differing", batch, versions.tobytes()),
-            ("note", batch, versions),
-            ("note_few", batch, versions.tolist()),
+            ("note", batch, versions.tobytes()),
             ("mark_dirty", batch),
         ]
         name, *arguments = rng.choice(calls)
         found = [getattr(cache, name)(*arguments) for cache in caches]
-        assert np.array_equal(*found) if name == "look_up" else found[0] == found[1]
-        entries = HEADER_BYTES + 8 * count  # before them, how often each row has moved: for a batch that may differ
-        assert memories[0][entries:] == memories[1][entries:]
+        assert found[0] == found[1]
+        assert memories[0] == memories[1]
         assert caches[0].entries == caches[1].entries
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.messages import pack_i64
 from timetier.cluster.replica.state import native, version_cache
 from timetier.cluster.replica.state.version_cache import (
     DIRTY,
@@ -50,7 +51,7 @@ def digests(count: int, seed: int = 0) -> list[bytes]:
 
 
 def note(cache: VersionCache, names: list[bytes], versions: list[int]) -> None:
-    cache.note(b"".join(names), np.array(versions, dtype=np.int64))
+    cache.note(b"".join(names), pack_i64(versions))
 
 
 class Model:
@@ -93,7 +94,7 @@ def test_batches_do_what_a_plain_lru_does_also_with_two_keys_of_one_row_and_one_
         batch = [rng.choice(pool) for _ in range(size)]
         kind = rng.choice(["look up", "look up", "note", "dirty"])
         if kind == "look up":
-            assert cache.look_up(b"".join(batch)).tolist() == [model.look_up(name) for name in batch]
+            assert cache.look_up(b"".join(batch)) == [model.look_up(name) for name in batch]
         elif kind == "note":
             versions = [rng.randrange(1 << 62) for _ in batch]
             note(cache, batch, versions)
@@ -117,10 +118,10 @@ def test_of_two_digests_with_one_low_half_only_the_last_is_known() -> None:
     one, other = b"a" * 8 + b"1" * 8, b"a" * 8 + b"2" * 8
     note(cache, [one], [5])
     note(cache, [other], [9])
-    assert cache.look_up(one + other).tolist() == [DIRTY, 9]
+    assert cache.look_up(one + other) == [DIRTY, 9]
     cache.mark_dirty(one)
-    assert cache.look_up(other * 20).tolist() == [9] * 20
-    assert cache.look_up(one * 20).tolist() == [DIRTY] * 20
+    assert cache.look_up(other * 20) == [9] * 20
+    assert cache.look_up(one * 20) == [DIRTY] * 20
     assert cache.entries == 1
 
 
@@ -129,14 +130,14 @@ def test_many_keys_of_one_row_take_no_longer_than_as_many_single_ones() -> None:
     names = digests(10_000)
     began = time.process_time()
     note(cache, names, list(range(10_000)))
-    assert cache.look_up(b"".join(names))[-WAYS:].tolist() == list(range(10_000 - WAYS, 10_000))
+    assert cache.look_up(b"".join(names))[-WAYS:] == list(range(10_000 - WAYS, 10_000))
     assert time.process_time() - began < 2.0
 
 
 def test_an_empty_digest_and_a_torn_column_are_no_entries() -> None:
     cache = VersionCache(memory_of(2), OWNER)
-    assert cache.look_up(bytes(16)).tolist() == [DIRTY]
-    assert cache.look_up(bytes(16 * 50)).tolist() == [DIRTY] * 50
+    assert cache.look_up(bytes(16)) == [DIRTY]
+    assert cache.look_up(bytes(16 * 50)) == [DIRTY] * 50
     with pytest.raises(InvalidRequest):
         cache.look_up(bytes(15))
     with pytest.raises(ValueError, match="pass at least"):
@@ -160,7 +161,7 @@ def test_the_next_life_finds_everything_but_what_was_dirty_or_torn() -> None:
     second = VersionCache(memory, CacheOwner(b"somebody", life=2, past=1, seed=7))
     assert second.warm == second.entries == kept
     assert not second._sequence[torn]
-    found = second.look_up(b"".join(names)).tolist()
+    found = second.look_up(b"".join(names))
     of_torn_row = [
         number for number, name in enumerate(names) if second._row_of(struct.unpack_from("<Q", name)[0]) == torn
     ]
@@ -185,10 +186,10 @@ def test_memory_of_somebody_else_is_emptied(changed: CacheOwner, why: str) -> No
     note(VersionCache(memory, OWNER), names, [1] * 60)
     cache = VersionCache(memory, changed)
     assert cache.warm == cache.entries == 0, why
-    assert cache.look_up(b"".join(names)).tolist() == [DIRTY] * 60
+    assert cache.look_up(b"".join(names)) == [DIRTY] * 60
     again = VersionCache(memory, CacheOwner(changed.name, 10, changed.life, changed.seed))
     note(again, names[:1], [3])
-    assert VersionCache(memory, CacheOwner(changed.name, 11, 10, changed.seed)).look_up(names[0]).tolist() == [3]
+    assert VersionCache(memory, CacheOwner(changed.name, 11, 10, changed.seed)).look_up(names[0]) == [3]
 
 
 def test_memory_of_another_size_or_format_or_half_emptied_is_emptied() -> None:
@@ -230,7 +231,7 @@ while True:
     version += 1
     sys.stdout.write("".join(f"{n} {version}\\n" for n in batch))
     sys.stdout.flush()
-    cache.note(joined, np.full(len(batch), version))
+    cache.note(joined, np.full(len(batch), version).tobytes())
     cache.look_up(b"".join(rng.choices(names, k=50)))
 """
 
@@ -263,7 +264,7 @@ def test_a_process_killed_at_any_moment_leaves_nothing_older_than_what_it_has_to
             for line in text.split(b"\n")[:-1]:
                 number, version = map(int, line.split())
                 told[number] = max(told.get(number, 0), version)
-            found = reader(path, tmp_path, life + 1).look_up(b"".join(names)).tolist()
+            found = reader(path, tmp_path, life + 1).look_up(b"".join(names))
             for number, version in enumerate(found):
                 assert version in (DIRTY, told.get(number)), f"timeline {number} of life {life}"
             answered += len(found) - found.count(DIRTY)
