@@ -26,6 +26,7 @@ from timetier.cluster import keys
 from timetier.cluster.config.fields import Section
 from timetier.cluster.gates import Gate, GatedFormat
 from timetier.cluster.replica.state import rows
+from timetier.cluster.router.base import BaseRouter
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
 CALL = "call "
@@ -100,7 +101,8 @@ class _Describer:
                 if not self._is_closed(*field.metadata):
                     yield f"key {kind.__name__}.{name}: {self._type(field.annotation)}"
         elif kind.__name__ in _ACTORS:
-            for name, method in vars(kind).items():
+            inherited = dict(vars(BaseRouter)) if issubclass(kind, BaseRouter) else {}
+            for name, method in {**inherited, **vars(kind)}.items():
                 if inspect.isfunction(method) and (name == "__init__" or not name.startswith("_")):
                     parameters = list(inspect.signature(method).parameters.values())[1:]
                     listed = ", ".join(one.name + "?" * (one.default is not one.empty) for one in parameters)
