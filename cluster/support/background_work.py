@@ -1,4 +1,7 @@
-"""Runs the background work of a node in the share of time that its `Throttle` allows."""
+"""Runs the background work of a node in the share of time that its `Throttle` allows.
+
+On a storage node's event loop the kinds of work take turns, in slices of one or two milliseconds.
+"""
 
 from __future__ import annotations
 

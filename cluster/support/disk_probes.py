@@ -2,7 +2,7 @@
 
 A node's own accesses (`wait_times.py`) say nothing about a disk that is idle, or that calls go round. Each folder has a
 thread of its own, which goes on while the event loop waits for a disk. A probe's file has no name, so it changes no
-folder, whoever owns the one at that path by now.
+folder, whoever owns the one at that path by now. Without such files, as on macOS and NFS, a probe flushes the folder.
 """
 
 from __future__ import annotations

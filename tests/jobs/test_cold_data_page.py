@@ -15,4 +15,4 @@ def test_the_examples_with_pyarrow_duckdb_and_polars_give_what_the_page_says(tmp
     with tiers_in_thread(tmp_path, tables={"moments": POLICY}) as tiers:
         moments = tiers.table("moments")
         tiers.sink_all(fill(moments), "moments")
-        run_examples(examples(ray=False), moments=moments)
+        run_examples(examples(heading="Cold data in place"), moments=moments)

@@ -65,8 +65,8 @@ also sets `default_table`, and lists the table `commits` for the sample data.
 
 ## When a change applies
 
-`timetier restart --config FILE` applies a file to a running cluster, by a [rolling restart](rolling-restarts.md).
-Each section below says when its keys apply:
+`timetier restart --config FILE` applies a file to a running cluster, by a
+[rolling restart](running.md#rolling-restarts). Each section below says when its keys apply:
 
 | applies | the new value takes effect |
 |---|---|

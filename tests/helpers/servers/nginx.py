@@ -14,7 +14,7 @@ from support.waiting import until
 
 from servers.tls_files import TLS_PEM
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "proxy.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "gateway.md"
 
 
 @contextmanager
@@ -24,8 +24,9 @@ def nginx(folder: Path, ports: Sequence[int], *, tls: bool = True, more: str = "
     The certificate is `folder / "proxy.pem"`; without `tls` it speaks plain HTTP/1.1. `more`: lines for the `server`.
     """
     port = _free_port()
-    (block,) = re.findall(r"```nginx\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    (main,) = re.findall(r"```text\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    section = PAGE.read_text().partition("\n## Behind a proxy\n")[2]
+    (block,) = re.findall(r"```nginx\n(.*?)```", section, re.DOTALL)
+    (main,) = re.findall(r"```text\n(.*?)```", section, re.DOTALL)
     for pattern, replacement in {
         r"(?: +server [0-9.:]+(.*)\n)+": "".join(rf"server 127.0.0.1:{one}\1" for one in ports),
         r"listen 443(.*)": f"listen 127.0.0.1:{port}" + (r"\1" if tls else ";"),

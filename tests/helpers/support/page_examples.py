@@ -8,20 +8,21 @@ from pathlib import Path
 
 from timetier.cluster.client.sync_store import Table
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "cold-data.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "whole-tables.md"
 MINUTE_US = 60_000_000
 
 
 def fill(moments: Table) -> int:
-    """Write the items that `cold-data.md` refers to, and return their number."""
+    """Write the items that `whole-tables.md` refers to, and return their number."""
     for owner in ("alice", "bob", "carol"):
         moments.put_many([(owner, at * MINUTE_US, b"%02d" % at) for at in range(100)])
     return 300
 
 
-def examples(*, ray: bool = False, page: Path = PAGE) -> str:
-    """Return the code of a page: the examples for Ray, or the others."""
-    blocks = re.findall(r"(<!-- with Ray -->\n)?```python\n(.*?)```", page.read_text(), re.DOTALL)
+def examples(*, ray: bool = False, page: Path = PAGE, heading: str = "") -> str:
+    """Return the code of a page, or of its section `heading`: the examples for Ray, or the others."""
+    text = _section(page, heading) if heading else page.read_text()
+    blocks = re.findall(r"(<!-- with Ray -->\n)?```python\n(.*?)```", text, re.DOTALL)
     found = [code for mark, code in blocks if bool(mark) == ray]
     assert found, "the page has no such examples"
     return "\n".join(found)
@@ -29,11 +30,14 @@ def examples(*, ray: bool = False, page: Path = PAGE) -> str:
 
 def guide_blocks(page: str, heading: str, language: str) -> list[str]:
     """Return the blocks of code in one section of a page of the guide."""
-    text = (PAGE.parents[1] / "guide" / page).read_text()
-    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    section = _section(PAGE.parents[1] / "guide" / page, heading)
     found = re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
     assert found, f"{page} has no {language} under {heading!r}"
     return found
+
+
+def _section(page: Path, heading: str) -> str:
+    return page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
 def run_examples(code: str, **names: object) -> None:
