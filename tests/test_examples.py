@@ -16,13 +16,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
-from typing import get_args
+from typing import Any, get_args
 
 import pytest
 import ray
 import timetier
 from clusters.sync_tiers import tiers_in_thread
 from support.page_examples import examples, guide_blocks, run_examples
+from support.page_samples import assert_sample
 from support.waiting import TIMEOUT_S
 from timetier.actors.runtime.ray_internals import job_client
 from timetier.actors.temporary import temporary_cluster
@@ -47,22 +48,34 @@ def ray_store(ray_session: None) -> Iterator[timetier.Store]:
 
 
 @pytest.fixture(scope="module")
-def typed(store: timetier.LocalStore) -> Callable[[str, Path], str]:
-    """Runs lines in a shell and a folder, and returns their output. Only the gateway's port is replaced."""
-    url = store.gateway().url
+def typed(store: timetier.LocalStore, tmp_path_factory: pytest.TempPathFactory) -> Callable[[str, Path], str]:
+    """Runs lines in a shell and a folder, and returns their output. curl's settings lead it to the gateway's port."""
+    url, settings = store.gateway().url, tmp_path_factory.mktemp("curl")
+    route = f"127.0.0.1:8271:{url.removeprefix('http://')}"
+    (settings / ".curlrc").write_text(f'connect-to = "{route}"\nfail\nwrite-out = "\\n"\n')
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"} | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "TIMETIER_DATA": str(store.folder),
+        "TIMETIER_URL": url,
+        "CURL_HOME": str(settings),
         "no_proxy": f"127.0.0.1,{os.environ.get('no_proxy', '')}",
     }
 
     def run(lines: str, folder: Path) -> str:
-        command = ["sh", "-ec", lines.replace("http://127.0.0.1:8271", url)]
+        command = ["sh", "-ec", lines]
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=600)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     return run
+
+
+@pytest.fixture
+def default_store(store: timetier.LocalStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets `timetier.connect()` find `store`."""
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("TIMETIER_DATA", str(store.folder))
+    monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)  # other tests use Ray
 
 
 def example(name: str) -> ModuleType:
@@ -76,11 +89,13 @@ def example(name: str) -> ModuleType:
     return module
 
 
-def test_the_examples_of_the_page_give_what_it_says(ray_store: timetier.Store) -> None:
+def test_the_examples_of_the_page_give_what_it_says() -> None:
     """The first test: Ray prints messages about actors that others kill, also among these examples."""
     code = examples(page=ROOT / "docs" / "guide" / "applications.md")
-    code = code.replace("connect_async()", f"connect_async(namespace={NAMESPACE!r})")
-    run_examples(code, store=ray_store, posts=ray_store.table("posts", values="text"), timetier=timetier)
+    names: dict[str, Any] = {}
+    exec(code.partition(">>>")[0], names)
+    with names["store"]:
+        run_examples(code, **names)
 
 
 def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store) -> None:
@@ -88,7 +103,7 @@ def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store)
 
 
 def test_data_go_in_and_out_as_their_page_says(
-    store: timetier.Store, typed: Callable[[str, Path], str], tmp_path: Path
+    default_store: None, typed: Callable[[str, Path], str], tmp_path: Path
 ) -> None:
     def lines(heading: str, language: str) -> str:
         return "".join(guide_blocks("data.md", heading, language))
@@ -97,15 +112,16 @@ def test_data_go_in_and_out_as_their_page_says(
     assert lines("Load a file", "text") in typed(lines("Load a file", "sh"), tmp_path)
     assert "exported 3 items" in typed(lines("Export a table", "sh"), tmp_path)
     assert (tmp_path / "alice.jsonl").read_text() == lines("Export a table", "text")
-    run_examples(examples(page=ROOT / "docs" / "guide" / "data.md").replace("timetier.connect()", "store"), store=store)
+    run_examples(examples(page=ROOT / "docs" / "guide" / "data.md"))
 
 
 def test_the_requests_of_the_http_page_do_what_it_says(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
     headings = ("Write and read", "Handle errors and retry", "Handle errors and retry", "Give each user a token")
     lines = "".join(block for heading in headings for block in guide_blocks("http.md", heading, "sh"))
-    output = typed(lines.replace("curl ", r"curl --fail-with-body -w '\n' "), tmp_path)
+    output = typed(lines, tmp_path)
     _, page, _, value, feed, once, again, issued, revoked = output.splitlines()
     assert [item["value_json"] for item in json.loads(page)["items"]] == [{"text": "hi"}]
+    assert_sample('{"items":[', page)
     assert (value, once) == ("hello", again)
     assert [item["owner"] for item in json.loads(feed)["items"]] == ["alice", "bob"]
     assert (set(json.loads(issued)), json.loads(revoked)) == ({"token", "expires"}, {"subject": "ann"})
@@ -210,9 +226,8 @@ def test_a_consumer_keeps_the_conversations_of_a_user_newest_first(
     ]
 
 
-def test_the_examples_of_consumers_give_what_their_page_says(store: timetier.Store) -> None:
-    code = examples(page=ROOT / "docs" / "guide" / "consumers.md")
-    run_examples(code.replace("timetier.connect()", "store"), store=store)
+def test_the_examples_of_consumers_give_what_their_page_says(default_store: None) -> None:
+    run_examples(examples(page=ROOT / "docs" / "guide" / "consumers.md"))
 
 
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
@@ -308,16 +323,21 @@ def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "app"\nversion = "1"\n')
     (tmp_path / "data").symlink_to(ray_folder)
     (tmp_path / "src").mkdir()
-    code = examples(page=ROOT / "README.md").replace("local()", f"connect(namespace={NAMESPACE!r})")
-    (tmp_path / "src" / "readme.py").write_text(code.replace('"chats"', '"uv-chats"'))
+    (tmp_path / "src" / "app.py").write_text(
+        "import timetier\n"
+        f"with timetier.connect(namespace={NAMESPACE!r}) as store:\n"
+        "    chats = store.table('uv-chats', values='text')\n"
+        "    with chats.watch('team') as changes:\n"
+        "        chats.append('team', 'hi')\n"
+        "        print(next(changes).value, chats.timeline('team').items[0].value)\n"
+    )
     # The project's own environment stays empty: uv finds the programs of this one.
     uv_run = f"TIMETIER_NAMESPACE={NAMESPACE} TIMETIER_DATA={tmp_path}/data UV_PROJECT_ENVIRONMENT={tmp_path}/.venv"
     uv_run += f" uv run --offline --no-cache --no-sync --python {sys.executable}"
     jobs = job_client(f"http://127.0.0.1:{local_ray.dashboard_port}")
     earlier = {job.job_id for job in jobs.list_jobs()}
 
-    printed = typed(f"{uv_run} {sys.executable} readme.py", tmp_path / "src")
-    assert printed.splitlines() == re.findall(r"print\(.*# (.*)", code)
+    assert typed(f"{uv_run} {sys.executable} app.py", tmp_path / "src") == "hi hi\n"
     assert "uv-chats" in typed(f"{uv_run} timetier tables", tmp_path)
 
     ours = [job for job in jobs.list_jobs() if job.job_id not in earlier and job.submission_id is None]

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from on_ray.worker_starts import without_forked_workers
-from timetier.cluster.config.model import LOCAL_CONFIG
 
 ROOT = Path(__file__).parent.parent
+SESSION = """
+ip link set lo up
+trap '[ ! -e ~/timetier-tutorial ] || timeout 600 timetier down --data-dir ~/timetier-tutorial/data' EXIT
+timeout --foreground 1200 "$@"
+"""
 
 
 @pytest.mark.own_ray
 def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """The reader has a home folder and a Ray of their own. Gateway and dashboard listen on any free ports."""
-    config = tmp_path / "free-ports.yaml"
-    config.write_text(re.sub(r" port: \d+", " port: 0", LOCAL_CONFIG.read_text()))
+    """The reader has a home folder, a Ray and a network namespace of their own, so the default ports are free."""
     (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")  # Ray then looks for no cloud
     of_other_clusters = ("RAY_ADDRESS", "RAY_AUTH_", "TIMETIER_")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(of_other_clusters)} | {
@@ -29,12 +30,9 @@ def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.Cap
     }
     environment = without_forked_workers(environment)
     folder = tmp_path / "timetier-tutorial"
-    reader = [sys.executable, "-m", "programs.tutorial_reader", str(ROOT / "docs/tutorial.md"), str(config)]
-    try:
-        done = subprocess.run(reader, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, timeout=1_200)
-    finally:
-        if folder.exists():
-            subprocess.run(["timetier", "down", "--data-dir", folder / "data"], env=environment, timeout=600)
+    reader = [sys.executable, "-m", "programs.tutorial_reader", str(ROOT / "docs/tutorial.md")]
+    isolated = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else []), "bash", "-ec", SESSION, "bash"]
+    done = subprocess.run([*isolated, *reader], cwd=ROOT, env=environment, stdin=subprocess.DEVNULL)
     assert done.returncode == 0
     assert "restored 1 timeline" in capfd.readouterr().out
     assert not folder.exists()

@@ -1,6 +1,6 @@
 // A feed from TypeScript. The types of all paths, parameters and results come from the gateway's OpenAPI document.
 //
-//     export TIMETIER_URL=http://127.0.0.1:8271
+//     export TIMETIER_URL=${TIMETIER_URL:-http://127.0.0.1:8271}
 //     export TIMETIER_TOKEN=$(timetier token create example --table messages --read --write)
 //     npm ci && npm start        # generates api.d.ts, checks this file against it, and runs it
 

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, note, show
+
+if TYPE_CHECKING:
+    from ...actors.control.upgrade import FinishResult, UpgradeResult
 
 
 @click.command()
@@ -41,12 +46,19 @@ def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: Cl
 
     if finish:
         done = finish_upgrade(cluster.namespace, timeout_s=timeout_s, tell=tell)
-        text = f"the upgrade to timetier {done['version']} is finished: cluster version {done['cluster_version']}"
-        show(done, text, as_json=cluster.as_json)
+        show(done, _finish_text(done), as_json=cluster.as_json)
         return
     found = upgrade_cluster(cluster.namespace, undo=undo, force=force, timeout_s=timeout_s, tell=tell)
+    show(found, _upgrade_text(found, undo=undo), as_json=cluster.as_json)
+
+
+def _upgrade_text(found: UpgradeResult, *, undo: bool) -> str:
     restarted = formatting.count(len(found["restarted"]), "actor")
     text = f"restarted {restarted}; the cluster runs timetier {found['version']} from {found['python']}"
     if found["restarted"] and not undo:
         text += "\nnext: `timetier upgrade --finish` once you trust it, or `timetier upgrade --undo`"
-    show(found, text, as_json=cluster.as_json)
+    return text
+
+
+def _finish_text(done: FinishResult) -> str:
+    return f"the upgrade to timetier {done['version']} is finished: cluster version {done['cluster_version']}"

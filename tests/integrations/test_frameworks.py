@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from agents.testing import ScriptedModel, assistant_message, function_call
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.checkpoint.conformance.capabilities import ALL_CAPABILITIES
 from support.graphs import Log, review
-from timetier.cluster.connection import local_stores
+from timetier.actors.runtime import store_choice
 from timetier.integrations.langgraph import TimeTierSaver
 from timetier.integrations.openai_agents import TimeTierSession
 
@@ -29,7 +30,7 @@ def ways(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ways]:
     """The arguments of `connect`, for either way."""
     with timetier.local() as store:
         monkeypatch.setenv("TIMETIER_DATA", str(store.folder))
-        monkeypatch.setattr(local_stores, "is_connected", lambda: False)  # other tests of this process use Ray
+        monkeypatch.setattr(store_choice, "is_connected", lambda: False)  # other tests of this process use Ray
         url, token = store.gateway()
         yield {"direct": {}, "http": {"address": url, "token": token}}
 
@@ -73,8 +74,9 @@ def test_the_examples_of_the_page_run(ways: Ways, monkeypatch: pytest.MonkeyPatc
     page = (Path(__file__).parents[2] / "docs/guide/integrations.md").read_text()
     agent = Agent(name="a", model=ScriptedModel([[assistant_message("hi")]]))
     builder = review(None).builder  # type: ignore[arg-type]
-    with timetier.connect(**ways["http"]) as store:
-        monkeypatch.setattr(timetier, "connect", lambda: store)
+    connect = timetier.connect
+    with connect(**ways["http"]) as store, ExitStack() as opened:  # the page leaves its connections open
+        monkeypatch.setattr(timetier, "connect", lambda: opened.enter_context(connect()))
         for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
             exec(code, {"builder": builder, "agent": agent, "question": Log(log=[])})
         assert store.table("threads").count("alice") > 2

@@ -15,6 +15,7 @@ from clusters.large_values import collect, timeline_of
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import QUICK
 from support import fast_forward
+from support.page_samples import assert_sample
 from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.contents import list_backups
@@ -76,6 +77,7 @@ def disaster(folder: Path, before: Steps, after: Steps, settings: BackupSettings
         assert (checked.errors, checked.warnings) == ([], reports[0].warnings)
         restored = await restore_backup(cluster.store.view, cluster.client, cluster, target, manifest, settings=QUICK)
         assert "storage group 0 was read from storage-0-2 alone" in restored.warnings[0]
+        assert_sample("alone, and may lack", f"timetier: {reports[0].warnings[0]}")
         await asyncio.sleep(1.0)
         await after(cluster)
 

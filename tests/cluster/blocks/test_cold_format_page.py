@@ -122,11 +122,15 @@ def test_the_reader_in_the_page_joins_large_values_and_names_those_without_parts
 
 
 @pytest.mark.medium
-def test_duckdb_reads_the_files_as_the_page_says(sunk: tuple[Path, Rows]) -> None:
+def test_duckdb_reads_the_files_as_the_page_says(
+    sunk: tuple[Path, Rows], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder, _ = sunk
+    (tmp_path / "DATA").symlink_to(folder)
+    monkeypatch.chdir(tmp_path)
     (example,) = re.findall(r"<!-- duckdb -->\n```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     names: dict[str, Any] = {}
-    exec(example.replace("DATA", str(folder)), names)
+    exec(example, names)
     counts: Counter[bytes] = Counter()
     for path in (folder / "cold-0-0" / "disk-0").glob("*.arrow"):
         with pa.ipc.open_file(str(path)) as reader:

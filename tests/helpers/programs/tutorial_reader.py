@@ -1,8 +1,8 @@
-"""Follows the tutorial as a reader does: `python -m programs.tutorial_reader PAGE CONFIG`.
+"""Follows the tutorial as a reader does: `python -m programs.tutorial_reader PAGE`.
 
 This process is the reader's Python session, and runs each `python` block as a doctest. Each `sh` block runs in a
-shell, whose exported variables carry over. A `text` block right after it is the expected output. The only change to
-the page is that `timetier up` gets the file CONFIG. What runs is printed, with its output.
+shell, whose exported variables carry over. A `text` block right after it is the expected output. What runs is
+printed, with its output.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _REPEATED = ("timetier status", "timetier explain")  # the page tells the reader
 _PRINT_ENVIRONMENT = "import json, os; print(chr(0), json.dumps(dict(os.environ)))"
 
 
-def follow(page: Path, config: str) -> None:
+def follow(page: Path) -> None:
     names: dict[str, object] = {}
     for is_left_out, language, code, expected in _BLOCK.findall(page.read_text()):
         if is_left_out:
@@ -33,7 +33,7 @@ def follow(page: Path, config: str) -> None:
             _run_python(code, names)
         else:
             assert language == "sh", "this output follows no command"
-            _run_shell(code.replace("timetier up", f"timetier up --config {shlex.quote(config)}"), expected or "...")
+            _run_shell(code, expected or "...")
 
 
 def _run_python(code: str, names: dict[str, object]) -> None:
@@ -61,4 +61,4 @@ def _run_shell(code: str, expected: str) -> None:
 
 
 if __name__ == "__main__":
-    follow(Path(sys.argv[1]), sys.argv[2])
+    follow(Path(sys.argv[1]))

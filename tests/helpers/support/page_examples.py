@@ -6,7 +6,7 @@ import doctest
 import re
 from pathlib import Path
 
-from timetier.cluster.client.sync_store import Table
+from timetier.cluster.client.sync_store import Store, Table
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "whole-tables.md"
 MINUTE_US = 60_000_000
@@ -40,14 +40,25 @@ def _section(page: Path, heading: str) -> str:
     return page.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
+class _Checker(doctest.OutputChecker):
+    """A page may name an error without its module, as a notebook does."""
+
+    def check_output(self, want: str, got: str, optionflags: int) -> bool:
+        want, got = (re.sub(r"^timetier[\w.]*\.(?=\w+: )", "", text) for text in (want, got))
+        return super().check_output(want, got, optionflags)
+
+
 def run_examples(code: str, **names: object) -> None:
     """Run the examples; fail with the first line whose output differs from the page.
 
-    Of errors only the class is compared.
+    A store that they open is closed.
     """
     test = doctest.DocTestParser().get_doctest(code, dict(names), PAGE.name, str(PAGE), 0)
     assert test.examples
     words: list[str] = []
-    runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.IGNORE_EXCEPTION_DETAIL)
-    runner.run(test, out=words.append)
+    runner = doctest.DocTestRunner(verbose=False, checker=_Checker(), optionflags=doctest.ELLIPSIS)
+    runner.run(test, out=words.append, clear_globs=False)
+    for name, value in test.globs.items():
+        if isinstance(value, Store) and name not in names:
+            value.close()
     assert runner.summarize(verbose=False).failed == 0, "".join(words)

@@ -21,6 +21,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from support.page_samples import assert_sample
 from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
@@ -518,11 +519,12 @@ def test_a_table_that_is_not_configured_can_not_be_verified(shell: Shell) -> Non
 
 
 def test_a_cache_node_is_added_and_removed_by_one_command_each(shell: Shell) -> None:
-    found = shell.json("scale", "--cache-nodes", "2")
-    assert (found["state"], found["cache_nodes"], found["added"]) == ("serving", 2, ["cache-0-1"])
-    done = shell.run("scale", "--cache-nodes", "1")
+    done = shell.run("scale", "--cache-nodes", "2")
     assert done.returncode == 0
-    assert b"removed: cache-0-1" in done.stdout
+    assert_sample("added: cache", done.stdout.decode())
+    assert b"added: cache-0-1" in done.stdout
+    found = shell.json("scale", "--cache-nodes", "1")
+    assert (found["state"], found["cache_nodes"], found["removed"]) == ("serving", 1, ["cache-0-1"])
     assert_one_error_line(shell.run("scale", "--cache-nodes", "0"), 2, "--cache-nodes", "1<=x<=64")
 
 

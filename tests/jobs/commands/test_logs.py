@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import ray
+from support.page_samples import assert_sample
 from support.waiting import until
 from timetier import connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -122,6 +123,7 @@ def test_the_logs_tell_the_life_of_a_cluster(
         ray.kill(find_actor("storage-0-0", namespace), no_restart=True)
         wait_until_gone(namespace, ["storage-0-0"], time.monotonic() + 300)
         logged("storage-0-1", "lost its peer storage-0-0")
+        assert_sample("lost its peer", timetier("logs", "storage-0-1", "--since", "1d", *cluster)[1])
         shutil.rmtree(config.data_dir / "storage-0-0")
         logged("storage-0-0", "is voting")
         start_cluster(config)

@@ -32,6 +32,7 @@ def run(
 ) -> Run:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)
+    monkeypatch.setattr("timetier.jobs.commands.common.is_connected", lambda: False)
     monkeypatch.chdir(tmp_path)
 
     def command(line: str, status: int = 0) -> str:

@@ -10,9 +10,12 @@ import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support.statuses import actor_status, alarm_about, assert_has_type, status_with
 from support.waiting import wait_for
+from timetier.actors.monitoring.alarms import alarms_of
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.cluster.storage.rejoin import RejoinProgress
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text
 
 
@@ -91,3 +94,14 @@ def test_status_shows_the_time_left_of_a_copy_of_files_and_of_its_comparison() -
     lines = [" ".join(line.split()) for line in status_text(status_with(nodes=nodes)).splitlines()]
     assert "storage-0-2 files replica 0 0 3,000 50 % 3 minutes" in lines
     assert "storage-1-2 replica 0 replica 1 5 of 64 2 2 hours" in lines
+
+
+@pytest.mark.parametrize(("alarm", "statuses"), [("", [0, 0]), ("the last backup has failed", [0, 1])])
+def test_a_strict_status_fails_after_a_failed_backup(
+    alarm: str, statuses: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = status_with(alarms=alarms_of(actor_status("router", backup={"alarm": alarm}), []))
+    monkeypatch.setattr("timetier.jobs.commands.status.enter", lambda *_: None)
+    monkeypatch.setattr("timetier.actors.monitoring.status.cluster_status", lambda *_, **__: found)
+    command = ["status", "--address", "127.0.0.1:1", "--data-dir", str(tmp_path)]
+    assert [run_command(commands, command + more) for more in ([], ["--strict"])] == statuses
