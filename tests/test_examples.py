@@ -98,6 +98,10 @@ def test_the_examples_of_the_page_give_what_it_says() -> None:
         run_examples(code, **names)
 
 
+def test_a_temporary_cluster_issues_links_at_its_gateway(ray_store: timetier.Store) -> None:
+    assert "/v1/links/" in ray_store.issue_link("posts", "bob", 0).url
+
+
 def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store) -> None:
     run_examples(examples(page=ROOT / "docs" / "reference" / "calls.md"), store=store)
 
