@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import sys as _sys
 from typing import TYPE_CHECKING, Any, cast
 
 from .cluster.errors import (
@@ -34,6 +35,8 @@ from .cluster.version import __version__
 
 _IS_CLIENT_ONLY = __name__ == "timetier_client"  # the same files without `actors/`: see `clients/python/`
 if not _IS_CLIENT_ONLY:
+    if _sys.platform == "win32":
+        raise ImportError("TimeTier does not run on Windows: use it in WSL, or in a Linux container")
     from .actors.runtime import forks as _forks  # noqa: F401  (registers fork hooks)
 
 __all__ = [
@@ -187,7 +190,7 @@ def connect(
         from .cluster.http.client.store import connect as open_remote
 
         return Store.open(lambda: open_remote(str(address), token, ca_file))
-    from .actors.client.connection import connect_async as open_async
+    from .actors.client.connection import connect_application as open_async
 
     return Store.open(lambda: open_async(address, namespace=namespace))
 
@@ -212,7 +215,7 @@ async def connect_async(
 
         return cast("AsyncStore", await open_remote(str(address), token, ca_file))  # it is registered as one
     await asyncio.to_thread(_import_connection)
-    from .actors.client.connection import connect_async as open_async
+    from .actors.client.connection import connect_application as open_async
 
     return await open_async(address, namespace=namespace)
 
@@ -225,10 +228,11 @@ def local(
     `folder`: where the data are kept; None for a temporary folder, which is removed with the store. `config`: keys of
     the configuration, as a dict or as the path of a YAML file; None for those that the folder had last.
 
-    Raises `Unavailable` if another store has the folder open, and `ConfigError` if the folder or `config` can't be
-    used. Such a store can't be pickled, and has no Ray datasets.
+    Any number of handles and processes may have one folder open: they share its store, which ends with the last.
+    Raises `ConfigError` if the folder or `config` can't be used, or the store is open with another `config`. Such a
+    store can't be pickled, and has no Ray datasets.
     """
-    _require_server("local()")
+    _prepare_local("local()")
     from .local_store.store import AsyncLocalStore, LocalStore
 
     return LocalStore.open(lambda: AsyncLocalStore.open(folder, config))
@@ -244,8 +248,8 @@ async def local_async(
     import asyncio
     import importlib
 
-    _require_server("local_async()")
-    for module in (".local_store.server", ".local_store.store"):
+    _prepare_local("local_async()")
+    for module in (".local_store.sharing", ".local_store.store"):
         await asyncio.to_thread(importlib.import_module, module, __name__)
     from .local_store.store import AsyncLocalStore
 
@@ -289,6 +293,17 @@ def _by_fixed_name(name: str) -> Any:
 def _require_server(call: str) -> None:
     if _IS_CLIENT_ONLY:
         raise InvalidRequest(f"{call} needs the whole store: install timetier, and import that")
+
+
+def _prepare_local(call: str) -> None:
+    from .cluster.support.monkey_patches import has_green_threads, keep_real_time
+
+    _require_server(call)
+    if has_green_threads():
+        raise InvalidRequest(
+            f"{call} needs threads, which gevent has replaced: run `timetier dev FOLDER`, and call timetier.connect()"
+        )
+    keep_real_time()
 
 
 def _is_gateway(address: object, namespace: str, token: object, ca_file: str | None) -> bool:

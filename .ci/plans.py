@@ -18,7 +18,8 @@ def _pytest(markers: str, options: str = "-n 0") -> str:
 _PROGRAMS = Step("programs", "install_s3_servers; install_from_debian")
 _ENVIRONMENT = Step("environment", "install_the_tests")
 _MANUAL = Step("manual", 'install_into tests -r pyproject.toml --extra docs; mkdocs build --strict -d "$work/site"')
-INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MANUAL]
+_APPS = Step("apps", "add_the_apps")
+INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MANUAL, _APPS]
 
 GATE: Plan = [
     [  # real processes on Ray, one cluster at a time
@@ -32,6 +33,7 @@ GATE: Plan = [
         Step("lint", "ruff check .; ruff format --check .; lint-imports --no-cache"),
         Step("quick", "pytest -qx --file-durations=10"),  # the README's command, which must pass without the extra docs
         _MANUAL,
+        _APPS,
         Step("lowest", "test_the_lowest_versions"),
         Step("long", _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"), _INSTALLED),
         Step(

@@ -71,6 +71,12 @@ install_into() {  # ENVIRONMENT ARGUMENT ...
   uv pip install --quiet --python "$work/$1/bin/python" "${@:2}"
 }
 
+# Other lanes use the environment meanwhile, so none of its packages may be replaced.
+add_the_apps() {
+  uv pip freeze --quiet --exclude-editable --python "$work/tests/bin/python" >"$work/installed.txt"
+  install_into tests --constraint "$work/installed.txt" -r pyproject.toml --extra apps
+}
+
 # In a copy of the checkout, since a build writes into its folder.
 enter_new_environment() {  # NAME PYTHON
   rm -rf "${work:?}/$1" "$work/$1-source"

@@ -21,12 +21,9 @@ TOKEN_FILE = "gateway-token"
 _DRAIN_S = 2.0
 
 
-async def start_gateway(
-    store: ClusterStore, folder: OwnFolder, port: int | None, stack: AsyncExitStack
-) -> GatewayAccess:
-    """Serve a store on a port; None for the configured one. `stack` stops the gateway. Raises ConfigError."""
+async def start_gateway(store: ClusterStore, folder: OwnFolder, port: int, stack: AsyncExitStack) -> GatewayAccess:
+    """Serve a store on a port. `stack` stops the gateway. Raises ConfigError."""
     settings, token = store.config.gateway, await _token(store, folder)
-    port = settings.port if port is None else port
     gateway = Gateway(store, settings)
     stack.push_async_callback(gateway.drain, _DRAIN_S)
     try:

@@ -13,7 +13,7 @@ from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.cold.service import ColdService
 from ..cluster.errors import Unavailable
 from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
-from ..cluster.messages import Message, Status, StatusRequest
+from ..cluster.messages import AskClock, Message, Status, StatusRequest
 from ..cluster.node_names import tier_of
 from ..cluster.placement.address import Address
 from ..cluster.placement.topology import Topology
@@ -82,6 +82,10 @@ class Nodes:
         if status["state"] not in SERVING_STATES:
             raise Unavailable(f"the data in {identity.folder} can't be served: {status['reason']}")
         await storage.save_time()
+
+    async def confirm_clock(self) -> None:
+        """Make the storage node accept its clock."""
+        await self._services[STORAGE].handle(AskClock(confirm=True))
 
     def update(self, topology: Topology) -> None:
         """Give the nodes a changed topology."""

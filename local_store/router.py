@@ -61,7 +61,7 @@ class LocalRouter(BaseRouter):
     def follow_schedule(self) -> None:
         """Start runs of the sink by the configured schedule from now on."""
         self._has_schedule = True
-        self._sinks.begin()
+        self._sinks.follow_schedule()
 
     async def stop(self) -> None:
         """End the active runs of the sink: the next one does the remaining work."""

@@ -1,183 +1,196 @@
-"""Opens the folder of a local store, and runs its Router, nodes and gateway on an event loop in their own thread."""
+"""Runs the Router, nodes and gateway of a local store, in the process that has locked its folder."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
+import logging
 import shutil
-import tempfile
 import threading
-import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
-from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.types import GatewayAccess
+from ..cluster.config.model import Config
 from ..cluster.connection import local_stores
 from ..cluster.connection.local_connection import LocalClient
+from ..cluster.connection.local_session import Session, path_hash
 from ..cluster.connection.socket_calls import SocketServer
-from ..cluster.errors import ConfigError, InvalidRequest, Unavailable
-from ..cluster.identity.folder_identity import Refused
+from ..cluster.errors import ConfigError, InvalidRequest, TimeTierError
+from ..cluster.identity.folder_identity import FolderLocked, Refused
 from ..cluster.identity.sockets import socket_path
 from ..cluster.router.state.router_state import RouterState
-from ..cluster.support.own_folder import FolderLock, OwnFolder
+from ..cluster.status.sink_runs import StartedRun
+from ..cluster.support.own_folder import OwnFolder
+from ..cluster.support.unshared_files import served_addresses
 from ..cluster.version import CLUSTER_VERSION
 from .clock import Clock
-from .config import ConfigLike, local_config
+from .config import local_config
 from .nodes import Nodes
 from .router import LocalRouter
 
 T = TypeVar("T")
 
-FolderLike = str | os.PathLike[str]
+logger = logging.getLogger(__name__)
 
 
 class LocalServer:
-    """All of a local store but its clients. `folder`, `config`: see `timetier.local`. Any thread may call it.
+    """All of a local store but its clients, on the running event loop.
 
-    `socket`: of its Router, for `LocalClient.connect`.
+    `socket`: of its Router, for `LocalClient.connect`. `is_over`: set when it is to be stopped for another process.
     """
 
-    folder: Path
-    socket: Path
-
-    def __init__(self, folder: FolderLike | None, config: ConfigLike | None) -> None:
-        if not isinstance(folder, str | os.PathLike | None) or folder == "":
-            raise InvalidRequest(f"folder={folder!r}: pass a path, or None for a temporary folder")
-        self.is_temporary = folder is None
-        self.clock = Clock()
-        self._given_folder, self._given_config = folder, config
-        self._thread = LoopThread("timetier-local-store")
+    def __init__(self, folder: OwnFolder) -> None:
+        self.socket = ""
+        self.is_over = asyncio.Event()
+        self._own = folder
+        self._clock = Clock()
         self._stack = contextlib.AsyncExitStack()
-        self._changing = asyncio.Lock()  # held while parts start or stop
+        # Held while parts start or stop. A call that waits for it during a stop is cut off, and goes to the next host.
+        self._changing = asyncio.Lock()
         self._gateway: GatewayAccess | None = None
+        self._gateway_port = -1
         self._router: LocalRouter
-        self._own: OwnFolder
-        # Unlike with `atexit`, its client ends first. This object stays referenced, so it is called only at exit.
-        self._at_exit = weakref.finalize(self, self._stop_at_exit)
+        self._session: Session
 
-    async def start(self) -> None:
-        """Return when the store serves. Raises ConfigError, InvalidRequest, Unavailable; call `stop` even then."""
-        try:
-            await self._on_own_loop(self._start())
-        except Refused as error:
-            raise ConfigError(error.message) from None
-        except OSError as error:
-            place = error.filename or self._given_folder or "a temporary folder"
-            raise ConfigError(f"a local store can't use {place}: {error.strerror or error}") from None
+    async def start(self, config: Config | None, *, upgrades: bool) -> bool:
+        """Return True when the store serves, and False if a dying host still has a node's folder. Always call `stop`.
+
+        `config`: None for the folder's. `upgrades`: raise the cluster version. Errors: see `explained_errors`.
+        """
+        async with self._changing:
+            try:
+                await self._start(config, upgrades)
+            except FolderLocked:
+                return False
+        return True
 
     async def stop(self) -> None:
-        """Stop all parts, and remove a temporary folder."""
-        if self._at_exit.detach():
-            try:
-                await self._on_own_loop(self._stop())
-            finally:
-                self._thread.stop()
-
-    def _stop_at_exit(self) -> None:
-        with contextlib.suppress(InvalidRequest), contextlib.closing(self._stop()) as stop:  # in a forked process
-            self._thread.run(stop)
-
-    @property
-    def running_gateway(self) -> GatewayAccess | None:
-        """The gateway, if it has been started."""
-        return self._gateway
-
-    async def gateway(self, port: int | None) -> GatewayAccess:
-        """Start the gateway unless it runs. `port`: None for the configured one. Raises ConfigError."""
-        return await self._on_own_loop(self._start_gateway(port))
-
-    async def follow_schedule(self) -> None:
-        """Run the sink by its schedule from now on."""
-
-        async def follow() -> None:
-            self._router.follow_schedule()
-
-        await self._on_own_loop(follow())
-
-    async def move_clock(self, seconds: float) -> None:
-        """Move the clock forward between two steps of the nodes, which would else see one of their clocks jump."""
-
-        async def move() -> None:
-            self.clock.ahead_s += seconds
-
-        await self._on_own_loop(move())
-
-    async def _on_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        # A cancelled caller must not leave a part half started or half stopped.
-        return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
-
-    # ------------------------------------------------------------ on its own loop
-
-    async def _start(self) -> None:
-        async with self._changing:
-            _outlast_thread_pools(asyncio.get_running_loop())
-            stack = self._stack
-            self.folder = folder = self._choose_folder()
-            state = self._open_state(folder)
-            with self._own.entered() as anchor:
-                # Clients find the store again after a restart, but never another one that has taken its path.
-                facts = anchor.stat()
-                self.socket = socket_path(b"%b %d %d" % (bytes(folder), facts.st_dev, facts.st_ino), "router")
-            stack.callback(shutil.rmtree, self.socket.parent, ignore_errors=True)
-            nodes = Nodes(state, self.socket.parent, self.clock)
-            await nodes.start(stack)
-            self._router = LocalRouter(state, self.clock, nodes.update, self._connect)
-            calls = SocketServer(self.socket, self._router.methods())
-            stack.push_async_callback(calls.stop)
-            await calls.start()
-            stack.push_async_callback(self._router.stop)
-            stack.enter_context(local_stores.noted_in(folder, folder, self.socket))
-
-    def _choose_folder(self) -> Path:
-        given = tempfile.mkdtemp(prefix="timetier-") if self._given_folder is None else self._given_folder
-        self._own = OwnFolder(Path(given).expanduser().resolve())
-        self._stack.callback(self._own.close)
-        if self.is_temporary:
-            self._stack.callback(_remove, self._own.open())
-        return self._own.path
-
-    def _open_state(self, folder: Path) -> RouterState:
-        is_new, given = not local_stores.has_data(folder), self._given_config
-        if not is_new and not local_stores.is_local_folder(folder):
-            raise ConfigError(f"{folder} has a cluster's data: start it with `timetier up`, or use another folder")
-        config = None if given is None and not is_new else local_config({} if given is None else given, folder)
-        self._stack.callback(_lock(self._own.open(create=True)).release)
-        # A new session brings a new secret: the folder may be a copy.
-        state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
-        self._stack.callback(state.store.folder.close)
-        state.settings.raise_cluster_version(CLUSTER_VERSION)  # no process of an earlier release is left
-        return state
-
-    async def _stop(self) -> None:
+        """Stop all parts."""
         async with self._changing:
             await self._stack.aclose()
 
+    async def _start(self, config: Config | None, upgrades: bool) -> None:
+        stack, folder = self._stack, self._own.path
+        with self._own.entered() as anchor:
+            self._session = stack.enter_context(contextlib.closing(Session(anchor)))
+            facts = anchor.stat()
+        if config is None and not local_stores.has_data(folder):
+            config = local_config({}, folder)
+        # Each start brings a new secret: the folder may be a copy.
+        state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
+        stack.callback(state.store.folder.close)
+        if upgrades:
+            state.settings.raise_cluster_version(CLUSTER_VERSION)  # no node of an earlier release is left
+        # Clients find the store again after a restart, but never another one that has taken its path.
+        socket = socket_path(b"%b %d %d" % (bytes(folder), facts.st_dev, facts.st_ino), "router")
+        self.socket = str(socket)
+        stack.callback(shutil.rmtree, socket.parent, ignore_errors=True)
+        served_addresses.add(self._serves)
+        stack.callback(served_addresses.discard, self._serves)
+        inherited = self._session.read()
+        self._clock.ahead_s += inherited.ahead_s
+        nodes = Nodes(state, socket.parent, self._clock)
+        await nodes.start(stack)
+        if inherited.ahead_s:  # days that the last host has skipped, and not stored, would look like a long stop
+            await nodes.confirm_clock()
+        self._router = LocalRouter(state, self._clock, nodes.update, self._connect)
+        own: list[Callable[..., Any]] = [self.hello, self.start_sink, self.follow_schedule, self.advance_clock]
+        own += [self.gateway, self.running_gateway, self.hand_over]
+        calls = SocketServer(socket, self._router.methods() | {method.__name__: method for method in own})
+        stack.push_async_callback(calls.stop)
+        await calls.start()
+        stack.push_async_callback(self._router.stop)
+        stack.enter_context(local_stores.noted_in(folder, folder, socket))
+        if inherited.has_schedule:
+            self._router.follow_schedule()
+        if inherited.gateway_port:
+            try:
+                await self._start_gateway(inherited.gateway_port)
+            except TimeTierError as error:
+                logger.warning("the local store in %s continues without its gateway: %s", folder, error)
+
+    def _serves(self, address: object) -> bool:
+        if isinstance(address, tuple):
+            return bool(address[1] == self._gateway_port)
+        return isinstance(address, str) and Path(address).parent == Path(self.socket).parent
+
     async def _connect(self) -> LocalClient:
-        client = await LocalClient.connect(str(self.socket))
-        client.use_clock(self.clock.wall_s)
+        client = await LocalClient.connect(self.socket)
+        client.use_clock(self._clock.wall_s)
         return client
 
-    async def _start_gateway(self, port: int | None) -> GatewayAccess:
+    async def _start_gateway(self, port: int) -> GatewayAccess:
         from .gateway import start_gateway  # most local stores have none, and should start sooner
 
+        async with contextlib.AsyncExitStack() as stack:
+            store = await stack.enter_async_context(await self._connect())
+            self._gateway = await start_gateway(store, self._own, port, stack)
+            self._gateway_port = urlsplit(self._gateway.url).port or port
+            self._stack.push_async_exit(stack.pop_all())
+        return self._gateway
+
+    # ------------------------------------------------------------ calls of clients, which repeat them at the next host
+
+    async def hello(self) -> dict[str, Any]:
+        is_temporary = self._session.read().temporary == path_hash(self._own.path)
+        return {**await self._router.hello(), "is_temporary": is_temporary}
+
+    async def start_sink(self, options: dict[str, Any]) -> StartedRun:
         async with self._changing:
-            if self._gateway is None:
-                async with contextlib.AsyncExitStack() as stack:
-                    store = await stack.enter_async_context(await self._connect())
-                    self._gateway = await start_gateway(store, self._own, port, stack)
-                    self._stack.push_async_exit(stack.pop_all())
+            return await self._router.start_sink(options)
+
+    async def follow_schedule(self) -> None:
+        """Run the sink by its schedule from now on."""
+        async with self._changing:
+            self._session.change(has_schedule=True)
+            self._router.follow_schedule()
+
+    async def advance_clock(self, seconds: float, call_id: int) -> None:
+        """Move the clock forward between two steps of the nodes, which would else see one of their clocks jump."""
+        if (state := self._session.read()).last_advance != call_id:
+            self._session.change(ahead_s=state.ahead_s + seconds, last_advance=call_id)
+            self._clock.ahead_s += seconds
+
+    async def gateway(self, port: int) -> GatewayAccess:
+        """Start the gateway unless it runs. Raises ConfigError."""
+        async with self._changing:
+            access = self._gateway or await self._start_gateway(port)
+            self._session.change(gateway_port=self._gateway_port)
+            return access
+
+    async def running_gateway(self) -> GatewayAccess | None:
+        async with self._changing:
             return self._gateway
 
+    async def hand_over(self) -> None:
+        """Make way for the process that is alone in the session. It only thinks so if that file was deleted."""
+        if self._session.try_join():
+            self._session.leave()
+            raise InvalidRequest("the local store is in use")
+        self.is_over.set()
 
-def _outlast_thread_pools(loop: asyncio.AbstractEventLoop) -> None:
-    """Let a loop do the work of threads itself once the main thread has ended, when Python's pools take no more.
+
+@contextlib.contextmanager
+def explained_errors(folder: object) -> Iterator[None]:
+    """Raise ConfigError in place of the errors of a folder that can't be used."""
+    try:
+        yield
+    except Refused as error:
+        raise ConfigError(error.message) from None
+    except OSError as error:
+        raise ConfigError(f"a local store can't use {error.filename or folder}: {error.strerror or error}") from None
+
+
+async def outlast_thread_pools() -> None:
+    """Let this loop do the work of threads itself once the main thread has ended, when Python's pools take no more.
 
     The program's other threads and its exit handlers may still use the store then, and it has yet to be stopped.
     """
+    loop = asyncio.get_running_loop()
     in_thread = loop.run_in_executor
 
     async def in_place(work: Callable[..., T], *arguments: Any) -> T:
@@ -192,26 +205,3 @@ def _outlast_thread_pools(loop: asyncio.AbstractEventLoop) -> None:
         return loop.create_task(in_place(work, *arguments))
 
     loop.run_in_executor = run_in_executor  # type: ignore[assignment, method-assign]
-
-
-def _lock(folder: OwnFolder) -> FolderLock:
-    """Keep other local stores out of a folder. Raises Unavailable if one is there, OSError."""
-    try:
-        with folder.entered() as anchor:
-            return FolderLock(anchor, local_stores.LOCK_FILE)
-    except BlockingIOError:
-        other = local_stores.find_local_store(folder.path)
-        where = "" if other is None else f" in process {other.pid}"
-        raise Unavailable(
-            f"the local store in {folder.path} is open already{where}: close it there, or reach it by "
-            "timetier.connect() with TIMETIER_DATA set to that folder"
-        ) from None
-
-
-def _remove(folder: OwnFolder) -> None:
-    """Remove a temporary folder, unless another one has taken its place."""
-    with contextlib.suppress(OSError), folder.entered() as anchor:
-        for path in anchor.iterdir():
-            shutil.rmtree(path, ignore_errors=True)
-            path.unlink(missing_ok=True)
-        folder.path.rmdir()

@@ -1,30 +1,34 @@
-"""`LocalStore` and `AsyncLocalStore`: a client that owns its store, with the calls that take an operator's place."""
+"""`LocalStore` and `AsyncLocalStore`: a client that keeps its store open, with the calls of an operator."""
 
 from __future__ import annotations
 
 import asyncio
 import warnings
+import weakref
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from ..cluster.client.catalog.table_listing import written_tables
 from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.store_interface import TableStore
-from ..cluster.client.sync_store import Store, documented_by
+from ..cluster.client.sync_store import Store, close_with_thread, documented_by
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.fields import parse_duration
 from ..cluster.connection.local_connection import LocalClient
+from ..cluster.connection.local_stores import START_S
 from ..cluster.connection.sink_following import follow_run
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.router.sink_options import SinkOptions
 from ..cluster.scripting.clocks import read_clocks
 from ..cluster.scripting.drive import drive
-from ..cluster.status.job_states import SUCCEEDED
+from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
+from ..cluster.status.sink_runs import SinkResult
+from ..cluster.support.monkey_patches import refuse_frozen_loop
 
 if TYPE_CHECKING:
     from .config import ConfigLike
-    from .server import FolderLike, LocalServer
+    from .sharing import FolderLike, Share
 
 _POLL_S = 0.01
 _RETRY_S = 0.1
@@ -34,41 +38,44 @@ _LONGEST_ADVANCE_S = 100 * 365 * 86_400  # timestamps in nanoseconds end in 2262
 class AsyncLocalStore(LocalClient):
     """A `LocalStore` for one event loop, with all calls of `AsyncStore`. Get one by `await timetier.local_async()`."""
 
-    _server: LocalServer
+    _share: Share
 
     @classmethod
-    async def open(cls, folder: FolderLike | None, config: ConfigLike | None) -> Self:
-        """See `timetier.local`."""
-        from .server import LocalServer  # only now, so that `from timetier import *` stays light
+    async def open(cls, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False) -> Self:
+        """See `timetier.local`, and `Share` for `is_guest`."""
+        from .sharing import Share  # only now, so that `from timetier import *` stays light
 
-        server = LocalServer(folder, config)
+        refuse_frozen_loop(asyncio.get_running_loop().time)
+        share = Share(folder, config, is_guest=is_guest)
         try:
-            await server.start()
-            store = await cls.connect(str(server.socket))
+            store = await cls.connect(await share.open(), str(share.folder))
         except BaseException:
-            await server.stop()
+            await share.close()
             raise
-        store._server = server
-        store.use_clock(server.clock.wall_s)
+        store._share = share
         return store
 
     @property
     def folder(self) -> Path:
         """The folder of its data. While the store is open, commands reach it with `--data-dir FOLDER`."""
-        return self._server.folder
+        return self._share.folder
 
     async def gateway(self, port: int = 0) -> GatewayAccess:
-        """Serve the store over HTTP until it is closed; return the `url`, and a `token` that has all rights.
+        """Serve the store over HTTP until it ends; return the `url`, and a `token` that has all rights.
 
-        `port`: 0 for any free one. Later calls return the same gateway. Raises ConfigError if the port is taken.
+        `port`: 0 for any free one. All handles get the same gateway. Raises ConfigError if the port is taken.
         """
         self._check_open()
         if type(port) is not int or not 0 <= port <= 65_535:
             raise InvalidRequest(f"port={port!r}: pass a number up to 65535, or 0 for any free one")
-        return await self._server.gateway(port)
-
-    async def _running_gateway(self) -> GatewayAccess | None:
-        return self._server.running_gateway
+        try:
+            return GatewayAccess(*await self.router_call("gateway", port, timeout_s=START_S))
+        except InvalidRequest as error:
+            if "has no gateway" not in error.message:
+                raise
+            raise Unavailable(
+                f"an earlier release runs the local store in {self.folder}: call gateway() in its process, or end that"
+            ) from None
 
     async def set_policy(self, table: str, **policy: Any) -> None:
         """Change the policy of a `table`, as `timetier tables set` does, but without asking.
@@ -98,7 +105,7 @@ class AsyncLocalStore(LocalClient):
         if not isinstance(before, int | str | None):
             raise InvalidRequest(f"before={before!r}: pass a timestamp or an ISO date")
         options = SinkOptions(before, bool(by_event_time), purge=bool(purge))
-        report = await follow_run(self._stub, await self.router_call("start_sink", options), poll_s=_POLL_S)
+        report = await self._run_sink(options)
         if report["state"] != SUCCEEDED:
             raise Unavailable(f"the run of the sink has not succeeded: {report['reason'] or report['state']}")
         if report.get("expiry_held_at"):
@@ -108,6 +115,24 @@ class AsyncLocalStore(LocalClient):
                 stacklevel=1,  # the caller of a blocking store is in another thread
             )
         return dict(report)
+
+    async def _run_sink(self, options: SinkOptions) -> SinkResult:
+        """Wait for the run of another handle, and begin again if the store changes hands during this one."""
+        refuse_frozen_loop(self.view.now)
+        while True:
+            self._check_open()
+            runs = await self.router_call("runs", timeout_s=START_S)
+            if active := [run["run"] for run in runs if run["state"] not in ENDED]:
+                await follow_run(self._stub, {"kind": "local", "id": active[-1]}, poll_s=_POLL_S)
+                continue
+            try:
+                started = await self.router_call("start_sink", options, timeout_s=START_S)
+            except Unavailable as error:
+                if "has been active" not in error.message:  # in the words of every release
+                    raise
+            else:
+                if (report := await follow_run(self._stub, started, poll_s=_POLL_S))["state"] != INTERRUPTED:
+                    return report
 
     async def confirm_clock(self) -> None:
         """Accept this machine's clock after a stop of over 26 hours, or a jump, as `timetier clocks --confirm` does.
@@ -132,34 +157,30 @@ class AsyncLocalStore(LocalClient):
         temporary folder allows it, since kept data would lie in the future afterwards.
         """
         self._check_open()
-        if not self._server.is_temporary:
+        if (session := self.greeting.temporary) is None:
             raise InvalidRequest("advance_clock() needs a temporary store, as from timetier.local() without a folder")
         try:
             seconds = by.total_seconds() if isinstance(by, timedelta) else parse_duration(by)
         except (ValueError, OverflowError):
             seconds = -1.0
-        if not 0 <= seconds <= _LONGEST_ADVANCE_S - self._server.clock.ahead_s:
+        if not 0 <= seconds <= _LONGEST_ADVANCE_S - session.read().ahead_s:
             raise InvalidRequest(f"by={by!r}: pass a duration such as '90d', forward, and 100 years in all at most")
-        await self._server.move_clock(seconds)
+        await self.router_call("advance_clock", seconds, self.random.getrandbits(64), timeout_s=START_S)
 
     async def _release(self) -> None:
-        await self._server.stop()
+        await self._share.close()
 
 
 class LocalStore(Store):
-    """A store that runs in this process, from `timetier.local()`. It has all calls of `Store`, and ends when closed."""
-
-    # Not left to the garbage collector, which may run in the very thread that it would have to wait for.
-    _not_closed: ClassVar[set[LocalStore]] = set()
+    """A handle of a local store, from `timetier.local()`. It has all calls of `Store`."""
 
     def __init__(self, store: TableStore, thread: LoopThread) -> None:
-        super().__init__(store, thread)
-        self._not_closed.add(self)
+        self._store, self._thread = store, thread
+        self._end = weakref.finalize(self, _abandon, weakref.ref(self), self._local, thread)
 
     def close(self) -> None:
-        """Stop the store, and remove a temporary folder. It is also called when the process exits."""
+        """Close this handle, as exit does. The last one stops the store, and removes a temporary one."""
         super().close()
-        self._not_closed.discard(self)
 
     @property
     def folder(self) -> Path:
@@ -191,3 +212,13 @@ class LocalStore(Store):
     @property
     def _local(self) -> AsyncLocalStore:
         return cast(AsyncLocalStore, self._store)
+
+
+def _abandon(handle: weakref.ref[LocalStore], store: AsyncLocalStore, thread: LoopThread) -> None:
+    """Free the thread and sockets of a handle that was not closed, as after each run of a notebook's cell."""
+    store.is_abandoned = True
+    store._share.abandon()
+    if handle() is None:  # the garbage collector may run in the very thread that it would have to wait for
+        thread.stop_after(store.close)
+    else:
+        close_with_thread(store, thread)

@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
@@ -20,6 +20,7 @@ from ...cluster.client.sync_store import Store
 from ...cluster.config.model import Config
 from ...cluster.config.tls import client_tls
 from ...cluster.connection.cluster_store import ClusterStore as ClusterStore
+from ...cluster.connection.following import FollowingClient
 from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
@@ -29,7 +30,7 @@ from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
 from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
-from ..runtime.store_choice import local_store_for
+from ..runtime.store_choice import await_local_store, local_store_for
 from .cluster_search import find_cluster
 from .ray_carrier import RayCarrier, load_node_classes
 
@@ -226,9 +227,17 @@ async def connect_async(
         raise InvalidRequest(f"carrier={carrier!r}: pass 'auto', 'direct' or 'ray'")
     if not isinstance(namespace, str) or not namespace:
         raise InvalidRequest(f"namespace={namespace!r}: pass the name of the cluster's Ray namespace")
-    if (local := local_store_for(address, namespace)) is not None:
-        return await LocalClient.connect(local.socket)
+    if (local := await await_local_store(address, namespace)) is not None:
+        return await LocalClient.connect(local.socket, local.folder)
     return await _open(None if address is None else RayLocation(address), namespace, carrier)
+
+
+async def connect_application(address: str | None, *, namespace: str) -> ClusterStore:
+    """Like `connect_async`, but the connection follows a temporary local store to the next one, as no job may."""
+    store = await connect_async(address, namespace=namespace)
+    if isinstance(store, LocalClient) and store.greeting.temporary is not None:
+        return cast(LocalClient, FollowingClient(store, lambda: local_store_for(address, namespace)))
+    return store
 
 
 async def _open(place: RayLocation | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> RayStore:

@@ -5,8 +5,19 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from ...cluster.connection.local_stores import NAMESPACE, RunningStore, find_local_store
+from ...cluster.connection.local_session import is_open
+from ...cluster.connection.local_stores import (
+    NAMESPACE,
+    START_S,
+    RunningStore,
+    find_local_store,
+    has_data,
+    is_local_folder,
+)
+from ...cluster.errors import Unavailable
 from .ray_session import default_data_dir, is_connected
+
+_POLL_S = 0.02
 
 
 def local_store_for(address: str | None, namespace: str, folder: Path | None = None) -> RunningStore | None:
@@ -14,6 +25,25 @@ def local_store_for(address: str | None, namespace: str, folder: Path | None = N
 
     `folder`: None for the default data folder.
     """
-    if address is not None or namespace != NAMESPACE or os.environ.get("RAY_ADDRESS") or is_connected():
+    return find_local_store(folder or default_data_dir()) if _may_be_local(address, namespace) else None
+
+
+async def await_local_store(address: str | None, namespace: str) -> RunningStore | None:
+    """Like `local_store_for`, but wait while a process takes the store over. Raises Unavailable if it is closed."""
+    import asyncio  # commands that need no store should start sooner
+
+    if not _may_be_local(address, namespace):
         return None
-    return find_local_store(folder or default_data_dir())
+    folder, now = default_data_dir(), asyncio.get_running_loop().time
+    deadline = now() + START_S
+    while (found := find_local_store(folder)) is None and is_open(folder):
+        if now() > deadline:
+            raise Unavailable(f"the local store in {folder} is open, but has not started: see the log of its program")
+        await asyncio.sleep(_POLL_S)
+    if found is None and is_local_folder(folder) and has_data(folder):
+        raise Unavailable(f"the local store in {folder} is closed: open it by timetier.local({str(folder)!r})")
+    return found
+
+
+def _may_be_local(address: str | None, namespace: str) -> bool:
+    return address is None and namespace == NAMESPACE and not os.environ.get("RAY_ADDRESS") and not is_connected()

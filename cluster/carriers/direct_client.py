@@ -10,7 +10,7 @@ import socket
 import ssl
 import struct
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -59,7 +59,8 @@ class DirectCarrier:
     `secret`: the cluster's. `host_id`: identity of this machine (see `host_id()`); a node's Unix socket is tried if
     its address has the same one, then TCP. `max_queue_bytes`: limit of the send queue for one node, plus one frame.
     `tls`: for TCP, which is not encrypted without it. `compress`: offer nodes on other machines to compress large
-    frames. `is_reserved`: take reserved places, whichever process this is.
+    frames. `is_reserved`: take reserved places, whichever process this is. `before_connect` may be set to bring
+    secret and addresses up to date before each attempt, which fails if that raises OSError.
 
     Counters: connections, failed_connections, silent_peers, malformed_frames, oversized_frames, dropped_frames, calls,
     timeouts, late_replies, uncompressed_bytes, compressed_bytes.
@@ -85,6 +86,7 @@ class DirectCarrier:
         self.tls = tls
         self.compress = compress
         self.is_reserved = is_reserved or uses_reserved_places()
+        self.before_connect: Callable[[], Awaitable[None]] | None = None
         self.counters = Counters()
         self.log = BoundedLog(logger)
         self._peers: dict[str, Peer] = {}
@@ -252,6 +254,8 @@ class Peer:
     async def _open(self) -> None:
         counters = self._carrier.counters
         try:
+            if self._carrier.before_connect is not None:
+                await self._carrier.before_connect()
             connection = await self._open_one()
             if connection.closing:  # it was lost before this task resumed
                 raise ConnectionError(connection.end_reason or "closed by the peer")

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import os
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from ..errors import InvalidRequest, OutcomeUnknown
 from ..support.event_loop import new_event_loop
+from ..support.monkey_patches import has_green_threads, keep_real_time
 
 T = TypeVar("T")
 
@@ -21,6 +23,9 @@ class LoopThread:
     """An event loop in a daemon thread, with methods to run coroutines on it from other threads."""
 
     def __init__(self, name: str = "timetier-client") -> None:
+        if has_green_threads() and asyncio._get_running_loop() is not None:
+            raise InvalidRequest("under gevent a process can have only one connection: share the one that is open")
+        keep_real_time()
         self._loop = new_event_loop()
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -55,6 +60,17 @@ class LoopThread:
         if not self.is_current():  # the garbage collector may call this from any thread
             self._thread.join(_JOIN_S)
 
+    def stop_after(self, last: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Run `last`, then stop. It neither waits nor takes a lock, so it is safe wherever garbage is collected."""
+
+        def begin() -> None:
+            self._last = self._loop.create_task(last())
+            self._last.add_done_callback(lambda _: self.stop())
+
+        if os.getpid() == self._pid:
+            with contextlib.suppress(RuntimeError):  # it has stopped
+                self._loop.call_soon_threadsafe(begin)
+
     def is_current(self) -> bool:
         """Return whether the caller runs on this thread."""
         return threading.current_thread() is self._thread
@@ -65,6 +81,7 @@ class LoopThread:
             raise InvalidRequest(f"the store was opened by process {self._pid}: connect again after a fork")
         if self.is_current():
             raise InvalidRequest("a synchronous call from the store's own thread would deadlock: use connect_async()")
+        keep_real_time()
         with self._lock:
             if self._stopping:
                 raise InvalidRequest("the store is closed: connect again")

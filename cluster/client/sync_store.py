@@ -253,7 +253,7 @@ class Store:
             end()
         elif end.detach():
             assert isinstance(self._thread, LoopThread), "it has a finalizer"
-            _close(self._store, self._thread)
+            close_with_thread(self._store, self._thread)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a `coroutine` on the store's own event loop and wait for its result."""
@@ -698,10 +698,10 @@ def _unpickled_store(place: Callable[[], Store]) -> Store:
 def _abandon(store: TableStore, thread: LoopThread) -> None:
     """Close a store at process exit, or for the garbage collector."""
     store.is_abandoned = True
-    _close(store, thread)
+    close_with_thread(store, thread)
 
 
-def _close(store: TableStore, thread: LoopThread) -> None:
+def close_with_thread(store: TableStore, thread: LoopThread) -> None:
     """Close a store and its thread."""
     try:
         if not thread.is_current():

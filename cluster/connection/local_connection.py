@@ -2,40 +2,98 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from collections.abc import Callable
-from typing import Any, NoReturn, Self
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, Self
 
 from ..carriers.direct import DirectCarrier, host_id
+from ..client.types import GatewayAccess
 from ..config.model import Config
-from ..errors import InvalidRequest
+from ..errors import InvalidRequest, TimeTierError
+from ..placement.topology import Topology
 from ..placement.topology_codec import decode_topology
 from ..version import check_version
 from .cluster_store import ClusterStore
+from .local_session import MappedSession
 from .socket_calls import SocketStub
 
 _FIRST_CALL_S = 60.0  # the store's process may be busy with its program
 
 
+class Greeting(NamedTuple):
+    """All that a client needs to begin. `temporary`: the session of a temporary store, with its clock."""
+
+    stub: SocketStub
+    config: Config
+    topology: Topology
+    temporary: MappedSession | None
+
+
+async def greet(socket: str, folder: str) -> Greeting:
+    """Ask the Router that has this socket. Raises Unavailable, and ConfigError for its release."""
+    stub, temporary = SocketStub(socket, folder), None
+    hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
+    check_version(hello, is_client=True)
+    topology = decode_topology(await stub.call("topology", -1, 1.0, timeout_s=_FIRST_CALL_S))
+    config = Config.of_running_cluster(await stub.call("config", timeout_s=_FIRST_CALL_S))
+    if folder and hello.get("is_temporary"):
+        with contextlib.suppress(OSError, ValueError):  # it has just ended, as the first call will say
+            temporary = MappedSession(Path(folder))
+    return Greeting(stub, config, topology, temporary)
+
+
 class LocalClient(ClusterStore):
-    """A connection to a local store."""
+    """A connection to a local store, whichever process runs that."""
+
+    def __init__(self, greeting: Greeting) -> None:
+        stub, config, topology, temporary = self.greeting = greeting
+        carrier = DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id())
+        carrier.before_connect = self._catch_up
+        super().__init__(carrier, topology, stub, config)
+        if temporary is not None:
+            self.use_clock(lambda: time.time() + temporary.read().ahead_s)
 
     @classmethod
-    async def connect(cls, socket: str) -> Self:
-        """Connect to the store whose Router has this socket. Raises Unavailable, and ConfigError for its release."""
-        stub = SocketStub(socket)
-        check_version(await stub.call("hello", timeout_s=_FIRST_CALL_S), is_client=True)
-        config = Config.of_running_cluster(await stub.call("config", timeout_s=_FIRST_CALL_S))
-        topology = decode_topology(await stub.call("topology", -1, 1.0, timeout_s=_FIRST_CALL_S))
-        return cls(DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id()), topology, stub, config)
+    async def connect(cls, socket: str, folder: str = "") -> Self:
+        """`socket`, `folder`: see `SocketStub`. Raises the errors of `greet`."""
+        return cls(await greet(socket, folder))
+
+    @property
+    def may_have_ended(self) -> bool:
+        """Whether its store does not respond, or was temporary and has been closed."""
+        stub, _, _, temporary = self.greeting
+        return stub.is_lost or (temporary is not None and not temporary.read().temporary)
 
     def use_clock(self, wall_s: Callable[[], float]) -> None:
-        """Go by the clock of a store in this process, which a test may move."""
+        """Go by the store's clock, which a test may move."""
         self.view.wall_s = self.warned.wall_s = wall_s
+
+    async def _catch_up(self) -> None:
+        """Get the secret before a connection to a node is opened, since each start of the nodes replaces it."""
+        try:
+            topology = await self.router_topology()
+            if topology.cluster_id == self.cluster_id and topology.epoch > self.view.routing.topology.epoch:
+                self._reconfigure(Config.of_running_cluster(await self._stub.call("config")))
+                self._topology_poller.take(topology)
+                self.view.on_stale()  # ends the pause of its long polls
+        except TimeTierError as error:
+            raise ConnectionError(error.message) from None
+        if topology.secret != self.view.routing.topology.secret:
+            raise ConnectionError("the local store has ended, and its folder has other data now: connect again")
+
+    async def _running_gateway(self) -> GatewayAccess | None:
+        try:
+            found = await self.router_call("running_gateway", timeout_s=_FIRST_CALL_S)
+        except InvalidRequest:  # release 0.5 runs the store
+            return None
+        return None if found is None else GatewayAccess(*found)
 
     def __reduce__(self) -> NoReturn:
         raise InvalidRequest(
-            "a local store and its tables can't be pickled: start `timetier dev`, and call timetier.connect() in each "
-            "process; Ray tasks need a cluster"
+            "a local store and its tables can't be pickled: call timetier.local(folder) in each process; Ray tasks "
+            "need a cluster"
         )
 
     @property

@@ -24,6 +24,7 @@ from ..support.own_folder import OwnFolder, is_locked
 
 NAMESPACE = "timetier"
 LOCK_FILE = "local-store.lock"
+START_S = 60.0  # how long an opener waits for the store that another process starts
 _NOTE_FILE = "local-store.json"
 LOCAL_STORES = Gate(3)  # they begin with this cluster version
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar
@@ -17,9 +18,11 @@ from ..errors import InvalidRequest, Unavailable
 from ..gates import Gate
 from ..messages import Failure, failure, raise_failure
 from ..support import formatting
-from .local_stores import LOCAL_STORES
+from .local_session import is_open
+from .local_stores import LOCAL_STORES, find_local_store
 
 _LENGTH_BYTES = 4
+_RETRY_S = 0.05
 
 
 class _Request(msgspec.Struct):
@@ -37,10 +40,17 @@ class _Response(msgspec.Struct):
 
 
 class SocketStub:
-    """The caller's side; see `RouterStub`."""
+    """The caller's side; see `RouterStub`.
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    `folder`: of the store. With it a call follows the store to the process that takes it over, and is repeated there.
+    `is_lost`: whether the last attempt has found nobody.
+    """
+
+    def __init__(self, path: str, folder: str = "") -> None:
+        self.folder = folder
+        self.is_lost = False
+        self.path = path
+        self._identity = _identity_of(folder)
 
     async def call(self, method: str, *arguments: Any, timeout_s: float = 10.0) -> Any:
         """See `RouterStub.call`."""
@@ -50,18 +60,44 @@ class SocketStub:
             raise InvalidRequest(f"an argument is out of range, or no valid text: {error}") from None
         try:
             async with asyncio.timeout(timeout_s):
-                reader, writer = await asyncio.open_unix_connection(self._path)
-                with contextlib.closing(writer):
-                    _send(writer, request)
-                    response = msgspec.msgpack.decode(await _receive(reader), type=_Response)
+                while (response := await self._exchange(request)) is None:
+                    if not self._follow():
+                        place = f" in {self.folder}" if self.folder else ""
+                        raise Unavailable(f"the local store{place} has ended: open it, or connect again to another one")
+                    await asyncio.sleep(_RETRY_S)
         except TimeoutError:
             waited = formatting.seconds(timeout_s)
             raise Unavailable(f"the local store did not respond to {method} within {waited}") from None
-        except (OSError, EOFError):
-            raise Unavailable("the local store has ended: start it again, as with `timetier dev`") from None
         if response.error is not None:
             raise_failure(response.error)
         return response.result
+
+    async def _exchange(self, request: bytes) -> _Response | None:
+        try:
+            reader, writer = await asyncio.open_unix_connection(self.path)
+            self.is_lost = False
+            with contextlib.closing(writer):
+                _send(writer, request)
+                return msgspec.msgpack.decode(await _receive(reader), type=_Response)
+        except (OSError, EOFError):
+            self.is_lost = True
+            return None
+
+    def _follow(self) -> bool:
+        """Return whether the store runs or is about to. Its socket may have moved, with the host's TMPDIR."""
+        if self._identity is None or _identity_of(self.folder) != self._identity:
+            return False
+        if (running := find_local_store(Path(self.folder))) is not None:
+            self.path = running.socket
+        return running is not None or is_open(Path(self.folder))
+
+
+def _identity_of(folder: str) -> tuple[int, int] | None:
+    try:
+        facts = os.stat(folder)  # noqa: PTH116  (to pathlib, "" is the current folder)
+    except OSError:
+        return None
+    return facts.st_dev, facts.st_ino
 
 
 class SocketServer:
@@ -72,6 +108,7 @@ class SocketServer:
         self._methods = methods
         self._calls: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
+        self._is_stopped = False
 
     async def start(self) -> None:
         """Listen; a socket that a killed process has left is replaced. Raises OSError."""
@@ -79,6 +116,7 @@ class SocketServer:
 
     async def stop(self) -> None:
         """Stop listening, and end the calls in progress."""
+        self._is_stopped = True
         if self._server is not None:
             self._server.close()
         self._path.unlink(missing_ok=True)
@@ -87,6 +125,9 @@ class SocketServer:
         await asyncio.gather(*self._calls, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._is_stopped:  # accepted at the last moment
+            writer.close()
+            return
         call = asyncio.create_task(self._respond(reader, writer))
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
@@ -100,7 +141,7 @@ class SocketServer:
         try:
             request = msgspec.msgpack.decode(data, type=_Request)
             if request.method not in self._methods:
-                raise InvalidRequest(f"a local store has no {request.method}: start a cluster with `timetier up`")
+                raise InvalidRequest(f"a local store has no {request.method}")
             response = msgspec.msgpack.encode(_Response(await self._methods[request.method](*request.arguments)))
         except Exception as error:
             response = msgspec.msgpack.encode(_Response(error=failure(error)))

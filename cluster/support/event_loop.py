@@ -14,12 +14,12 @@ import os
 import select
 import selectors
 import socket
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
-from time import monotonic
 from typing import Any, TypeVarTuple
 
 import msgspec
@@ -27,6 +27,7 @@ import msgspec
 Ts = TypeVarTuple("Ts")
 
 _select: Any = select  # has epoll only on Linux
+monotonic = partial(time.monotonic)  # freezegun would replace the function itself, wherever a module has it
 
 _READ_BYTES = 256 << 10  # as asyncio reads
 _EVENTS = 256  # of one turn; the kernel reports further ones in the next
@@ -43,7 +44,14 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
         if not loop.get_debug():
             return loop
         loop.close()
-    return asyncio.new_event_loop()
+    return _RealTimeLoop() if os.name == "posix" else asyncio.new_event_loop()
+
+
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """asyncio's loop, with a clock that tests of an application don't stop (see `monkey_patches.py`)."""
+
+    def time(self) -> float:
+        return monotonic()
 
 
 class _Soon(msgspec.Struct, eq=False):
@@ -137,7 +145,7 @@ class _Selector(selectors.DefaultSelector):
                     self._report({"message": f"Exception in callback {call.callback!r}", "exception": error})
 
 
-class QuickLoop(asyncio.SelectorEventLoop):
+class QuickLoop(_RealTimeLoop):
     """An event loop whose usual turns run inside its selector. Needs Linux."""
 
     def __init__(self) -> None:

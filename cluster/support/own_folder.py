@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Self
 
 from .durable_file import make_folder_durably, private_opener
+from .unshared_files import close_unshared, open_unshared
 
 DESCRIPTORS = Path("/proc/self/fd")
 _VOLUMES = Path("/.vol")
@@ -126,22 +127,22 @@ class FolderLock:
 
     def __init__(self, folder: Path, file: str) -> None:
         self._pid = os.getpid()
-        self._descriptors = [open_folder(folder)]
+        self.descriptors = [open_unshared(lambda: open_folder(folder))]
         try:
-            _lock_if_possible(self._descriptors[0], fcntl.LOCK_EX)
-            self._descriptors.append(private_opener(str(folder / file), os.O_RDWR | os.O_CREAT))
-            fcntl.flock(self._descriptors[1], fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_if_possible(self.descriptors[0], fcntl.LOCK_EX)
+            self.descriptors.append(open_unshared(lambda: private_opener(str(folder / file), os.O_RDWR | os.O_CREAT)))
+            fcntl.flock(self.descriptors[1], fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BaseException:
             self.release()
             raise
 
     def release(self) -> None:
-        while self._descriptors:
-            descriptor = self._descriptors.pop()
-            if os.getpid() == self._pid:  # a forked process shares the lock: closing would not end it
+        while self.descriptors:
+            descriptor = self.descriptors.pop()
+            if os.getpid() == self._pid:  # a child shares the lock for a moment, so closing might not end it
                 with suppress(OSError):
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
-            os.close(descriptor)
+            close_unshared(descriptor)
 
 
 def is_locked(folder: Path, file: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 import signal
 from pathlib import Path
@@ -15,7 +16,7 @@ from ...cluster.connection.local_stores import find_local_store, has_data, noted
 from .common import json_option, one_line, results, run_async, show
 
 if TYPE_CHECKING:
-    from ...local_store.server import LocalServer
+    from ...local_store.store import AsyncLocalStore
 
 
 @click.command()
@@ -45,47 +46,53 @@ def dev(folder: Path | None, port: int | None, config_file: Path | None, as_json
 async def _serve(folder: Path | None, port: int | None, config_file: Path | None, as_json: bool) -> None:
     import asyncio
 
-    from ...local_store.server import LocalServer
+    from ...local_store.store import AsyncLocalStore
 
     has_ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
             asyncio.get_running_loop().add_signal_handler(number, has_ended.set)
-    server = LocalServer(folder, config_file)
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(server.stop)
-        await server.start()
-        gateway = await server.gateway(port)
-        await server.follow_schedule()
-        is_default = _become_default(server, stack)
-        found = {**gateway._asdict(), "data_dir": str(server.folder), "is_default": is_default}
-        show(found, _text(server, *gateway, is_default=is_default), as_json=as_json)
+        store = await stack.enter_async_context(await AsyncLocalStore.open(folder, config_file))
+        gateway = await store.gateway(store.config.gateway.port if port is None else port)
+        await store.router_call("follow_schedule")
+        is_default = _become_default(store, stack)
+        found = {**gateway._asdict(), "data_dir": str(store.folder), "is_default": is_default}
+        show(found, _text(store, *gateway, is_default=is_default), as_json=as_json)
         results().flush()
         await has_ended.wait()
 
 
-def _become_default(server: LocalServer, stack: contextlib.AsyncExitStack) -> bool:
+def _become_default(store: AsyncLocalStore, stack: contextlib.AsyncExitStack) -> bool:
     """Let programs and commands find the store without being told its folder. Return whether they do."""
     default = default_data_dir()
     try:
-        if default.resolve() == server.folder:
+        if default.resolve() == store.folder:
             return True
         other = find_local_store(default)  # the note of a killed process with the same folder leads here
-        if has_data(default) or (other is not None and other.socket != str(server.socket)):
+        if has_data(default) or (other is not None and other.folder != str(store.folder)):
             return False
-        stack.enter_context(noted_in(default, server.folder, server.socket))
+        if other is None or not _is_running(other.pid):  # else another `timetier dev` has the same folder open
+            stack.enter_context(noted_in(default, store.folder, Path(store.greeting.stub.path)))
     except OSError:  # such as a home folder that can't be written
         return False
     return True
 
 
-def _text(server: LocalServer, url: str, token: str, *, is_default: bool) -> str:
-    setting = "" if is_default else f", with {DATA_DIR_VARIABLE}={one_line(shlex.quote(str(server.folder)))}"
+def _is_running(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        os.kill(pid, 0)
+        return pid != os.getpid()
+    return False
+
+
+def _text(store: AsyncLocalStore, url: str, token: str, *, is_default: bool) -> str:
+    setting = "" if is_default else f", with {DATA_DIR_VARIABLE}={one_line(shlex.quote(str(store.folder)))}"
     return "\n".join(
         [
             f"gateway:  {url}",
             f"token:    {token}",
-            f"data:     {one_line(str(server.folder))}{' (removed at the end)' * server.is_temporary}",
+            f"data:     {one_line(str(store.folder))}{' (removed at the end)' * bool(store.greeting.temporary)}",
             f"Python:   timetier.connect(){setting}",
             "Ctrl-C ends it.",
         ]

@@ -64,6 +64,7 @@ class LocalChecked(Checked):
     def _connect(self) -> None:
         self.store = self.direct = timetier.local(self._folder / f"store-{self._clusters}", config=CONFIG)
         self.client = self.store._store
+        self.client.use_clock(self._clock.wall_s)
         self.cluster.topology = self.client.view.routing.topology
         # Days that were skipped since the node last stored its time look like a long stop, which an operator confirms.
         self.store.confirm_clock()
@@ -82,7 +83,7 @@ class LocalChecked(Checked):
 
     def pass_days(self, days: int) -> None:
         super().pass_days(days)
-        self.store.run(self.client._server.move_clock(days * DAY_S))
+        self.store.run(self.client.router_call("advance_clock", days * DAY_S, self._now_us()))
 
     def restart(self, tier: str = "") -> None:
         self.close()

@@ -56,7 +56,7 @@ class Shell:
         return [tuple(one) for one in json.loads(done.stdout)]
 
     @contextlib.contextmanager
-    def dev(self, *arguments: str, end: int = signal.SIGINT, has_old_client: bool = False) -> Iterator[dict[str, Any]]:
+    def dev(self, *arguments: str, end: int = signal.SIGINT) -> Iterator[dict[str, Any]]:
         command = ["timetier", "dev", "--port=0", "--json", *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **self._options) as process:
             try:
@@ -65,9 +65,7 @@ class Shell:
             finally:
                 process.send_signal(end)
                 output = process.communicate(timeout=TIMEOUT_S)
-            # A client of an earlier process tries that one's secret until its next poll of the topology.
-            logged = [line for line in output[1].splitlines() if not (has_old_client and line.endswith("wrong secret"))]
-            assert (process.returncode, output[0], logged) == (-end if end == signal.SIGKILL else 0, "", [])
+            assert (process.returncode, *output) == (-end if end == signal.SIGKILL else 0, "", "")
 
 
 @pytest.fixture
@@ -113,18 +111,13 @@ def test_a_folder_and_a_client_outlive_a_kill(shell: Shell, monkeypatch: pytest.
     with shell.dev("data", end=signal.SIGKILL) as first:
         store = timetier.connect()
         store.table("t").append("a", b"x")
-        ((status, text),) = shell.commands("dev data --port 0")
-        assert status == 1 and f"is open already in process {first['pid']}" in text
+        with shell.dev("data") as beside:
+            assert beside["url"] == first["url"]
+        assert find_local_store(shell.default) is not None
     assert find_local_store(shell.default) is None
-    with store, shell.dev("data", end=signal.SIGTERM, has_old_client=True) as second:
+    with store, shell.dev("data", end=signal.SIGTERM) as second:
         assert (second["token"], second["is_default"]) == (first["token"], True)
-
-        def is_back() -> bool:
-            with contextlib.suppress(timetier.Unavailable):
-                return store.table("t").count("a") == 1
-            return False
-
-        until(is_back, "the client reaches the new process")
+        assert store.table("t").count("a") == 1
     ((status, text),) = shell.commands("up --data-dir data")
     assert status == 1 and "has the data of a local store" in text
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from pathlib import Path
 
 import pytest
 import timetier
+from programs.python_prompt import python_prompt
 from support.folders import contents
 from support.waiting import until
 from timetier.cluster.connection.local_stores import find_local_store, is_local_folder
@@ -82,10 +84,11 @@ def test_a_temporary_store_removes_only_its_own_folder(tmp_path: Path) -> None:
 
 def test_deleting_lock_files_changes_nothing(tmp_path: Path) -> None:
     with timetier.local(tmp_path, config=SMALL) as store:
-        for path in [*tmp_path.rglob("LOCK"), tmp_path / "local-store.lock"]:
+        for path in [*tmp_path.rglob("LOCK"), *tmp_path.glob("local-store.[los]*")]:
             path.unlink()
         assert is_local_folder(tmp_path)
-        with pytest.raises(timetier.Unavailable, match="open already"):
-            timetier.local(tmp_path)
+        with python_prompt(FOLDER=tmp_path) as other:
+            assert "another configuration" in other(f"timetier.local(os.environ['FOLDER'], config={IMPATIENT})")
+            assert other("timetier.local(os.environ['FOLDER']).status()['nodes']['storage-0-0']['pid']") == os.getpid()
         store.table("t").append("a", b"1")
     assert values(tmp_path) == [b"1"]

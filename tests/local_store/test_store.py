@@ -228,11 +228,9 @@ def test_a_lost_part_of_the_folder_is_not_taken_for_an_empty_store(tmp_path: Pat
 
 
 @pytest.mark.medium
-def test_a_second_process_is_refused_and_a_copy_is_another_store(tmp_path: Path) -> None:
+def test_a_copy_is_another_store(tmp_path: Path) -> None:
     with timetier.local(tmp_path / "data") as store:
         store.table("t").append("a", b"x")
-        second = python("import sys, timetier; timetier.local(sys.argv[1])", tmp_path / "data")
-        assert f"is open already in process {os.getpid()}" in second.stderr.splitlines()[-1]
         shutil.copytree(tmp_path / "data", tmp_path / "copy")
         assert find_local_store(tmp_path / "copy") is None
         with timetier.local(tmp_path / "copy") as copy:

@@ -1,0 +1,224 @@
+"""Several handles and processes have one folder open."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+import pytest
+import timetier
+from programs import folder_writer
+from programs.python_prompt import python_prompt
+from programs.releases import unpack
+from support.waiting import TIMEOUT_S, until
+from timetier import ConfigError
+from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.router.state.file import read_state, state_path
+from timetier.cluster.version import CLUSTER_VERSION
+
+pytestmark = pytest.mark.long
+
+SMALL = {"buckets": 64, "client": {"timeout_s": 120}}
+OTHER = SMALL | {"tables": {"t": {"keep_last": 5}}}
+OPEN = f"store = timetier.local(os.environ.get('FOLDER'), config={SMALL}); table = store.table('t')"
+AS_GUEST = "timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(os.environ['FOLDER'], None, is_guest=True))"
+APPEND = "store.table('t').append('a', b'x').version"
+
+
+def host_of(folder):
+    return getattr(find_local_store(folder), "pid", None)
+
+
+def append(store):
+    return store.table("t").append("a", b"x").version
+
+
+def test_handles_of_a_process_share_the_store_and_the_last_ends_it(tmp_path):
+    async def on_another_loop():
+        async with await timetier.local_async(tmp_path / "link") as store:
+            return (await store.table("t").append("a", b"x")).version
+
+    folder = tmp_path / "data"
+    (tmp_path / "link").symlink_to(folder)
+    with ThreadPoolExecutor(4) as pool:
+        handles = list(pool.map(lambda _: timetier.local(folder, config=SMALL), range(4)))
+        assert len({report["id"] for report in pool.map(timetier.LocalStore.sink, handles)}) == 4
+    secret = read_state(state_path(folder)).secret
+    with pytest.raises(ConfigError, match=r"open in this process with another configuration \(.*tables\.t\."):
+        timetier.local(folder, config=OTHER)
+    assert asyncio.run(on_another_loop()) == 1
+    for version, handle in enumerate(handles, 2):
+        assert append(handle) == version
+        handle.close()
+        handle.close()
+    assert host_of(folder) is None and read_state(state_path(folder)).secret == secret, "it has started once"
+
+
+def test_dropped_handles_leave_the_store_running_but_keep_neither_threads_nor_their_configuration(tmp_path):
+    def clients():
+        return {one for one in threading.enumerate() if one.name == "timetier-client"}
+
+    before = clients()
+    assert [append(timetier.local(tmp_path, config=SMALL)) for _ in range(10)] == list(range(1, 11))
+    gc.collect()
+    until(lambda: clients() <= before, "their threads have ended")
+    assert host_of(tmp_path) == os.getpid()
+    with timetier.local(tmp_path, config=OTHER) as store:
+        assert (store.table("t").policy.keep_last, append(store)) == (5, 11)
+    assert host_of(tmp_path) is None
+
+
+@pytest.mark.parametrize("end", ["close", "kill"])
+def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory, caplog):
+    with python_prompt(TMPDIR=tmp_path_factory.mktemp("t")) as first:
+        first.run(OPEN)
+        folder = Path(first("str(store.folder)"))
+        with pytest.raises(ConfigError, match=f"open in process {first.process.pid} with another configuration"):
+            timetier.local(folder, config=OTHER)
+        with timetier.local(folder, config=SMALL) as store:
+            store.set_policy("old", retention="90d")
+            store.table("old").append("a", b"x")
+            url, token = store.gateway()
+            assert first("tuple(store.gateway())") == (url, token)
+            table = store.table("t")
+            with (
+                table.watch("a", timeout_s=TIMEOUT_S) as changes,
+                table.consume("g", timeout_s=TIMEOUT_S) as consumer,
+                timetier.connect(url, token=token) as remote,
+            ):
+
+                def check(version):
+                    assert next(changes).version == version
+                    with next(consumer) as work:
+                        assert [change.version for change in work.changes] == [version]
+                    assert store.gateway() == (url, token) and remote.table("t").count("a") == version
+
+                check(first(APPEND))
+                # An idle child, which ends with the test, must keep neither locks nor sockets.
+                first.run("import select; p = select.poll(); p.register(0, 0); os.fork() or (p.poll(), os._exit(0))")
+                store.advance_clock("91d")
+                sinking = store.begin(store._local.sink())
+                first.kill() if end == "kill" else first.run("store.close()")
+                check(append(store))
+                sinking.result()
+            assert host_of(folder) == os.getpid() and store.table("old").count("a") == 0
+            store.advance_clock("9d")
+            assert round((table.append("b", b"x").timestamp / 1e6 - time.time()) / 86_400) == 100
+    assert not folder.exists() and "wrong secret" not in caplog.text
+
+
+def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_path):
+    timetier.local(tmp_path, config=SMALL).close()
+    with python_prompt(FOLDER=tmp_path, TIMETIER_DATA=tmp_path, RAY_ADDRESS="") as command:
+        assert "is closed: open it by timetier.local" in command("timetier.connect()")
+        command.run(f"store = {AS_GUEST}")
+        with timetier.local(tmp_path, config=OTHER) as store:
+            assert (store.table("t").policy.keep_last, command(APPEND)) == (5, 1)
+        assert command("timetier.connect().table('t').count('a')") == 1
+
+
+def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path):
+    unpack("1a7beb9d", tmp_path / "timetier", "local_store")
+    folder = tmp_path / "data"
+    with python_prompt(FOLDER=folder, PYTHONPATH=tmp_path) as old:
+        old.run(f"{OPEN}; store.close()")
+        timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(folder, None, is_guest=True)).close()
+        old.run(OPEN)
+        assert (old("timetier.__version__"), old(APPEND)) == ("0.5.0", 1)
+        with pytest.raises(ConfigError, match="another configuration"):
+            timetier.local(folder, config=OTHER)
+        with timetier.local(folder, config=SMALL) as store:
+            assert append(store) == 2 and store.sink(before="2200-01-01")["rows"] == 2
+            with pytest.raises(timetier.Unavailable, match="an earlier release"):
+                store.gateway()
+            old.kill()
+            assert (append(store), store.table("t").count("a")) == (3, 3)
+    assert read_state(state_path(folder)).cluster_version == CLUSTER_VERSION
+
+
+FORKS = f"""
+import multiprocessing, os, timetier
+{OPEN}
+{APPEND}
+fork = multiprocessing.get_context("fork")
+has_opened, has_closed = fork.Event(), fork.Event()
+def work(inherited):
+    inherited.close()
+    with timetier.local(inherited.folder) as store:
+        {APPEND}
+        has_opened.set()
+        has_closed.wait()
+        print({APPEND}, store.sink(before="2200-01-01", purge=True)["rows"])
+worker = fork.Process(target=work, args=(store,))
+worker.start()
+has_opened.wait()
+store.close()
+has_closed.set()
+worker.join()
+print(worker.exitcode, store.folder.exists())
+"""
+
+
+def test_a_forked_child_joins_takes_over_and_closes():
+    command = [sys.executable, "-u", "-W", "ignore:This process", "-c", FORKS]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert (done.stdout, done.stderr) == ("3 3\n0 False\n", "")
+
+
+def events_of(log):
+    return [json.loads(line) for line in log.read_text().split("\n")[:-1]] if log.exists() else []
+
+
+@pytest.mark.parametrize("kills", [5, pytest.param(100, marks=pytest.mark.soak)])
+def test_four_processes_that_are_killed_at_random_lose_and_double_no_write(tmp_path, kills):
+    folder, random = tmp_path / "data", Random(kills)
+    logs: list[Path] = []
+    running: dict[subprocess.Popen[bytes], Path] = {}
+
+    def written():
+        assert all(process.poll() is None for process in running), "no call fails"
+        return [len(events_of(log)) // 3 for log in running.values()]
+
+    def all_write():
+        before = written()
+        until(lambda: all(now > then for now, then in zip(written(), before, strict=True)), "all processes write")
+
+    try:
+        for _ in range(kills):
+            while len(running) < 4:
+                logs.append(log := tmp_path / f"log{len(logs)}")
+                running[subprocess.Popen([sys.executable, "-P", folder_writer.__file__, folder, log])] = log
+            all_write()
+            time.sleep(random.uniform(0, 0.2))
+            hosts = [process for process in running if process.pid == host_of(folder)]
+            victim = random.choice([*running, *hosts * 6])
+            victim.kill()
+            assert victim.wait() == -signal.SIGKILL
+            del running[victim]
+        all_write()
+    finally:
+        for process in running:
+            process.kill()
+            process.wait()
+    with timetier.local(folder) as store:
+        items = list(store.table("t", values="text").iterate("a", oldest_first=True))
+    versions = {item.value: item.version for item in items}
+    assert len(versions) == len(items), "no write is doubled"
+    history = sorted((at, log, *event) for log in logs for at, *event in events_of(log))
+    assert versions.keys() <= {value for _, _, kind, value, _ in history if kind == "begin"}
+    newest, newest_at_call = 0, dict[Path, int]()
+    for _, log, kind, value, version in history:
+        if kind != "begin":
+            assert versions.get(value) == version, "what was acknowledged or read stays"
+            assert version >= newest_at_call[log] + (kind == "written"), "a call follows all that ended before it"
+        newest = newest_at_call[log] = max(newest, version)
