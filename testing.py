@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,10 +19,8 @@ def timetier_config() -> dict[str, Any]:
 @pytest.fixture
 def timetier_store(timetier_config: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Iterator[timetier.LocalStore]:
     """An empty local store. During the test `timetier.connect()` and commands find it, also in child processes."""
-    with contextlib.suppress(
-        ImportError
-    ):  # so that the store is exempt even if a test imports it later
-        importlib.import_module("freezegun")
+    with contextlib.suppress(ImportError):  # so that the store is exempt even if a test imports it later
+        import freezegun  # noqa: F401
     with timetier.local(config=timetier_config) as store:
         monkeypatch.setenv("TIMETIER_DATA", str(store.folder))
         for name in ("RAY_ADDRESS", "TIMETIER_NAMESPACE"):  # they would lead a test to a real cluster

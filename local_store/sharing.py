@@ -293,6 +293,8 @@ class _SharedFolder:
         return True
 
     async def _stop_hosting(self) -> None:
+        if self._server is not None:
+            self._server.is_over.set()  # for `_stand_by`
         self._server = None
         await self._hosting.aclose()
 

@@ -22,8 +22,8 @@ from ..support.unshared_files import close_unshared, open_unshared
 
 SESSION_FILE = "local-store.session"
 _OPEN_FILE = "local-store.open"
-# It need not wait for its gate: an earlier release ignores the file.
-_SESSION_RECORD: Annotated[Struct, Gate(4)] = Struct("<dQQH?")
+SESSIONS = Gate(4)  # they need not wait for it: an earlier release ignores these files
+_SESSION_RECORD: Annotated[Struct, SESSIONS] = Struct("<dQQH?")
 
 
 class SessionState(NamedTuple):

@@ -188,10 +188,10 @@ class ClusterOptions(NamedTuple):
             return
         folder, context = self.data_dir or default_data_dir(), click.get_current_context()
         context.with_resource(as_default(folder))
-        if has_data(folder) and local_store_for(None, NAMESPACE) is None:  # else it only leads to `timetier dev`
+        if has_data(folder):  # else it only leads to `timetier dev`
             from ...local_store.store import AsyncLocalStore, LocalStore
 
-            context.with_resource(LocalStore.open(lambda: AsyncLocalStore.open(folder, None)))
+            context.with_resource(LocalStore.open(lambda: AsyncLocalStore.open(folder, None, is_guest=True)))
 
     @contextlib.contextmanager
     def open(self) -> Iterator[Store]:

@@ -120,7 +120,7 @@ async def follow_sink(
     from ...cluster.connection.socket_calls import SocketStub
 
     local = local_store_for(None, namespace)
-    router = RouterStub(namespace) if local is None else SocketStub(local.socket)
+    router = RouterStub(namespace) if local is None else SocketStub(local.socket, local.folder)
     check_version(await router.call("hello", timeout_s=60.0))
     if options is None:
         running = [run for run in await router.call("runs") if run["state"] not in ENDED]

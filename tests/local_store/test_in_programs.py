@@ -161,7 +161,8 @@ def test_two_workers_of_uvicorn_share_a_folder_and_outlive_a_kill(tmp_path):
 
 
 FROZEN = """
-import asyncio, contextlib, datetime, sys, time, freezegun, timetier
+import asyncio, contextlib, datetime, time, warnings, freezegun, timetier
+warnings.filterwarnings("ignore", "datetime.date.* size changed")  # of C modules that are imported in frozen time
 began = time.time()
 def use(store):
     table = store.table("t")
@@ -187,6 +188,7 @@ with freezegun.freeze_time("2024-01-15"):
     asyncio.run(use_async())
 with freezegun.freeze_time("2024-01-15", real_asyncio=True):
     asyncio.run(use_async())
+store.table("u").put("a", datetime.datetime.now(datetime.UTC), b"x")
 with later, store:
     use(store)
 """
