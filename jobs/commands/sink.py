@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from ...actors.runtime.store_choice import local_store_for
+from ...actors.runtime.store_choice import await_local_store
 from ...cluster.errors import Unavailable
 from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ...cluster.status.sink_runs import SinkResult, StartedRun
@@ -119,7 +119,7 @@ async def follow_sink(
     from ...cluster.connection.sink_following import follow_run
     from ...cluster.connection.socket_calls import SocketStub
 
-    local = local_store_for(None, namespace)
+    local = await await_local_store(None, namespace)
     router = RouterStub(namespace) if local is None else SocketStub(local.socket, local.folder)
     check_version(await router.call("hello", timeout_s=60.0))
     if options is None:

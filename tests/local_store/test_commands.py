@@ -16,6 +16,7 @@ from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.connection.local_stores import find_local_store
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.command_line import commands
+from timetier.jobs.commands import erase
 from timetier.jobs.commands.common import run_command
 
 pytestmark = pytest.mark.medium
@@ -69,6 +70,25 @@ def test_commands_for_data_open_a_closed_folder_with_its_configuration() -> None
         "tables --namespace other": "has no namespace",
     }.items():
         assert wanted in run(line, status=1), line
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_an_application_comes_and_goes_during_a_command(is_first: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = timetier.local("data", config=SMALL)
+    store.table("t").append_many([("a", b"x"), ("b", b"x")])
+    if not is_first:
+        store.close()
+
+    def meanwhile(*_: object) -> None:
+        nonlocal store
+        store.close()
+        store = timetier.local("data", config=SMALL | {"tables": {"t": {"keep_last": 3}}})
+
+    monkeypatch.setattr(erase, "_search_backups", meanwhile)  # between two steps that use the store
+    run("erase a --yes --no-purge")
+    with store:
+        table = store.table("t")
+        assert (table.count("a"), table.append("b", b"y").version, table.policy.keep_last) == (0, 2, 3)
 
 
 @pytest.mark.parametrize("by_command", [False, True])

@@ -161,7 +161,7 @@ def check_units(old: Policies, new: Policies, written: Collection[str] | None) -
             continue
         key = f"tables.{name}" if name in new[0].tables or name in new[1] else "default_table"
         whose = f"table {name!r} counts timestamps" if name else "its tables count timestamps"
-        if_empty = "; if there is no data yet, change it by `timetier restart --config`" if written is None else ""
+        if_empty = "; in a cluster without data, change it by `timetier restart --config`" if written is None else ""
         raise Refused(
             f"the configuration has {key}.timestamp_unit={after.timestamp_unit}, but {whose} in "
             f"{before.timestamp_unit}: write that value{if_empty}; {_correction(name or 'NAME', after)}"
