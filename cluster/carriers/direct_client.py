@@ -20,6 +20,7 @@ import msgspec
 from ..errors import ProtocolError
 from ..messages import MAX_FRAME_BYTES, Message, decode, encode
 from ..placement.address import Address
+from ..support.backoff import doubled_s
 from ..support.counters import Counters
 from ..support.formatting import seconds
 from .base import CallError, Then, begin_task, decode_answer, resolve
@@ -267,7 +268,7 @@ class Peer:
         except (OSError, ValueError, OverflowError) as error:  # an invalid host or port raises one of the latter
             self._reason = str(error)
             counters.add("failed_connections")
-            back_off_s = min(FIRST_BACK_OFF_S * 2**self._failures, LAST_BACK_OFF_S) * random.uniform(0.75, 1.25)
+            back_off_s = doubled_s(FIRST_BACK_OFF_S, self._failures, LAST_BACK_OFF_S) * random.uniform(0.75, 1.25)
             self._failures = min(self._failures + 1, 10)
             self._not_before_s = asyncio.get_running_loop().time() + back_off_s
         finally:
