@@ -37,8 +37,8 @@ class ServerProcess:
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, folder.path],
-                stdin=theirs,
+                [sys.executable, "-P", "-m", __name__, str(folder.path)],
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 pass_fds=lock.descriptors,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))},

@@ -7,7 +7,7 @@ import warnings
 import weakref
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
 from ..cluster.client.catalog.table_listing import written_tables
 from ..cluster.client.loop_thread import LoopThread
@@ -38,7 +38,7 @@ _LONGEST_ADVANCE_S = 100 * 365 * 86_400  # timestamps in nanoseconds end in 2262
 class AsyncLocalStore(LocalClient):
     """A `LocalStore` for one event loop, with all calls of `AsyncStore`. Get one by `await timetier.local_async()`."""
 
-    _share: Share
+    _server: Share  # its part in the nodes, whichever process runs them
 
     @classmethod
     async def open(cls, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False) -> Self:
@@ -52,13 +52,13 @@ class AsyncLocalStore(LocalClient):
         except BaseException:
             await share.close()
             raise
-        store._share = share
+        store._server = share
         return store
 
     @property
     def folder(self) -> Path:
         """The folder of its data. While the store is open, commands reach it with `--data-dir FOLDER`."""
-        return self._share.folder
+        return self._server.folder
 
     async def gateway(self, port: int = 0) -> GatewayAccess:
         """Serve the store over HTTP until it ends; return the `url`, and a `token` that has all rights.
@@ -168,19 +168,23 @@ class AsyncLocalStore(LocalClient):
         await self.router_call("advance_clock", seconds, self.random.getrandbits(64), timeout_s=START_S)
 
     async def _release(self) -> None:
-        await self._share.close()
+        await self._server.close()
 
 
 class LocalStore(Store):
     """A handle of a local store, from `timetier.local()`. It has all calls of `Store`."""
 
+    _not_closed: ClassVar[weakref.WeakValueDictionary[LoopThread, LocalStore]] = weakref.WeakValueDictionary()
+
     def __init__(self, store: TableStore, thread: LoopThread) -> None:
         self._store, self._thread = store, thread
-        self._end = weakref.finalize(self, _abandon, weakref.ref(self), self._local, thread)
+        self._end = weakref.finalize(self, _abandon, self._local, thread)
+        self._not_closed[thread] = self
 
     def close(self) -> None:
         """Close this handle, as exit does. The last one stops the store, and removes a temporary one."""
         super().close()
+        self._not_closed.pop(cast(LoopThread, self._thread), None)
 
     @property
     def folder(self) -> Path:
@@ -214,11 +218,11 @@ class LocalStore(Store):
         return cast(AsyncLocalStore, self._store)
 
 
-def _abandon(handle: weakref.ref[LocalStore], store: AsyncLocalStore, thread: LoopThread) -> None:
+def _abandon(store: AsyncLocalStore, thread: LoopThread) -> None:
     """Free the thread and sockets of a handle that was not closed, as after each run of a notebook's cell."""
     store.is_abandoned = True
-    store._share.abandon()
-    if handle() is None:  # the garbage collector may run in the very thread that it would have to wait for
-        thread.stop_after(store.close)
-    else:
+    store._server.abandon()
+    if thread in LocalStore._not_closed:  # at exit
         close_with_thread(store, thread)
+    else:  # the garbage collector may run in the very thread that it would have to wait for
+        thread.stop_after(store.close)

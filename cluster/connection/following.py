@@ -81,7 +81,7 @@ class FollowingClient:
             stack.callback((thread := LoopThread()).stop)
             greeting = thread.run(greet(found.socket, found.folder))
             if greeting.temporary is not None:
-                self._client = LocalClient(greeting)
+                self._client = LocalClient.of(greeting)
                 self._closing.add(task := self._own_loop.create_task(former.close()))
                 task.add_done_callback(self._closing.discard)
 

@@ -47,18 +47,23 @@ async def greet(socket: str, folder: str) -> Greeting:
 class LocalClient(ClusterStore):
     """A connection to a local store, whichever process runs that."""
 
-    def __init__(self, greeting: Greeting) -> None:
-        stub, config, topology, temporary = self.greeting = greeting
+    greeting: Greeting
+
+    @classmethod
+    def of(cls, greeting: Greeting) -> Self:
+        """Return a client on the running event loop."""
+        stub, config, topology, temporary = greeting
         carrier = DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id())
-        carrier.before_connect = self._catch_up
-        super().__init__(carrier, topology, stub, config)
+        client = cls(carrier, topology, stub, config)
+        client.greeting, carrier.before_connect = greeting, client._catch_up
         if temporary is not None:
-            self.use_clock(lambda: time.time() + temporary.read().ahead_s)
+            client.use_clock(lambda: time.time() + temporary.read().ahead_s)
+        return client
 
     @classmethod
     async def connect(cls, socket: str, folder: str = "") -> Self:
         """`socket`, `folder`: see `SocketStub`. Raises the errors of `greet`."""
-        return cls(await greet(socket, folder))
+        return cls.of(await greet(socket, folder))
 
     @property
     def may_have_ended(self) -> bool:

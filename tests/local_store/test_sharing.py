@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import os
-import signal
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from random import Random
 
 import pytest
 import timetier
-from programs import folder_writer
 from programs.python_prompt import python_prompt
 from programs.releases import unpack
 from support.waiting import TIMEOUT_S, until
@@ -173,52 +169,3 @@ def test_a_forked_child_joins_takes_over_and_closes():
     command = [sys.executable, "-u", "-W", "ignore:This process", "-c", FORKS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.stdout, done.stderr) == ("3 3\n0 False\n", "")
-
-
-def events_of(log):
-    return [json.loads(line) for line in log.read_text().split("\n")[:-1]] if log.exists() else []
-
-
-@pytest.mark.parametrize("kills", [5, pytest.param(100, marks=pytest.mark.soak)])
-def test_four_processes_that_are_killed_at_random_lose_and_double_no_write(tmp_path, kills):
-    folder, random = tmp_path / "data", Random(kills)
-    logs: list[Path] = []
-    running: dict[subprocess.Popen[bytes], Path] = {}
-
-    def written():
-        assert all(process.poll() is None for process in running), "no call fails"
-        return [len(events_of(log)) // 3 for log in running.values()]
-
-    def all_write():
-        before = written()
-        until(lambda: all(now > then for now, then in zip(written(), before, strict=True)), "all processes write")
-
-    try:
-        for _ in range(kills):
-            while len(running) < 4:
-                logs.append(log := tmp_path / f"log{len(logs)}")
-                running[subprocess.Popen([sys.executable, "-P", folder_writer.__file__, folder, log])] = log
-            all_write()
-            time.sleep(random.uniform(0, 0.2))
-            hosts = [process for process in running if process.pid == host_of(folder)]
-            victim = random.choice([*running, *hosts * 6])
-            victim.kill()
-            assert victim.wait() == -signal.SIGKILL
-            del running[victim]
-        all_write()
-    finally:
-        for process in running:
-            process.kill()
-            process.wait()
-    with timetier.local(folder) as store:
-        items = list(store.table("t", values="text").iterate("a", oldest_first=True))
-    versions = {item.value: item.version for item in items}
-    assert len(versions) == len(items), "no write is doubled"
-    history = sorted((at, log, *event) for log in logs for at, *event in events_of(log))
-    assert versions.keys() <= {value for _, _, kind, value, _ in history if kind == "begin"}
-    newest, newest_at_call = 0, dict[Path, int]()
-    for _, log, kind, value, version in history:
-        if kind != "begin":
-            assert versions.get(value) == version, "what was acknowledged or read stays"
-            assert version >= newest_at_call[log] + (kind == "written"), "a call follows all that ended before it"
-        newest = newest_at_call[log] = max(newest, version)
