@@ -11,6 +11,7 @@ from ...messages import (
     OK,
     PUT,
     QUARANTINED,
+    STALE,
     AskEntries,
     AskLaterRows,
     FoundEntries,
@@ -63,13 +64,22 @@ def _add_slice(
                 one = _first_time(core, step, key, version)
             elif message.in_columns and bucket_of(key) in core.owned:
                 one = _single_puts(core, step, seek, key, version)
-            found.append(one or step.read(key, version) or TimelineChanges(key, OK, version, []))
+            one = one or step.read(key, version) or TimelineChanges(key, OK, version, [])
+            found.append(one if message.only_times else _unless_wiped(core, one, version))
         except Unavailable:
             found.append(TimelineChanges(key, QUARANTINED, version, []))
         core.subject = b""
         size += step.size
         steps += max(step.entries / ENTRIES_PER_STEP, step.size / BYTES_PER_STEP)
     return size, steps
+
+
+def _unless_wiped(core: Core, found: TimelineChanges, version: int) -> TimelineChanges:
+    """Answer as if the rows that a wipe hides were deleted already: an erasure does not wait for that."""
+    first_put = version + 1 if found.puts else next((one.version for one in found.entries if PUT in one.kinds), 0)
+    if first_put and first_put <= core.timeline(found.timeline).wiped:
+        return TimelineChanges(found.timeline, STALE, first_put, [])
+    return found
 
 
 def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> TimelineChanges | None:
