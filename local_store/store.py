@@ -57,7 +57,7 @@ class AsyncLocalStore(LocalClient):
 
     @property
     def folder(self) -> Path:
-        """The folder of its data. While the store is open, commands reach it with `--data-dir FOLDER`."""
+        """The folder of its data. Commands reach it with `--data-dir FOLDER`."""
         return self._server.folder
 
     async def gateway(self, port: int = 0) -> GatewayAccess:
@@ -188,7 +188,7 @@ class LocalStore(Store):
 
     @property
     def folder(self) -> Path:
-        """The folder of its data. While the store is open, commands reach it with `--data-dir FOLDER`."""
+        """The folder of its data. Commands reach it with `--data-dir FOLDER`."""
         return self._local.folder
 
     @documented_by(AsyncLocalStore.gateway)

@@ -117,8 +117,9 @@ class TableStore(Protocol):
     ) -> IssuedToken:
         """Return a short-lived token for the end user `subject`. The cluster does not keep it.
 
-        The store must be that of a gateway, or a local store after `gateway()`, or InvalidRequest is raised. Its token,
-        the *parent*, must have `--issue` and all rights that it passes on, or Forbidden is raised.
+        The store must be that of a gateway or a temporary cluster, or a local store after `gateway()`, or
+        InvalidRequest is raised. Its token, the *parent*, must have `--issue` and all rights that it passes on, or
+        Forbidden is raised.
 
         `verbs`: some of "read", "append", "write", "delete" and "list". `tables`: by default the parent's. Pass one of
         `owners` (up to 100, or none), `prefix`, and `all_owners`, which means all of the parent's.

@@ -144,8 +144,9 @@ def set_command(
 def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
     """Delete a table with all its items.
 
-    It shows the table's size, asks, and deletes the items in all tiers and any policy that was set. Stop writers first:
-    what they write meanwhile may remain. If interrupted, run it again. The next runs of the sink remove the cold files.
+    It shows the table's size, asks, and deletes the items in all tiers, its consumer groups, and any policy that was
+    set. Stop writers first: what they write meanwhile may remain. If interrupted, run it again. The next runs of the
+    sink remove the cold files.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         why = "--json" if cluster.as_json else "without a terminal to ask on, it"
