@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 from ...client.catalog.table_changes import ChangedOwner, ChangesPage
@@ -17,9 +19,16 @@ class RemoteGroup:
     def __init__(self, call: Callable[..., Awaitable[Any]], table: str, group: str) -> None:
         self._call = call
         self._path = f"/v1/tables/{table}/consumers/{group}"
+        self._renewing: asyncio.Future[Lease] | None = None
 
     async def renew(self, renewal: Renewal) -> Lease:
-        lease: Lease = await self._call("POST", f"{self._path}/lease", Lease, renewal)
+        # A gateway completes a renewal whose caller was cancelled. After the leaving, that would join the group again.
+        if self._renewing is not None and not self._renewing.done():
+            with suppress(Exception):
+                await self._renewing
+        self._renewing = call = asyncio.ensure_future(self._call("POST", f"{self._path}/lease", Lease, renewal))
+        call.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # nobody may be left to read it
+        lease: Lease = await (asyncio.shield(call) if renewal.claim and not renewal.leaves else call)
         return lease
 
     async def await_rebalance(self, rebalance: int, wait_s: float) -> int:

@@ -12,6 +12,8 @@ import timetier
 from programs.releases import unpack
 from timetier import BadValue, InvalidRequest, Unavailable
 from timetier.cluster.client.consumers.direct import DirectGroup
+from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.client.sync_store import run_script
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.timelines.partitions import partition_of
 
@@ -154,6 +156,25 @@ def test_an_owner_that_cannot_be_read_holds_up_only_itself_and_a_drain_says_why_
             with pytest.raises(TimeoutError, match="is not drained"):
                 next(consumer)
     assert drained(table) == [[b"7"]]
+
+
+def test_a_slow_renewal_at_the_gateway_does_not_bring_back_a_worker_that_has_left(local, monkeypatch):
+    renew, running = DirectGroup.renew, []
+
+    async def slow(self, renewal):
+        running.append(renewal)
+        await asyncio.sleep(0 if renewal.leaves else 0.5)  # as after conflicts with other workers
+        lease = await renew(self, renewal)
+        running.remove(renewal)
+        return lease
+
+    with timetier.connect(local.gateway().url, token=local.gateway().token) as remote:
+        with consume(remote.table("t"), takeover_s=1):
+            monkeypatch.setattr(DirectGroup, "renew", slow)
+            eventually(lambda: running)
+        eventually(lambda: not running)
+    membership = run_script(local, lambda view: Group(view, "t", "g").read()).membership
+    assert membership is not None and membership.workers == []
 
 
 STOPPING = """
