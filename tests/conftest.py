@@ -182,6 +182,14 @@ def ray_session(local_ray: LocalRay) -> Iterator[None]:
     ray.shutdown()
 
 
+@pytest.fixture
+def outside_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands find a local store, even if an earlier test has connected this process to Ray."""
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    for module in ("actors.runtime.store_choice", "jobs.commands.common"):
+        monkeypatch.setattr(f"timetier.{module}.is_connected", lambda: False)
+
+
 @pytest.fixture(scope="session")
 def minio() -> Iterator[Minio]:
     """A real S3 server. Each test takes a prefix of its own: `minio.new_url()`."""

@@ -28,8 +28,7 @@ START = 19_000 * DAY_US
 
 
 @pytest.fixture
-def old(monkeypatch: pytest.MonkeyPatch) -> Iterator[timetier.LocalStore]:
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+def old(outside_ray: None) -> Iterator[timetier.LocalStore]:
     with timetier.local(config=CONFIG) as store:
         yield store
 

@@ -569,10 +569,8 @@ def test_a_token_needs_the_right_and_all_owners_and_its_revocation_ends_the_work
 
 
 def test_the_command_lists_resets_and_removes_groups(
-    local: timetier.LocalStore, capsys: Any, monkeypatch: pytest.MonkeyPatch
+    local: timetier.LocalStore, capsys: Any, outside_ray: None
 ) -> None:
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
-
     def command(*words: str) -> tuple[int, str]:
         status = run_command(commands, ["consumers", *words, "--data-dir", str(local.folder)])
         return status, " ".join("".join(capsys.readouterr()).split())

@@ -25,8 +25,7 @@ PATIENCE_S = 120.0
 
 
 @pytest.fixture
-def local(monkeypatch: pytest.MonkeyPatch) -> Iterator[timetier.LocalStore]:
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+def local(outside_ray: None) -> Iterator[timetier.LocalStore]:
     with timetier.local(config={"buckets": 64}) as store:
         yield store
 

@@ -218,9 +218,7 @@ def test_single_puts_are_read_in_order_wherever_they_lie_and_however_large(tmp_p
     play(tmp_path, body)
 
 
-def test_the_command_names_held_work_and_retries_paused_owners(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("RAY_ADDRESS", raising=False)
-
+def test_the_command_names_held_work_and_retries_paused_owners(capsys: Any, outside_ray: None) -> None:
     def command(*words: str) -> tuple[int, str]:
         status = run_command(commands, ["consumers", *words, "--data-dir", str(store.folder)])
         return status, "".join(capsys.readouterr())
