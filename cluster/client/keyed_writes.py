@@ -49,11 +49,10 @@ class IdempotencyKey(str):
 
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
-    of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`. `former_scope`: where
-    an attempt is that came without the origin, or before cluster version 4.
+    of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
     """
 
-    scope = former_scope = ""
+    scope = ""
     origin = b""
     is_first = False
     refusal: TimeTierError | None = None
@@ -159,11 +158,15 @@ class OnceKey(IdempotencyKey):
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         # Calls that are equal by their digests must not count as different.
-        return self.request_id_for(("once", self.digest or _content_of(requests)))
+        return self._of_group().request_id_for(("once", self.digest or _content_of(requests)))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
-        alias = self.request_id_for("once")
-        return alias + self.with_(scope=self.former_scope).request_id_for("once") if self.former_scope else alias
+        own = self.request_id_for("once")
+        shared = self._of_group().request_id_for("once") if self.origin else own
+        return own if shared == own else own + shared
+
+    def _of_group(self) -> IdempotencyKey:
+        return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
 
     def require_support(self, cluster_version: int) -> None:
         if not ALIASES.is_open(cluster_version):

@@ -1,9 +1,9 @@
 """The idempotency keys of a consumer group's work (*pure*).
 
-A key is the hash of its *origin*, which names table, group and change. Over HTTP the origin goes with the key. So a
-gateway can tell without any state whose key it is, and lets the tokens that may work in that group share the scope of
-direct clients. No token reaches any other key of that scope: it would need an origin with the same hash. The write
-also has the alias of the token's own scope, which is all that a worker of release 0.5 looks for.
+A key has an *origin*, which names table, group and change, and goes with it over HTTP. So a gateway can tell without
+any state whose key it is. If the token may work in that group, the write gets an alias from the hash of the origin, as
+that of a direct client does. No token reaches any other key of direct clients: it would need an origin with that hash.
+The write also keeps the alias of the key's text and scope, which is all that a worker of release 0.5 looks for.
 """
 
 from __future__ import annotations
@@ -27,18 +27,15 @@ def work_key(table: str, group: str, generation: str, owner: bytes, change: Chan
     """Return `Work.key`. Receipts of it are on disk, so it must stay the same in later releases."""
     place = change.version, change.kind, change.timestamp, change.id, change.end
     short = sha256(part.encode()).digest() if isinstance(part, str) and len(part) > _LONGEST_PART else part
-    origin = msgspec.msgpack.encode(((table, group, generation.partition(RESTORED)[0], owner, place), short))
-    key = OnceKey(sha256(origin).hexdigest())
-    key.origin = origin
+    meant = table, group, generation.partition(RESTORED)[0], owner, place
+    key = OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
+    key.origin = msgspec.msgpack.encode((meant, short))
     return key
 
 
-def table_of(key: str, origin_hex: str) -> str:
-    """Return the table of the group to which a key belongs. Raises InvalidRequest if this is not its origin."""
+def table_of(origin_hex: str) -> str:
+    """Return the table of the group that an origin names. Raises InvalidRequest."""
     try:
-        origin = bytes.fromhex(origin_hex)
-        if isinstance(key, OnceKey) and sha256(origin).hexdigest() == key:
-            return _decode_origin(origin)[0][0]
+        return _decode_origin(bytes.fromhex(origin_hex))[0][0]
     except (ValueError, RecursionError, msgspec.DecodeError):
-        pass
-    raise InvalidRequest("Idempotency-Origin does not belong to the Idempotency-Key: leave it out")
+        raise InvalidRequest("Idempotency-Origin does not belong to a consumer's work: leave it out") from None

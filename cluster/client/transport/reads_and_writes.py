@@ -77,7 +77,7 @@ from ...scripting.view import View
 from ...support.formatting import instant
 from ...timelines.erasures import MAX_ERASURES
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import ALIASES, is_keyed
+from ...timelines.request_stamps import is_keyed
 from .batch import (
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ITEMS,
@@ -339,7 +339,7 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
             self.any_time,
             guards_in(self.requests, indices),
             popped_in(self.requests, indices),
-            aliases_in(self.requests, indices) if ALIASES.is_open(topology.cluster_version) else [],
+            aliases_in(self.requests, indices, topology.cluster_version),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:

@@ -14,7 +14,7 @@ import msgspec
 from ...errors import Rejected, VersionConflict
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import ALIASES
+from ...timelines.request_stamps import ALIASES, TWO_ALIASES, ids_in
 from .lanes import ListShape
 
 T = TypeVar("T")
@@ -179,10 +179,12 @@ def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[
     return column if any(column) else []
 
 
-def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
-    """Return the column `aliases` of the requests at these indices."""
+def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int], cluster_version: int) -> list[bytes]:
+    """Return the column `aliases` of the requests at these indices, as far as all replicas understand it."""
     column = [] if type(requests) is PlainPuts else [requests[index].alias for index in indices]
-    return column if any(column) else []
+    if not (any(column) and ALIASES.is_open(cluster_version)):
+        return []
+    return column if TWO_ALIASES.is_open(cluster_version) else [alias and ids_in(alias)[0] for alias in column]
 
 
 class WriteShape(ListShape):

@@ -177,9 +177,9 @@ class Api:
         digest = parse_digest(headers.get(DIGEST_HEADER))
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
         if request.key is not None and ORIGIN_HEADER in headers:
-            is_worker = rights.has_table(table_of(request.key, headers[ORIGIN_HEADER])) and "consume" in rights.verbs
+            is_worker = rights.has_table(table_of(headers[ORIGIN_HEADER])) and "consume" in rights.verbs
             if is_worker and TWO_ALIASES.is_open(self.store.view.routing.topology.cluster_version):
-                request.key.scope, request.key.former_scope = "", rights.key_scope
+                request.key.origin = bytes.fromhex(headers[ORIGIN_HEADER])
 
         if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
             await self._table_limit.admit(request.table_name)

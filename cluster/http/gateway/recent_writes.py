@@ -24,7 +24,7 @@ class RecentWrites:
 
     def count(self, key: IdempotencyKey, attempts: int) -> None:
         """Count an attempt that begins, or with -1 take back one that was refused."""
-        name = hash((key.former_scope or key.scope, key))  # rates are those of a token
+        name = hash((key.scope, key))
         if (left := self._attempts.pop(name, 0) + attempts) > 0:
             self._attempts[name] = left
             if len(self._attempts) > MAX_KEYS:

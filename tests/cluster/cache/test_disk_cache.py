@@ -296,11 +296,21 @@ def test_a_disk_that_hangs_makes_misses_and_no_purge_succeeds(tmp_path: Path, mo
         files.read_if_cached = lambda *_: False
         for name in ("read", "write", "remove"):
             setattr(files, name, lambda *given, work=getattr(files, name): is_over.wait() and work(*given))  # noqa: B008
+        hangs, read = threading.Event(), files.read
+
+        def hang(*given: int) -> Any:
+            hangs.set()
+            return read(*given)
+
+        files.read = hang
         try:
             assert await world.read_all() and world.note()
+            async with asyncio.timeout(120):
+                while not hangs.is_set():  # a thread that starts late leaves its read out
+                    await world.read_all()
             reads = world.disk._reads
             await world.read_all()
-            assert world.disk._reads == reads, "no further read waits for it"
+            assert world.disk._reads <= reads, "no further read waits for it"
             assert not (await cache.handle(Purge(b"1"))).done
         finally:
             is_over.set()

@@ -6,8 +6,10 @@ import pickle
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
 from typing import Any
 
+import msgspec
 import pytest
 import timetier
 from timetier import Change, InvalidRequest, OnceKey
@@ -44,6 +46,9 @@ def test_the_key_of_a_change_is_that_of_release_0_5_also_after_a_restore() -> No
     for generation in ("0123", "0123.restored"):
         key = work_key("t", "g", generation, b"ann", change, "part")
         assert key == "9225f4732830b73857a6248e860aeaa3deed23ba4baccb4f964976f4a15e0f40"
+    meant = "t", "g", "0123", b"ann", (change.version, change.kind, change.timestamp, change.id, change.end)
+    long = "x" * 10_000
+    assert work_key("t", "g", "0123", b"ann", change, long) == sha256(msgspec.msgpack.encode((meant, long))).hexdigest()
 
 
 def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: timetier.LocalStore) -> None:
@@ -66,9 +71,13 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
             assert stranger.table("a").append(owner, b"after", idempotency_key=key) != first and not key.differed
             assert [item.value for item in local.table("a").iterate(owner)] == [b"after", b"yes", b"before"]
 
-        for origin in (work_key("a", "g", "", b"ann", work.changes[0], "").origin, b"\xc1"):
-            with pytest.raises(InvalidRequest, match="does not belong"):
-                stranger.table("a").append("long", b"", idempotency_key=key.with_(origin=origin))
+        with pytest.raises(InvalidRequest, match="does not belong"):
+            stranger.table("a").append("long", b"", idempotency_key=key.with_(origin=b"\xc1"))
+        forged = key.with_(origin=work_key("a", "g", "", b"ann", work.changes[0], "").origin)
+        stranger.table("a").append("forged", b"yes", idempotency_key=forged)
+        first = local.table("a").append("forged", b"yes", idempotency_key=key)
+        assert local.table("a").append("forged", b"no", idempotency_key=OnceKey(str(key))) == first
+        assert local.table("a").count("forged") == 2
 
         # A worker of release 0.5 sends no origin.
         table, earlier = blue.table("a"), OnceKey(str(key))
