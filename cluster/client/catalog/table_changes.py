@@ -156,12 +156,19 @@ class _Round:
     is_moving: bool = False
 
 
-def changes_page(view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS) -> Script[ChangesPage]:
+def changes_page(
+    view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS, *, awaits_moves: bool = False
+) -> Script[ChangesPage]:
     """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable.
 
     `partitions`: only owners of these. The cursor must be from a page of the same partitions, or of more.
+    `awaits_moves`: there is `more` while buckets are being handed over, so that a worker does not count as drained.
     """
     found = yield from read_changes(view, table, text, partitions)
+    if awaits_moves and found.is_moving and not found.more:
+        found = found._replace(more=True)
+        if not found.versions:
+            yield from await_move(view, 3)
     return ChangesPage(list(map(ChangedOwner._make, found.versions.items())), found.cursor, found.more, found.restart)
 
 

@@ -34,12 +34,14 @@ async def list_changes(request: Request) -> types.ChangesPage:
     return await _changes(request, ALL_PARTITIONS, None if query.cursor is UNSET else query.cursor, query.wait_s)
 
 
-async def _changes(request: Request, partitions: int, cursor: str | None, wait_s: float) -> types.ChangesPage:
+async def _changes(
+    request: Request, partitions: int, cursor: str | None, wait_s: float, *, awaits_moves: bool = False
+) -> types.ChangesPage:
     store, table = request.store, request.table_name.encode()
 
     async def read(cursor: str | None) -> ChangesPage:
         async with scan_slot(request.call, _PAGE_BYTES):
-            return await store.list_changes(table, cursor, 0.0, partitions)
+            return await store.list_changes(table, cursor, 0.0, partitions, awaits_moves=awaits_moves)
 
     async def wait(cursor: str, wait_s: float) -> None:
         await request.call.park(partial(store.await_changes, table, partitions, cursor, wait_s))
@@ -70,7 +72,9 @@ async def await_bell(request: Request) -> consumers.Bell:
 async def list_share_changes(request: Request) -> types.ChangesPage:
     """List the owners of some partitions whose timelines have changed."""
     _calls(request)
-    return await _changes(request, set_of(request.body.shares), request.body.cursor, request.body.wait_s)
+    return await _changes(
+        request, set_of(request.body.shares), request.body.cursor, request.body.wait_s, awaits_moves=True
+    )
 
 
 async def list_notes(request: Request) -> NotesPage:

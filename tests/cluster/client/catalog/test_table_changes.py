@@ -229,6 +229,22 @@ def test_a_paused_move_hides_no_change_in_either_direction(tmp_path: Path, monke
     run(tmp_path, body, lambda folder: RebalancingCluster(folder, batch=8))
 
 
+def test_a_worker_is_never_up_to_date_while_buckets_are_handed_over(tmp_path: Path) -> None:
+    async def body(cluster: RebalancingCluster, follower: Follower) -> None:
+        async def has_more() -> bool:
+            await follower.news()
+            script = changes_page(cluster.view, b"t", follower.cursor, awaits_moves=True)
+            return (await drive(script, cluster.client)).more
+
+        await put(cluster, *owners(10))
+        await cluster.move(2, batches=0, stop_sealed=True)
+        assert await has_more()
+        await cluster.move(2, batches=1)
+        assert not await has_more()
+
+    run(tmp_path, body, lambda folder: RebalancingCluster(folder, batch=8))
+
+
 def test_a_storage_group_that_is_down_holds_up_only_its_owners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket_ownership, "_LONGEST_MOVE_PAUSE_S", 0.001)
 
