@@ -87,6 +87,7 @@ def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path, monkeypatch
             (key,) = neighbours(cluster, 1)
             await cluster.put(key, {item_key(0): b"first"})
             await cluster.sink("t", 10, "first")
+            await wait_for(cluster.evicted, "eviction: else the first row sinks again")
             (link,) = await links_of(cluster)
             owners = np.union1d(link.owner_hashes(), np.arange(100_000, dtype="<u8"))
             link = msgspec.structs.replace(link, owners=owners.tobytes(), versions=np.ones_like(owners).tobytes())
