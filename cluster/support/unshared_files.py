@@ -51,7 +51,8 @@ def _served_sockets() -> list[int]:
 
 def _give_up_in_child() -> None:
     _forking.release()
-    if inherited := [*_descriptors, *(_served_sockets() if served_addresses else ())]:
+    # Sockets first: whoever gets the locks of a killed parent binds its port next.
+    if inherited := [*(_served_sockets() if served_addresses else ()), *_descriptors]:
         # The numbers stay taken, since the parent's objects may yet close them.
         nothing = os.open(os.devnull, os.O_RDONLY)
         for descriptor in inherited:

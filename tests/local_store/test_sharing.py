@@ -16,6 +16,7 @@ import pytest
 import timetier
 from programs.python_prompt import python_prompt
 from programs.releases import unpack
+from servers.ports import reserve_port
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError
 from timetier.cluster.connection.local_stores import find_local_store
@@ -84,7 +85,7 @@ def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory,
         with timetier.local(folder, config=SMALL) as store:
             store.set_policy("old", retention="90d")
             store.table("old").append("a", b"x")
-            url, token = store.gateway()
+            url, token = store.gateway(reserve_port())  # it is unbound during the takeover
             assert first("tuple(store.gateway())") == (url, token)
             table = store.table("t")
             with (
@@ -111,6 +112,18 @@ def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory,
             store.advance_clock("9d")
             assert round((table.append("b", b"x").timestamp / 1e6 - time.time()) / 86_400) == 100
     assert not folder.exists() and "wrong secret" not in caplog.text
+
+
+def test_the_gateway_keeps_its_port_beside_a_forked_child_that_has_not_run_yet(tmp_path):
+    with python_prompt(FOLDER=tmp_path) as first:
+        first.run(OPEN)
+        with timetier.local(tmp_path) as store:
+            access = store.gateway(reserve_port())
+            # The fork of C runs none of Python's handlers, so the child keeps all files until the test ends.
+            first.run("import ctypes; c = ctypes.PyDLL(None); hangup = (ctypes.c_int * 2)()")
+            first.run("child = c.fork() or (c.poll(hangup, 1, -1), os._exit(0)); store.close()")
+            until(lambda: host_of(tmp_path) == os.getpid(), "this process takes over")
+            assert store.gateway() == access
 
 
 def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_path):

@@ -262,6 +262,8 @@ class Listener:
             # applied.
             self._accept()
             self._loop.remove_reader(self._socket)
+            with contextlib.suppress(OSError):  # macOS refuses it
+                self._socket.shutdown(socket.SHUT_RDWR)  # frees the port even if a forked child still has the socket
             self._socket.close()
 
     def forget(self, connection: Connection) -> None:
