@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ import pytest
 import timetier
 from playwright.sync_api import Browser, Page, sync_playwright
 from servers.nginx import nginx
+from servers.ports import reserve_port
 from support.chromium import launch_chromium
 from support.npm import copy_package, shell
 from support.waiting import TIMEOUT_S, until
@@ -132,12 +132,10 @@ def test_a_picture_is_shown_and_a_page_is_not_run(folder: Path, tmp_path: Path) 
     dev = [f"{Path(sys.executable).parent}/timetier", "dev", "--config=any.yaml", "--port=0", "--json"]
     variables = {"TIMETIER_DATA": str(tmp_path / "default"), "RAY_ADDRESS": ""}
     with ExitStack() as stack:
-        reserved = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        port = str(reserved.getsockname()[1])
+        port = str(reserve_port())
         (tmp_path / "any.yaml").write_text((folder / "cluster.yaml").read_text().replace("3000", port))
         gateway = json.loads(first_line(stack, dev, tmp_path, **variables))["url"]
         token = create_token(folder, **variables)
-        reserved.close()
         url, unlisted = (
             first_line(stack, SERVER, folder, TIMETIER_URL=gateway, TIMETIER_TOKEN=token, PORT=one)
             for one in (port, "0")

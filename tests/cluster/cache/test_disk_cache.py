@@ -130,6 +130,7 @@ def test_all_kinds_of_reads_do_without_the_storage_tier_and_see_each_write(
 def test_a_long_page_is_stored_as_it_was_read_and_a_short_one_is_filled_up(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         await world.table.put_many([(owner, NOW_US + at, b"v") for owner in ("long", "short") for at in range(40)])
+        await world.tiers.agree()
         await world.warm()
         for owner, limit, stored in ("long", 20, 20), ("short", 15, 32):
             await world.read_all()  # fills the memory
@@ -294,23 +295,15 @@ def test_a_disk_that_hangs_makes_misses_and_no_purge_succeeds(tmp_path: Path, mo
         files, is_over, cache = world.files, threading.Event(), world.tiers.cache
         monkeypatch.setattr(disk_cache, "PATIENCE_S", 0.05)
         files.read_if_cached = lambda *_: False
-        for name in ("read", "write", "remove"):
+        for name in ("write", "remove"):
             setattr(files, name, lambda *given, work=getattr(files, name): is_over.wait() and work(*given))  # noqa: B008
-        hangs, read = threading.Event(), files.read
-
-        def hang(*given: int) -> Any:
-            hangs.set()
-            return read(*given)
-
-        files.read = hang
+        read = world.disk._read  # a thread that starts late would leave its read out, and not hang
+        world.disk._read = lambda *given: is_over.wait() and read(*given)
         try:
             assert await world.read_all() and world.note()
-            async with asyncio.timeout(120):
-                while not hangs.is_set():  # a thread that starts late leaves its read out
-                    await world.read_all()
             reads = world.disk._reads
             await world.read_all()
-            assert world.disk._reads <= reads, "no further read waits for it"
+            assert world.disk._reads == reads > 0, "no further read waits for it"
             assert not (await cache.handle(Purge(b"1"))).done
         finally:
             is_over.set()

@@ -15,6 +15,7 @@ import timetier
 
 def write_forever(folder: str, log: Path) -> None:
     file, numbers = os.open(log, os.O_WRONLY | os.O_CREAT), itertools.count()
+    random.seed(log.name)
 
     def record(*event: object) -> None:
         os.write(file, json.dumps([time.monotonic(), *event]).encode() + b"\n")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from .minio_server import BUCKET, REGION, S3Server
+from .ports import reserve_port
 
 _START_S = 120.0
 _CONFIG = """\
@@ -39,8 +39,7 @@ def serve_garage(folder: Path) -> Iterator[Garage]:
     """Run a server with an empty `BUCKET` until the end of the block."""
     program = shutil.which("garage")
     assert program, "garage is not in PATH: it is in the package `garage` of conda-forge"
-    with socket.create_server(("127.0.0.1", 0)) as api, socket.create_server(("127.0.0.1", 0)) as rpc:
-        server, rpc_port = Garage(api.getsockname()[1]), rpc.getsockname()[1]
+    server, rpc_port = Garage(reserve_port()), reserve_port()
     config, log_path = folder / "garage.toml", folder / "garage.log"
     config.write_text(_CONFIG.format(folder=folder, rpc_port=rpc_port, server=server, region=REGION))
     command = [program, "--config", str(config)]

@@ -8,7 +8,6 @@ import http.client
 import io
 import json
 import shutil
-import socket
 import subprocess
 import time
 import uuid
@@ -18,6 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
+
+from .ports import reserve_port
 
 BUCKET = "history"
 REGION = "test-1"
@@ -154,8 +155,7 @@ def serve_minio(folder: Path, host: str = "127.0.0.1") -> Iterator[Minio]:
     """Run a server with an empty `BUCKET` until the end of the block."""
     program = shutil.which("minio")
     assert program, "minio is not in PATH: it is in the package `minio-server` of conda-forge"
-    with socket.create_server((host, 0)) as free:
-        server = Minio(free.getsockname()[1], host)
+    server = Minio(reserve_port(host), host)
     log_path = folder / "minio.log"
     with log_path.open("w") as log:
         process = subprocess.Popen(

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from support.waiting import until
 
+from servers.ports import reserve_port
 from servers.tls_files import TLS_PEM
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "gateway.md"
@@ -23,7 +24,7 @@ def nginx(folder: Path, ports: Sequence[int], *, tls: bool = True, more: str = "
 
     The certificate is `folder / "proxy.pem"`; without `tls` it speaks plain HTTP/1.1. `more`: lines for the `server`.
     """
-    port = _free_port()
+    port = reserve_port()
     section = PAGE.read_text().partition("\n## Behind a proxy\n")[2]
     (block,) = re.findall(r"```nginx\n(.*?)```", section, re.DOTALL)
     (main,) = re.findall(r"```text\n(.*?)```", section, re.DOTALL)
@@ -44,16 +45,11 @@ def nginx(folder: Path, ports: Sequence[int], *, tls: bool = True, more: str = "
 @contextmanager
 def default_nginx(folder: Path, gateway_port: int, more: str = "") -> Iterator[int]:
     """Run nginx with no setting but `proxy_pass`, and `more` beside it. Yields the port."""
-    port = _free_port()
+    port = reserve_port()
     location = f"location / {{ proxy_pass http://127.0.0.1:{gateway_port}; {more} }}"
     folder.mkdir(parents=True, exist_ok=True)
     with _running(folder, port, f"server {{ listen 127.0.0.1:{port}; {location} }}"):
         yield port
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
 
 
 @contextmanager

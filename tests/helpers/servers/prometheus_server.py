@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import socket
 import subprocess
 import time
 import urllib.error
@@ -17,6 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+
+from .ports import reserve_port
 
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"
 ALERTS, BOARD = CONFIGS / "alerts.yaml", CONFIGS / "grafana.json"
@@ -96,8 +97,7 @@ class Prometheus:
 @contextmanager
 def serve_prometheus(folder: Path, ray: Path) -> Iterator[Prometheus]:
     """Run a server with the alerts that reads Ray's metrics. `ray`: the folder `ray` of a local Ray."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     scrape = {
         "job_name": "ray",
         "authorization": {"credentials_file": str(ray / "token")},
