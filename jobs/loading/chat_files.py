@@ -9,6 +9,7 @@ from typing import Any, BinaryIO
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .rejects import Rejects
 
+_NUMBERS = r"\d{1,4}(?P<dash>[-./])\d{1,2}(?P=dash)\d{1,4},? \d{1,2}[:.]\d\d(?:[:.]\d\d)?"
 _DATE = r"\d{1,4}(?P<dash>[-./])\s?\d{1,2}(?P=dash)\s?\d{1,4}"
 _CLOCK = r"\d{1,2}(?:[:.]|\s?h\s?)\d\d(?:[:.]\d\d)?"
 _WORDS = r"[^\d\]:-]{0,20}?"  # also unknown ones: such a message is rejected, not added to the one before
@@ -16,7 +17,8 @@ _WORDS = r"[^\d\]:-]{0,20}?"  # also unknown ones: such a message is rejected, n
 _FORMS = [
     re.compile(rf"\[?(?P<time>{time})(?:\] | - )(?:(?P<name>[^:]{{1,100}}): )?(?P<text>.*)", re.DOTALL)
     for time in (
-        r"\d{1,4}([-./])\d{1,2}\2\d{1,4},? \d{1,2}[:.]\d\d(?:[:.]\d\d)?(?:\s?[AaPp]\.?\s?[Mm]\.?)?",
+        rf"{_NUMBERS}(?: [AaPp]\.?[Mm]\.?)?",
+        rf"{_NUMBERS}(?:\s?[AaPp]\.?\s?[Mm]\.?)?",
         rf"{_DATE}(?!\d){_WORDS}{_CLOCK}{_WORDS}",
         rf"{_CLOCK}{_WORDS} {_DATE}",
     )

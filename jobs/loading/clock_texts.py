@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
+from decimal import Decimal
 
 # Parts of the day, by the first of the twelve hours that each can mean: "1:00 nachts" is 01:00, "11:00 nachts" 23:00.
 _PERIODS = {
@@ -29,11 +30,11 @@ _PERIOD = "|".join(
     for name in sorted(_FIRST_HOURS, key=len, reverse=True)
 )
 _MINUTES = r"[:.]\d\d(?:[:.]\d\d(?:[.,:]\d+)?)?"
+# "SA" is Vietnamese and "em" Swedish only after the time. Else they are a German Saturday and a Portuguese preposition.
+_AFTER, _BEFORE = rf"(?!(?-i:[Ss]a))(?P<period>{_PERIOD})", rf"(?!sa|em)(?P<period>{_PERIOD})"
 _WITH_PERIOD = [
-    re.compile(
-        rf"(?<=[ T,]) ?(?P<hour>\d\d?)(?P<rest>{_MINUTES})? ?(?P<period>{_PERIOD})(?![\w.])(?! \d\d?[:.])", re.I
-    ),
-    re.compile(rf"(?<=[ \d日])(?P<period>{_PERIOD}) ?(?P<hour>\d\d?)(?P<rest>{_MINUTES})(?![\d.:])", re.I),
+    re.compile(rf"(?<=[ T,]) ?(?<!:\d\d,)(?P<hour>\d\d?)(?P<rest>{_MINUTES})? ?{_AFTER}(?![\w.])(?! \d\d?[:.])", re.I),
+    re.compile(rf"(?<=[ \d日]){_BEFORE} ?(?P<hour>\d\d?)(?P<rest>{_MINUTES})(?![\d.:])", re.I),
 ]
 _CHARACTERS = str.maketrans("،년월일٠١٢٣٤٥٦٧٨٩", ",年月日0123456789", "\u200e\u200f\u061c\u202a\u202c")
 _REWRITES = [
@@ -50,7 +51,7 @@ _REWRITES = [
 _PLAIN = re.compile(r"[0-9./-]+(?:,?[ T][0-9:.,+Z-]+)?")
 
 _MIDNIGHT = re.compile(r",?[ T](?:0?0:00(?::00(?:\.0+)?)?Z?|12:00(?::00)? AM)$")
-_DAY_ZERO = re.compile(r"^(?:1899-12-3[01]|1900-01-01|1970-01-01)[ T]")  # what spreadsheets and pandas add to a time
+_DAY_ZERO = re.compile(r"^(?:1899-12-3[01]|1900-01-01|1970-01-01|0 days)[ T]")  # added by spreadsheets and pandas
 
 
 def usual_form(text: str) -> str:
@@ -95,6 +96,6 @@ def joined(day: object, clock: object, *, as_written: bool) -> str | ValueError 
         return f"{date_text} {time_text}"
     date_text = re.sub(r"^(\d{4})(\d\d)(\d\d)$", r"\1-\2-\3", _MIDNIGHT.sub("", date_text))
     time_text = re.sub(r"^(\d\d)(\d\d)(\d\d)$", r"\1:\2:\3", _DAY_ZERO.sub("", time_text))
-    if (isinstance(clock, float) and time_text) or time_text.isdecimal() or time_text.startswith(("+", "-")):
+    if (isinstance(clock, float | Decimal) and time_text) or time_text.isdecimal() or time_text.startswith(("+", "-")):
         return ValueError(f"the time of day {time_text[:60]!r} has several readings: pass --time-format for both")
     return f"{date_text} {time_text or '00:00'}"

@@ -82,8 +82,9 @@ _FORMS += [  # as `date`, C's ctime and git write it, with the year after the ti
 _DATE_AND_ZONE = re.compile(r"(\d{4}-\d\d-\d\d)([Zz]|[+-]\d\d:\d\d)")  # XML; Python would take the zone for the time
 _COMPACT = re.compile(r"(\d{8})(\d{6}(?:\.\d+)?Z)")  # of directories (LDAP)
 _MONTH_ALONE = re.compile(r"(\d{4})-(\d{2})")
-# Not "20.49", in which Python would take the minutes for a fraction of a second.
-_ISO_DATE_AND_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[ Tt]\d\d(?!\.).*)?|\d{8}[Tt ]\d.*|\d{4}-?W.*", re.DOTALL)
+_ISO_DATE_AND_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[ Tt]\d\d.*)?|\d{8}[Tt ]\d.*|\d{4}-?W.*", re.DOTALL)
+# In "20.49" and "20:49.30", Python would take the last number for a fraction of a second.
+_FRACTION_WITHOUT_SECONDS = re.compile(r"[ Tt]\d\d(?::?\d\d)?[.,][0.]*[1-9]")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 _NUMBERS_ALONE = re.compile(
     rf"(?P<one>\d{{1,2}}) (?P<dash>[-/.]) (?P<two>\d{{1,2}}) (?P=dash) (?P<three>\d{{4}}|\d{{2}}) \b \.?"
@@ -122,7 +123,7 @@ class AmbiguousDate(ValueError):
 
 def read_text(text: str) -> Moment:
     """Read a date or a time. Raises ValueError, and Ambiguous if the text has several readings."""
-    if _ISO_DATE_AND_TIME.fullmatch(text):
+    if _ISO_DATE_AND_TIME.fullmatch(text) and not _FRACTION_WITHOUT_SECONDS.search(text):
         try:
             return _read_iso(text)
         except ValueError:

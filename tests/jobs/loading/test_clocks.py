@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -83,7 +84,7 @@ def test_date_and_time_come_from_two_columns(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("day", [date(2024, 3, 14), datetime(2024, 3, 14), 20240314, "3/14/2024 0:00"], ids=str)
 def test_the_two_columns_may_have_types(tmp_path: Path, day: object) -> None:
-    for clock in (time(8, 49), timedelta(minutes=529), datetime(1899, 12, 30, 8, 49), "084900"):
+    for clock in (time(8, 49), timedelta(minutes=529), datetime(1899, 12, 30, 8, 49), "084900", "0 days 08:49:00"):
         path = write_table(tmp_path, pa.table({"owner": ["a"], "date": [day], "time": [clock]}), "rows.parquet")
         assert times_of(load_path(path, TWO)) == ["2024-03-14 08:49"], clock
 
@@ -100,3 +101,35 @@ def test_a_later_file_settles_the_order_of_dates_in_two_columns(tmp_path: Path) 
     load_file(table := MemoryTable(1_000_000), tmp_path, TWO)
     assert times_of(table) == ["2024-02-01 20:49", "2024-02-14 20:49"]
     assert "--time DATE,TIME" in load_file(table, tmp_path, Columns("owner", "time")).examples[0]["detail"]
+
+
+def from_cells(folder: Path, **cells: object) -> list[str]:
+    rows = pa.table({"owner": ["a"]} | {name: [cell] for name, cell in cells.items()})
+    return times_of(load_path(write_table(folder, rows, "rows.parquet"), Columns("owner", ",".join(cells))))
+
+
+@pytest.mark.parametrize("clock", ["Sa 12:49", "SA 12:49", "12:49 Sa.", "em 8:49"])
+def test_a_weekday_or_a_preposition_is_no_half_of_the_day(tmp_path: Path, clock: str) -> None:
+    assert from_cells(tmp_path, at=f"2024-03-16 {clock}") == []
+    assert from_cells(tmp_path, at="16.03.2024 12:49 SA") == ["2024-03-16 00:49"]
+    assert from_cells(tmp_path, at="16.03.2024 8:49 em") == ["2024-03-16 20:49"]
+
+
+@pytest.mark.parametrize("text", ["20240314 20.49", "2024-03-14 20,49", "2024-03-14T20:49.30", "20240314T2049.5"])
+def test_only_seconds_have_a_fraction(tmp_path: Path, text: str) -> None:
+    assert from_cells(tmp_path, at=text) == []
+    assert from_cells(tmp_path, at="20240314T204900.5") == ["2024-03-14 20:49"]
+
+
+def test_a_fraction_after_a_comma_is_no_hour(tmp_path: Path) -> None:
+    assert from_cells(tmp_path, at="2024-03-14_8:49:07,12 PM") == ["2024-03-14 20:49"]
+
+
+def test_a_decimal_number_is_no_time_of_day(tmp_path: Path) -> None:
+    assert from_cells(tmp_path, date="2024-03-14", time=Decimal("8.50")) == []
+
+
+@pytest.mark.parametrize("first", ["20:49", "8:49 PM"])
+def test_a_time_that_is_typed_in_a_message_does_not_split_it(tmp_path: Path, first: str) -> None:
+    loaded = chat(tmp_path, f"3/14/24, {first} - Ana: plan\n3/15/24 8:00pm - dinner\n")
+    assert list(loaded.items.values()) == [b"plan\n3/15/24 8:00pm - dinner"]
