@@ -60,7 +60,10 @@ class Share:
         with explained_errors(folder or "a temporary folder"), contextlib.ExitStack() as undo:
             if folder is None:
                 undo.callback(os.rmdir, folder := tempfile.mkdtemp(prefix="timetier-"))
-            self.folder = path = Path(folder).expanduser().resolve()
+            try:
+                self.folder = path = Path(folder).expanduser().resolve()
+            except (ValueError, RuntimeError) as error:  # such as "~data" for "~/data"
+                raise InvalidRequest(f"folder={folder!r} is not a valid path: {error}") from None
             if has_data(path) and not is_local_folder(path):
                 raise ConfigError(f"{path} has a cluster's data: start it with `timetier up`, or use another folder")
             self.config = None if config is None else local_config(config, path)

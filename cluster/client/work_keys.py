@@ -25,10 +25,16 @@ _decode_origin = msgspec.msgpack.Decoder(tuple[tuple[str, str, str, bytes, msgsp
 
 def work_key(table: str, group: str, generation: str, owner: bytes, change: Change[Any], part: str) -> OnceKey:
     """Return `Work.key`. Receipts of it are on disk, so it must stay the same in later releases."""
-    place = change.version, change.kind, change.timestamp, change.id, change.end
-    short = sha256(part.encode()).digest() if isinstance(part, str) and len(part) > _LONGEST_PART else part
+    try:
+        place = change.version, change.kind, change.timestamp, change.id, change.end
+    except AttributeError:
+        raise InvalidRequest(f"change is a {type(change).__name__}: pass one of the work's `changes`") from None
     meant = table, group, generation.partition(RESTORED)[0], owner, place
-    key = OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
+    try:
+        key = OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
+    except (TypeError, ValueError, OverflowError):
+        raise InvalidRequest(f"part={part!r:.80}: pass valid text") from None
+    short = sha256(part.encode()).digest() if isinstance(part, str) and len(part) > _LONGEST_PART else part
     key.origin = msgspec.msgpack.encode((meant, short))
     return key
 

@@ -197,6 +197,8 @@ def test_wrong_arguments_get_one_error_each(tmp_path: Path) -> None:
         store.table("t").put("a", 1, b"")
         for call in (
             lambda: timetier.local(""),
+            lambda: timetier.local("~no-such-user"),
+            lambda: timetier.local(tmp_path / "a\0"),
             lambda: timetier.local(3),  # type: ignore[arg-type]
             lambda: timetier.local(config=3),  # type: ignore[arg-type]
             lambda: store.gateway(-1),
