@@ -220,11 +220,13 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 def test_workers_of_the_previous_release_share_a_group_with_a_new_one_and_its_gateway_serves_one(local, tmp_path):
     unpack("1a7beb9d", tmp_path / "timetier", "local_store")
     table, log, owners = local.table("t", values="text"), local.table("log", values="text"), list(map(str, range(20)))
-    written = list[str]()
+    written, unfinished = list[str](), list[object]()
 
     def handle(work):
+        unfinished.append(work)
         with work:
             log.append_many([(work.owner, f"new {one.value}") for one in work.changes])
+        unfinished.pop()
 
     def logged(word):
         return [[item.value.split()[word] for item in log.iterate(owner, oldest_first=True)] for owner in owners]
@@ -239,6 +241,7 @@ def test_workers_of_the_previous_release_share_a_group_with_a_new_one_and_its_ga
         url, token = child.stdout.readline().split()
         with working(table, handle):
             eventually(all_take_part)
+            eventually(lambda: not unfinished)  # else closing gives it up, and another worker logs it again
         assert logged(1) == [written] * len(owners)
         with timetier.connect(url, token=token) as remote:
             theirs = remote.table("t", values="json")
