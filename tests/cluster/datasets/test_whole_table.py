@@ -153,6 +153,7 @@ def test_writes_and_sinks_between_any_two_batches(
                 else:
                     table.put(place[0], place[1], value, id=place[2])
             for _ in range(2):
+                tiers.settle()
                 tiers.sink(before=choose.randrange(30, 41) * STEP)
     found = rows_of(batches)
     assert found.keys() <= allowed.keys()

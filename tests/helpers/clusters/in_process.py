@@ -19,6 +19,7 @@ from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.identity.folder_identity import FolderGone, Identity, open_identity
+from timetier.cluster.messages import AskChosen, ChosenList
 from timetier.cluster.object_stores.store import ObjectStore
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.storage.service import StorageService
@@ -179,6 +180,24 @@ class InProcessCluster:
             "all replicas vote",
             timeout_s,
         )
+
+    async def agree(self) -> None:
+        """Wait until every running replica knows that every entry was chosen: the sink skips open entries."""
+
+        async def have_equal_lists() -> bool:
+            lists: dict[int, object] = {}
+            for name, node in self.storage.items():
+                found = await node.handle(AskChosen(0, b""))
+                if not isinstance(found, ChosenList) or lists.setdefault(_position(name)[0], found) != found:
+                    return False
+            return True
+
+        await wait_for(have_equal_lists, "the replicas agree")
+
+    async def settle(self) -> None:
+        """Wait until the replicas agree and have evicted what has sunk, which a run would else sink and count again."""
+        await self.agree()
+        await wait_for(lambda: not any(node.status()["chores"] for node in self.storage.values()), "maintenance")
 
     def change_topology(self, **changes: Any) -> None:
         """Begin a new epoch of the topology and send it to all running nodes, as the Router does."""

@@ -12,7 +12,6 @@ from timetier.cluster.cache.service import CacheService
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.cold.service import ColdService
-from timetier.cluster.messages import AskChosen, ChosenList
 from timetier.cluster.placement.topology import TablePolicy, Topology
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
@@ -53,14 +52,8 @@ class ThreeTiers:
         await self.storage.__aexit__(*exc)
 
     async def agree(self) -> None:
-        """Wait until every replica knows that every entry was chosen: the sink skips open entries."""
-        async with asyncio.timeout(300):
-            while True:
-                asked = [self.storage.client.call(f"storage-0-{r}", AskChosen(0, b""), 5) for r in range(3)]
-                lists = await asyncio.gather(*asked)
-                if all(isinstance(one, ChosenList) and one == lists[0] for one in lists):
-                    return
-                await asyncio.sleep(0.02)
+        """See `InProcessCluster.agree`."""
+        await self.storage.agree()
 
     async def sink(self, before: int, run: str = "run", now_us: int = NOW_US) -> SinkReport:
         """Sink everything with a timestamp < `before`, regardless of its write time; `now_us`: for the horizon."""
