@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -40,35 +40,26 @@ _DUMP_BYTES = 64 << 10  # a dump goes on with other timelines, which are of no u
 _Item = tuple[int, bytes, bytes]  # timestamp, id, value
 
 
+@dataclass(slots=True)
 class GroupsWriter:
     """Writes the files of groups for the backup `name`. `lone`: the replicas that are read without a majority."""
 
-    def __init__(
-        self,
-        view: View,
-        carrier: Carrier,
-        target: Target,
-        name: str,
-        lone: Sequence[LoneReplica],
-        calls: SinkSettings,
-        limiter: RateLimiter,
-    ) -> None:
-        self._view = view
-        self._carrier = carrier
-        self._target = target
-        self._name = name
-        self._lone = lone
-        self._calls = replace(calls, scan_bytes=min(calls.scan_bytes, _DUMP_BYTES))
-        self._limiter = limiter
-        self._file_count = 0
+    view: View
+    carrier: Carrier
+    target: Target
+    name: str
+    lone: Sequence[LoneReplica]
+    calls: SinkSettings
+    limiter: RateLimiter
+    _file_count: int = 0
 
     async def write(self) -> SavedGroups | None:
         """Return what the manifest needs, None if there is nothing. Raises Unavailable."""
         groups = []
-        for path in sorted({path.decode() async for _, path, _ in self._items(list_timeline(self._view))}):
-            if saved := await self._write_group(Group(self._view, *path.split("/"))):
+        for path in sorted({path.decode() async for _, path, _ in self._items(list_timeline(self.view))}):
+            if saved := await self._write_group(Group(self.view, *path.split("/"))):
                 groups.append(saved)
-        records = self._items(erased_timeline(self._view))
+        records = self._items(erased_timeline(self.view))
         erased = await self._write_rows(GroupRow(0, name, value) async for _, name, value in records)
         return SavedGroups(groups, erased) if groups or erased else None
 
@@ -100,32 +91,33 @@ class GroupsWriter:
 
     def _store(self, rows: list[GroupRow]) -> BackupFile:
         self._file_count += 1
-        return self._target.write(f"{self._name}/groups-{self._file_count:05d}.arrow", [encode_group_rows(rows)])
+        return self.target.write(f"{self.name}/groups-{self._file_count:05d}.arrow", [encode_group_rows(rows)])
 
     async def _items(self, timeline: bytes) -> AsyncIterator[_Item]:
         """Yield the items of an internal timeline, newest first. They need not be of one version."""
-        if lone := next((one for one in self._lone if one.buckets[bucket_of(timeline)]), None):
+        if lone := next((one for one in self.lone if one.buckets[bucket_of(timeline)]), None):
             for found in await self._items_of_survivor(lone, timeline):
                 yield found
             return
-        view, before, more = self._view, b"", True
+        view, before, more = self.view, b"", True
         while more:
             queries = ReadQueries([timeline], [before], [_PAGE_ITEMS])
-            pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), self._carrier)
+            pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), self.carrier)
             if pages.errors:
                 raise pages.errors[0]
             for item in (items := pages.items[0]):
                 yield item.timestamp, item.id, item.value
             if items:
                 before = item_key(items[-1].timestamp, items[-1].id)
-                await self._limiter(sum(len(item.id) + len(item.value) for item in items))
+                await self.limiter(sum(len(item.id) + len(item.value) for item in items))
             more = bool(pages.more[0])
 
     async def _items_of_survivor(self, lone: LoneReplica, timeline: bytes) -> list[_Item]:
-        dump, rows = LoneDump(self._view, lone, self._calls), dict[bytes, bytes]()
+        calls = replace(self.calls, scan_bytes=min(self.calls.scan_bytes, _DUMP_BYTES))
+        dump, rows = LoneDump(self.view, lone, calls), dict[bytes, bytes]()
         place: DumpPosition | None = DumpPosition(timeline)
         while place is not None and place.cursor == timeline:
-            page = await drive(dump.page(place), self._carrier)
+            page = await drive(dump.page(place), self.carrier)
             for state in page.states[:1]:
                 if state.timeline == timeline:
                     rows.update(zip([name[:-VERSION_BYTES] for name in state.row_keys], state.rows, strict=True))
