@@ -1,8 +1,12 @@
-"""Which owners were erased, so that later consumer groups never learn their names. *Pure* (scripts).
+"""Which owners were erased, so that no consumer gets their values, and no later group their names. *Pure* (scripts).
+
+Consumers read the log of a single replica, which may have missed a deletion. So `timetier erase` records its version
+under a digest of the name, and every batch is compared with that.
 
 A group that existed at an erasure has to be told, even without a position for the owner: it may have done work that it
-has not recorded. An empty timeline does not show which groups these were, so `timetier erase` records them under a
-digest of the name. The record stays as long as the timeline's version does.
+has not recorded. An empty timeline does not show which groups these were, so the record names them.
+
+A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
 """
 
 from __future__ import annotations
@@ -17,6 +21,8 @@ from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .group_calls import Batch, digest_of
+from .transport.read_requests import ReadQueries
+from .transport.reads_and_writes import read_pages
 from .transport.single_calls import read_stored, write_one
 from .transport.write_requests import WriteRequest
 
@@ -50,15 +56,36 @@ def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) ->
 
 
 def without_erased(view: View, table: str, group: str, batches: list[Batch]) -> Script[list[Batch]]:
-    """Return the batches, with no work in those of owners that were erased before the group was created."""
-    empty = [one for one in batches if one.missed_deletions and not (one.position or one.changes or one.is_long)]
-    if not empty:
+    """Return the batches without erased values, and with no work for owners erased before the group was created."""
+    with_work = [at for at, one in enumerate(batches) if one.is_work]
+    if not with_work:
         return batches
-    keys = [_key(table, one.owner) for one in empty]
+    keys = [_key(table, batches[at].owner) for at in with_work]
     found = yield from read_stored(view, [erased_timeline(view)] * len(keys), keys, view.settings.timeout_s)
-    records = [(one, _decode(item.value)) for one, item in zip(empty, found.items, strict=True) if item]
-    unknown = {one.owner for one, record in records if record.version == one.version and group not in record.groups}
-    return [one._replace(missed_deletions=False) if one.owner in unknown else one for one in batches]
+    records = {at: _decode(item.value) for at, item in zip(with_work, found.items, strict=True) if item}
+    checked = list(batches)
+    for at, record in records.items():
+        one = batches[at]
+        if one.version < record.version:
+            one = yield from _after_erasure(view, table, one, record.version)
+        is_empty = one.version == record.version and not (one.position or one.changes or one.is_long)
+        checked[at] = one._replace(missed_deletions=False) if is_empty and group not in record.groups else one
+    return checked
+
+
+def _after_erasure(view: View, table: str, batch: Batch, erased: int) -> Script[Batch]:
+    """Replace a batch from before the version `erased` by one whose items come from strong reads.
+
+    The record alone must hide nothing: after a restore from survivors, its version may be given to another write.
+    """
+    timeline = timeline_key(table.encode(), batch.owner, view.routing.topology.buckets)
+    pages = yield from read_pages(view, ReadQueries([timeline], [b""], [1]), view.settings.timeout_s, own=True)
+    if pages.errors:
+        return Batch(batch.owner, batch.position, batch.position, [], problem=pages.errors[0].message)
+    if pages.versions[0] < erased:
+        return batch
+    has_items = bool(pages.items[0] or pages.more[0])
+    return batch._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
 
 
 def _key(table: str, owner: bytes) -> bytes:

@@ -2,7 +2,7 @@
 
 Workers read ahead, and hand out work without asking again. But they need a lease for it, and drop what they have read
 when its claim changes. So each member gets a new claim, and the erasure waits until it has renewed its lease, or the
-lease has run out. That costs a delivery nothing.
+lease has run out. That costs a delivery nothing. `former_leases.py` has the members of groups that have ended.
 """
 
 from __future__ import annotations
@@ -19,19 +19,25 @@ from ..timelines.partitions import CONSUMERS
 from .consumers.groups import Group, list_groups
 from .consumers.positions import OtherGeneration
 from .erased_owners import ErasedOwner, record_erasure
+from .former_leases import read_leases, remove_leases
 
 _LEASE = 0.51  # of `takeover_s`: half, and a margin for the rates of clocks
 _POLL_S = 0.1
+_ANY_BEAT = 1  # a worker that has joined a later generation has dropped what it had read
 
 
 class Recall(NamedTuple):
-    """The leases of a group from before the `claim`. `ends_s`: by worker, when it runs out, by `View.now`."""
+    """The leases of a group from before the `claim`. `ends_s`: by worker, when it runs out, by `View.now`.
+
+    `records`: the keys in `former_leases.py` that go when these leases have ended.
+    """
 
     table: str
     group: str
     generation: str
     claim: int
     ends_s: dict[str, float]
+    records: Sequence[bytes] = ()
 
 
 def recall_work(view: View, owner: bytes, versions: Mapping[str, int]) -> Script[list[Recall]]:
@@ -42,13 +48,21 @@ def recall_work(view: View, owner: bytes, versions: Mapping[str, int]) -> Script
     for table, version in versions.items():
         names = [name for its_table, name in listed if its_table == table]
         yield from record_erasure(view, table, owner, ErasedOwner(version, names))
-        for name in names:
+    for table, name in (yield from list_groups(view)):  # again: a new group may have read before the record was there
+        if table in versions:
             group = Group(view, table, name)
             if membership := (yield from group.read()).membership:
                 with suppress(OtherGeneration):  # then all entries go
-                    yield from group.positions.forget(membership.generation, owner, version)
+                    yield from group.positions.forget(membership.generation, owner, versions[table])
             if recall := (yield from _change_claims(view, group)):
                 recalls.append(recall)
+    # Last, so that a generation has either got new claims, or has left its record by now.
+    for key, former in (yield from read_leases(view)).items():
+        if former.table in versions:
+            membership = (yield from Group(view, former.table, former.group).read()).membership
+            if membership is None or membership.generation != former.generation:
+                ends_s = {worker: view.now() + its_s * _LEASE for worker, its_s in former.takeover_s.items()}
+                recalls.append(Recall(former.table, former.group, former.generation, _ANY_BEAT, ends_s, [key]))
     return recalls
 
 
@@ -83,3 +97,4 @@ def await_recalls(view: View, recalls: Sequence[Recall]) -> Script[None]:
             if not waiting:
                 break
             yield Sleep(_POLL_S)
+        yield from remove_leases(view, recall.records)

@@ -26,6 +26,7 @@ from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, set_of
 from ..arguments import table_bytes
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
+from ..former_leases import LeaseRecorder
 from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
@@ -203,17 +204,18 @@ class Group:
 
     def reset(self, start: Start) -> Script[None]:
         """Begin anew, with the same workers. Raises InvalidRequest if there is no such group."""
-        fresh, is_written = self.new_membership(start), False
+        fresh, is_written, leases = self.new_membership(start), False, LeaseRecorder(self._view, self.table, self.name)
         while True:
             state = yield from self.read()
-            if state.membership is None:
+            if (found := state.membership) is None:
                 raise self._not_found()
-            if is_written and state.membership.is_ready:
+            if is_written and found.is_ready:
                 break
             with suppress(VersionConflict):
                 if is_written:
-                    yield from self._prepare(state.membership, state.version)
+                    yield from self._prepare(found, state.version)
                 else:
+                    yield from leases.record(found.generation, [one.heartbeat for one in found.workers])
                     yield from self.write(fresh, state.version)
                     is_written = True
         yield from self.notify_workers()
@@ -243,13 +245,14 @@ class Group:
 
     def remove(self) -> Script[bool]:
         """Remove all state of the group. Return whether there was any."""
-        view, existed = self._view, False
+        view, existed, leases = self._view, False, LeaseRecorder(self._view, self.table, self.name)
         while True:
             state = yield from self.read()
             existed |= state.is_listed or state.membership is not None
             if not existed:
                 return False
-            if state.membership is not None:
+            if (found := state.membership) is not None:
+                yield from leases.record(found.generation, [one.heartbeat for one in found.workers])
                 with suppress(VersionConflict):
                     yield from write_one(
                         view, wipe_of(self.membership_timeline, state.version), view.settings.timeout_s
