@@ -6,7 +6,8 @@ from random import Random
 
 import pytest
 from clusters.clocked_cluster import ClockedCluster
-from clusters.three_tiers import DAY_US, POLICY
+from clusters.storage_cluster import DAY_US
+from clusters.three_tiers import POLICY
 from support import virtual_time
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.client.erased_owners import ErasedOwner, erased_timeline, record_erasure
