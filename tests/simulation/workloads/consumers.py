@@ -168,8 +168,8 @@ class SimConsumers:
     async def _handle(self, store: Any, work: Any, random: Random) -> None:
         await asyncio.sleep(random.choice([0.0, 0.0, 0.0, 0.01, 0.01, 0.0 if self._is_calm else 0.4]))
         try:
-            if work.changes and random.random() < 0.5:
-                key = work.key(work.changes[0])
+            for change in work.changes[:1] + work.changes[-1:]:  # a single one twice, as by a handler that retries
+                key = work.key(change)
                 effect = WriteRequest(EFFECTS, bytes((PUT,)), [item_key(0, key[:12].encode())], [random.randbytes(4)])
                 await store.write_one(effect, key)
         except (Unavailable, OutcomeUnknown):
