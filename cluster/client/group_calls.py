@@ -24,7 +24,7 @@ from .changes import Change
 MOST_AT_ONCE = 1_000  # owners in one call, and workers of one group
 LEAST_TAKEOVER_S, MOST_TAKEOVER_S = 0.5, 3_600.0
 FIRST_RETRY_S, LONGEST_RETRY_S = 0.5, 300.0
-FAIR_TURNS = Gate(4)  # groups store the load of workers, the work that they hold, and parts of versions
+FAIR_TURNS = Gate(4)  # groups store the load of workers, the work that they hold, parts of versions, and tickets
 
 Load = Literal["", "idle", "working", "backlogged"]
 Start = Literal["all", "now"]
@@ -32,6 +32,7 @@ Number = Annotated[int, Meta(ge=0, le=MAX_TIMESTAMP >> 1)]
 Name = Annotated[str, Meta(max_length=64)]
 Owner = Annotated[bytes, Meta(min_length=1, max_length=MAX_OWNER_BYTES)]
 Partition = Annotated[int, Meta(ge=0, lt=PARTITIONS)]
+Ticket = Annotated[bytes, Meta(max_length=16)]
 FEW = Meta(max_length=MOST_AT_ONCE)
 
 _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -112,6 +113,7 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
     Only if the lease `is_extended`: `held_s`, for how long a worker has held the owner's work, or 0 if that has ended.
     `part`: how much of the version after `done` is done, as 8 bytes that identify its changes and 4 that count them.
+    `ticket`: its place among the waiting owners, as 8 bytes of the `claim` and 8 of a count. The highest is kept.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -121,12 +123,13 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     failures: Number = 0
     held_s: Annotated[Annotated[float, Meta(ge=0, le=1e9)] | None, FAIR_TURNS] = None
     part: Annotated[Annotated[bytes, Meta(max_length=12)] | None, FAIR_TURNS] = field(default=None, name="part_base64")
+    ticket: Annotated[Ticket | None, FAIR_TURNS] = field(default=None, name="ticket_base64")
 
 
 class Noted(Struct):
     """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more.
 
-    `held_s`, `part`: see `Progress`. `tried_us`: when it last had a turn without raising its position, or 0.
+    `held_s`, `part`, `ticket`: see `Progress`. `tried_us`: when it last had a turn without raising its position, or 0.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -137,6 +140,7 @@ class Noted(Struct):
     held_s: Annotated[float, FAIR_TURNS] = 0.0
     part: Annotated[bytes, FAIR_TURNS] = field(default=b"", name="part_base64")
     tried_us: Annotated[int, FAIR_TURNS] = 0
+    ticket: Annotated[bytes, FAIR_TURNS] = field(default=b"", name="ticket_base64")
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):

@@ -173,7 +173,7 @@ def turns(seed: int) -> Plan:
     random, kind = stream(seed, "turns"), ("slow", "poison", "moves")[seed % 3]
     owners = (*_movers(random), *(f"room{number}" for number in random.sample(range(100), 4)))
     shape = replace(_plain(seed, random), owners=owners, clients=1, duration_s=4.5, grows=kind == "moves")
-    shape = replace(shape, has_consumers=True, turns=kind, exact_clocks=True, disk_high_s=0.0005)
+    shape = replace(shape, has_consumers=True, turns=kind, disk_high_s=0.0005)
     operations = []
     for number in range(18):
         writing, keys = owners[::2] if number == 4 else owners[1::2], ((RECENT_US + number, b""),) * 3

@@ -1,8 +1,10 @@
 """The owners of one assignment that are behind, and whose turn it is (*pure*).
 
 Owners take turns in a round: one that has had its turn goes to the end. A worker makes a new `OwnersBehind` for each
-claim. It puts the first round in the order in which the owners have waited, by stored times, so that fairness outlasts
-a rebalancing. A *suspect* is an owner whose work a worker held when it died. One suspect at a time joins the round.
+claim. So that the order outlasts it, pending entries store each owner's *ticket*: the claim under which it went to the
+end, and a count. Claims only rise, so no clock is needed to compare the tickets of different workers.
+
+A *suspect* is an owner whose work a worker held when it died. One suspect at a time joins the round.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from heapq import heappop, heappush
+from itertools import count
 from typing import Any
 
 from ...keys import timeline_key
@@ -63,13 +66,14 @@ class Owner:
     is_suspect: bool = False
     part: bytes = b""  # see `Progress`
     tried_us: int = 0  # see `Noted`
+    ticket: bytes = b""
 
 
 class OwnersBehind:
     """See the module's docstring. `held`: digests of the owners that earlier assignments have in flight."""
 
-    def __init__(self, lease: Lease, held: set[bytes], table: bytes) -> None:
-        self.lease, self.cursor, self.held = lease, lease.cursor, held
+    def __init__(self, lease: Lease, table: bytes) -> None:
+        self.lease, self.cursor, self.held = lease, lease.cursor, set[bytes]()
         self.owners: dict[bytes, Owner] = {}
         self.backlogs: dict[bytes, Any] = {}  # of `backlogs.py`, by owner
         self.unloaded = set(lease.partitions)  # their pending entries are not read yet
@@ -86,6 +90,8 @@ class OwnersBehind:
         self._paused: list[tuple[float, bytes]] = []  # a heap
         self.parked: list[Owner] = []
         self._suspects: deque[Owner] = deque()  # the first one is in the round
+        self._tickets = count(lease.claim << 64)
+        self._recent = b""  # lower tickets are of the first round, or from before the last checkpoint
 
     @property
     def has_work(self) -> bool:
@@ -113,11 +119,18 @@ class OwnersBehind:
             self._count_as_tried(self.owners[batch.owner])
         while self._pages and not self._pages[0].untried:
             self._pages.popleft()
-        passed = [owner for owner in self.owners.values() if owner.page is None and owner.stored < owner.wanted]
-        for owner in passed:
-            owner.stored = owner.wanted
-        entries = [Progress(owner.name, wanted=owner.wanted) for owner in passed]
+        is_slow, entries = self._is_round_slow(), []
+        for owner in self.owners.values():
+            if owner.stored < owner.wanted and (owner.page is None or (is_slow and owner.stage <= Stage.READY)):
+                owner.stored = owner.wanted
+                entries.append(Progress(owner.name, wanted=owner.wanted, ticket=owner.ticket))
+        self._recent = self.next_ticket()
         return entries, self._pages[0].cursor if self._pages else self.cursor
+
+    def _is_round_slow(self) -> bool:
+        """Return whether all tickets have to be stored. In a fast round that would only double the writes."""
+        has_begun = self.lease.is_extended and self.is_ordered and (self.deliveries > 0 or self.lease.is_orphaned)
+        return has_begun and any(one.stage <= Stage.READY and one.ticket < self._recent for one in self.owners.values())
 
     # ------------------------------------------------------------ finding owners
 
@@ -135,6 +148,8 @@ class OwnersBehind:
                 self.parked.append(owner)
             else:
                 self.resume(owner, entry, now)
+        if not self.is_ordered:  # there may be more than are read for the first round
+            self._queued = deque(sorted(self._queued, key=lambda one: (not one.ticket, one.ticket)))
 
     def add_changed(self, changed: Iterable[tuple[bytes, int]], cursor: str) -> None:
         """Add the owners of the next page of changes."""
@@ -170,6 +185,7 @@ class OwnersBehind:
         if entry is not None:
             owner.is_suspect, owner.part, owner.tried_us = entry.held_s > 0, entry.part, entry.tried_us
             owner.failures = entry.failures + owner.is_suspect
+            owner.ticket = entry.ticket
         if entry is not None and (entry.pause_s or owner.is_suspect):
             self._pause(owner, now + entry.pause_s)
         else:
@@ -228,12 +244,23 @@ class OwnersBehind:
 
     def begin_round(self) -> None:
         """Begin to hand out work, first of the owner that has waited longest."""
-        self.ready = deque(sorted(self.ready, key=lambda one: self._waiting_since_us(one[0])))
-        self.is_ordered = True
+        self.ready = deque(sorted(self.ready, key=lambda one: self._rank(one[0])))
+        for owner in (*(self.owners[batch.owner] for batch, _, _ in self.ready), *self.owners.values()):
+            if owner.stage < Stage.PAUSED:
+                self._ensure_ticket(owner)
+        self.is_ordered, self._recent = True, self.next_ticket()
 
-    def _waiting_since_us(self, batch: Batch) -> int:
-        written_us = batch.changes[0].written_us if batch.changes else 0
-        return max(written_us, batch.done_us, self.owners[batch.owner].tried_us)
+    def _rank(self, batch: Batch) -> tuple[bool, bytes, int]:
+        """Times only order the owners that have no ticket yet. While `FAIR_TURNS` is closed, these are all."""
+        owner, written_us = self.owners[batch.owner], batch.changes[0].written_us if batch.changes else 0
+        return not owner.ticket, owner.ticket, max(written_us, batch.done_us, owner.tried_us)
+
+    def next_ticket(self) -> bytes:
+        return next(self._tickets).to_bytes(16)
+
+    def _ensure_ticket(self, owner: Owner) -> None:
+        if not owner.ticket and self.lease.is_extended:
+            owner.ticket, owner.stored = self.next_ticket(), 0  # its pending entry has to be written again
 
     def take(self) -> tuple[Owner, Batch]:
         """Return the next ready batch. Call `ended` once the end of its delivery is saved."""
@@ -281,6 +308,8 @@ class OwnersBehind:
                 self._queue(owner)
 
     def _queue(self, owner: Owner) -> None:
+        if self.is_ordered:
+            self._ensure_ticket(owner)
         self._move(owner, Stage.APART if owner.problems else Stage.QUEUED)
         if not owner.problems:
             self._queued.append(owner)

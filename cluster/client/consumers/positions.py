@@ -55,7 +55,8 @@ class PartitionRecord(msgspec.Struct, array_like=True, frozen=True):
 class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     """The `owner` has to reach the version `wanted`. It has had `failures` in a row, the last one at `failed_us`.
 
-    `taken_us`: since when a worker holds its work, or 0. It stays if that worker dies. `part`: see `Progress`.
+    `taken_us`: since when a worker holds its work, or 0. It stays if that worker dies. `part`, `ticket`: see
+    `Progress`.
     """
 
     gate: ClassVar[Gate] = CONSUMERS
@@ -66,6 +67,7 @@ class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     failed_us: int
     taken_us: Annotated[int, FAIR_TURNS] = 0
     part: Annotated[bytes, FAIR_TURNS] = b""
+    ticket: Annotated[bytes, FAIR_TURNS] = b""
 
 
 class OtherGeneration(Exception):
@@ -194,7 +196,9 @@ class Positions:
         held_s = max(0.001, now_s - pending.taken_us / 1e6) if pending.taken_us else 0.0
         pause_s = max(0.0, retry_pause_s(pending.failures + bool(held_s)) - abs(now_s - pending.failed_us / 1e6))
         tried_us = pending.failed_us if pending.failures or pending.part else 0
-        return Noted(pending.owner, pending.wanted, pending.failures, pause_s, held_s, pending.part, tried_us)
+        return Noted(
+            pending.owner, pending.wanted, pending.failures, pause_s, held_s, pending.part, tried_us, pending.ticket
+        )
 
     # ------------------------------------------------------------ writing
 
@@ -270,11 +274,12 @@ class Positions:
         part = b"" if pending is None or is_further else pending.part
         if progress.part and progress.done == position and (progress.part > part or progress.part[:8] != part[:8]):
             part, is_further = progress.part, True
+        ticket = max(progress.ticket or b"", pending.ticket if pending else b"")
         if pending is None or progress.failures > pending.failures or is_further:
             pending = PendingEntry(progress.owner, wanted, progress.failures, now_us, part=part)
         if (held_s := progress.held_s) is not None:
             pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
-        return standing._replace(position=position, pending=msgspec.structs.replace(pending, wanted=wanted))
+        return Standing(position, standing.done_us, msgspec.structs.replace(pending, wanted=wanted, ticket=ticket))
 
     def forget(self, generation: str, owner: bytes, version: int) -> Script[None]:
         """Remove an owner's pending entry, unless it wants this `version`: until then no cursor has passed that."""

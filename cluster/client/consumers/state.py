@@ -110,7 +110,7 @@ class WorkerState:
         self.name, self.options, self._table = name, options, table
         self.phase = Phase.JOINING
         self.lease = Lease("", is_ready=False)
-        self.behind = OwnersBehind(self.lease, set(), table)
+        self.behind = OwnersBehind(self.lease, table)
         self.renew_at = now
         self.unsaved: dict[int | None, list[Save]] = {None: []}  # a partition whose write has failed has its own list
         self.open: dict[Delivery, None] = {}
@@ -153,6 +153,8 @@ class WorkerState:
         """Open the next deliveries, if `can_take`. There are none if their marks have to be saved first."""
         most = min(most, self.options.concurrency - len(self.open))
         if not self._reserved:
+            if self.lease.is_orphaned and not self.behind.deliveries:
+                self._submit_pending()  # this worker too may die before its next renewal
             self._reserved = [self._reserve(now) for _ in range(min(most, len(self.behind.ready)))]
             if any(one.mark for one in self._reserved):
                 return []
@@ -192,6 +194,7 @@ class WorkerState:
         if one not in self.open:
             return self.advance(one, one.end, now) if outcome is Outcome.DONE else None
         del self.open[one]
+        one.owner.ticket = self.behind.next_ticket()
         self._quiet_since = max(self._quiet_since, now)
         return self._end(one, outcome)
 
@@ -204,7 +207,7 @@ class WorkerState:
             progress = Progress(owner.name, wanted=one.batch.version)
             if outcome is Outcome.FAILED:
                 progress.failures = owner.failures = owner.failures + 1
-        progress.held_s = 0.0
+        progress.held_s, progress.ticket = 0.0, owner.ticket
         return self._submit(one.behind, progress, one)
 
     def skip(self, owner: Owner, batch: Batch, now: float) -> None:
@@ -279,8 +282,9 @@ class WorkerState:
             self._return_reserved()
         for one in self.open:
             self._mark(one, now)
-        if len(self.unsaved) > 1:
-            return None
+        return None if len(self.unsaved) > 1 else self._submit_pending()
+
+    def _submit_pending(self) -> str | None:
         entries, cursor = self.behind.checkpoint()
         for entry in entries:
             self._submit(self.behind, entry)
@@ -318,7 +322,7 @@ class WorkerState:
         }
         if (lease.generation, lease.claim) != (before.generation, before.claim):
             self._return_reserved()
-            self.behind = OwnersBehind(lease, set(), self._table)
+            self.behind = OwnersBehind(lease, self._table)
             self._sent = msgspec.structs.replace(self._sent, load="")  # as the membership has it now
         self._update_held()
         is_due = not lease.is_ready or any(owner not in self._in_flight for owner in lease.away)
@@ -333,7 +337,7 @@ class WorkerState:
 
     def _submit(self, behind: OwnersBehind, progress: Progress, ends: Delivery | None = None) -> Save:
         if not self.lease.is_extended:
-            progress.held_s = progress.part = None
+            progress.held_s = progress.part = progress.ticket = None
         save, lists = Save(behind.lease.generation, progress, ends), self.unsaved
         lists.get(self.behind.partition_of(progress.owner) if len(lists) > 1 else None, lists[None]).append(save)
         return save

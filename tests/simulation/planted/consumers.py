@@ -62,8 +62,14 @@ BUGS = [
     _bug(
         "moved partitions begin with the lively owners",
         "the owner that has waited longest comes first",
-        Edit("OwnersBehind._waiting_since_us", "return max(", "return -max("),
+        Edit("WorkerState.end", "one.owner.ticket = self.behind.next_ticket()", "pass"),
         plans="turns",
+    ),
+    _bug(
+        "the first round follows the clocks",
+        "owners keep their order by tickets",
+        Edit("OwnersBehind._rank", "not owner.ticket, owner.ticket,", ""),
+        schedule="test_the_order_of_turns_outlasts_workers_whatever_the_clocks_say",
     ),
     _bug(
         "suspects come together",

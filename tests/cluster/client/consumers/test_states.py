@@ -1,6 +1,6 @@
 """The pure parts of a consumer group, step by step."""
 
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import msgspec
 from timetier import Change
@@ -12,10 +12,10 @@ from timetier.cluster.client.group_calls import Batch, Heartbeat, Lease, Noted, 
 # ------------------------------------------------------------ a worker
 
 
-def joined(*changed, pending=(), drain=False, **lease):
+def joined(*changed, pending=(), drain=False, claim=1, **lease):
     """Return a worker that has found some owners."""
     state = WorkerState("me", Options("g", "all", 10, 30.0, None, drain=drain), b"t", 0.0)
-    state.adopt(Lease("g", True, 1, list(range(64)), "before", buckets=64, is_extended=True, **lease), 0.0)
+    state.adopt(Lease("g", True, claim, list(range(64)), "before", buckets=64, is_extended=True, **lease), 0.0)
     state.behind.add_pending(pending, state.behind.held, 0.0)
     state.behind.unloaded.clear()
     state.behind.add_changed([(name, 5) for name in changed], "after")
@@ -43,7 +43,7 @@ def test_the_cursor_passes_an_owner_only_with_its_note():
     assert state.behind.checkpoint() == ([], "before")
     read(state)
     state.take(1, 0.0)
-    assert state.behind.checkpoint() == ([Progress(b"ann", wanted=5)], "after")
+    assert state.behind.checkpoint() == ([Progress(b"ann", wanted=5, ticket=ANY)], "after")
 
 
 def test_a_worker_begins_with_pending_owners_too_and_with_the_one_that_has_waited_longest():
@@ -52,10 +52,47 @@ def test_a_worker_begins_with_pending_owners_too_and_with_the_one_that_has_waite
     assert names(state.take(10, 0.0)) == [b"b", b"c", b"a"]
 
 
+def served_by_four_workers(count, dies):
+    """Each makes one delivery, and then leaves or dies."""
+    owners, served = [b"%d" % number for number in range(count)], []
+    tickets: dict[bytes, bytes] = {}
+
+    def write_all():
+        while state.unsaved[None]:
+            tickets.update((one.owner, one.ticket) for one in write(state) if one.ticket)
+
+    for claim in range(1, 5):
+        pending = [Noted(name, 5, 0, 0.0, ticket=tickets[name]) for name in sorted(tickets, reverse=True)]
+        state = joined(*owners, pending=pending, claim=claim, is_orphaned=dies)
+        read(state, **{name.decode(): number for number, name in enumerate(owners)})  # the first seems to wait longest
+        while not (taken := state.take(1, 0.0)):
+            write_all()
+        served += names(taken)
+        state.end(*taken, Outcome.RETURNED, 0.0)
+        if not dies:
+            state.checkpoint(0.0)
+        write_all()
+    return served
+
+
+def test_the_order_of_turns_outlasts_workers_whatever_the_clocks_say():
+    for dies in (False, True):
+        assert served_by_four_workers(3, dies) == [b"0", b"1", b"2", b"0"]
+        assert served_by_four_workers(1_100, dies) == [b"0", b"1", b"2", b"3"]  # more than are read ahead
+
+
+def test_many_owners_get_pending_entries_only_when_they_have_waited_from_one_checkpoint_to_the_next():
+    read(state := joined(b"a"))
+    state.end(*state.take(1, 0.0), Outcome.DONE, 0.0)
+    write(state)
+    state.behind.add_changed([(b"%d" % number, 5) for number in range(300)], "later")
+    assert [len(state.behind.checkpoint()[0]) for _ in range(3)] == [0, 300, 0]
+
+
 def test_work_that_fails_raises_no_position():
     read(state := joined(b"a"))
     state.end(*state.take(1, 0.0), Outcome.FAILED, 0.0)
-    assert write(state) == [Progress(b"a", 0, 5, failures=1, held_s=0.0)]
+    assert write(state) == [Progress(b"a", 0, 5, failures=1, held_s=0.0, ticket=ANY)]
 
 
 def test_suspects_go_last_and_one_at_a_time_and_are_counted_before_they_are_handed_out():
@@ -108,6 +145,11 @@ def test_late_progress_lowers_neither_a_position_nor_a_part():
     less, more = bytes(11) + b"\1", bytes(11) + b"\2"
     found = stored(Progress(b"a", 4, 5, part=more), Progress(b"a", 4, 5, part=less), Progress(b"a", 2))
     assert (found.position, found.pending.part) == (4, more)
+
+
+def test_a_pending_entry_keeps_its_highest_ticket():
+    late = Progress(b"a", 2, ticket=b"1")
+    assert stored(Progress(b"a", 1, 5, ticket=b"2"), late, Progress(b"a", 3)).pending.ticket == b"2"
 
 
 def test_a_pending_entry_stays_until_the_position_has_reached_it():
