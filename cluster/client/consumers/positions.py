@@ -236,13 +236,19 @@ class Positions:
 
     def end_pauses(self, generation: str, owners: list[bytes]) -> Script[None]:
         """Let the last failures of some owners lie long ago. Raises OtherGeneration."""
+        return self._update_pending(generation, owners, lambda entry: msgspec.structs.replace(entry, failed_us=0))
 
-        def rested(_: bytes, standing: Standing) -> Standing:
-            return standing._replace(
-                pending=standing.pending and msgspec.structs.replace(standing.pending, failed_us=0)
-            )
+    def forget(self, generation: str, owner: bytes, version: int) -> Script[None]:
+        """Remove an owner's pending entry, unless it wants this `version`: until then no cursor has passed that."""
+        return self._update_pending(generation, [owner], lambda entry: None if entry.wanted < version else entry)
 
-        return self._update(generation, owners, rested, False)
+    def _update_pending(
+        self, generation: str, owners: list[bytes], change: Callable[[PendingEntry], PendingEntry | None]
+    ) -> Script[None]:
+        def changed(_: bytes, standing: Standing) -> Standing:
+            return standing._replace(pending=standing.pending and change(standing.pending))
+
+        return self._update(generation, owners, changed, False)
 
     def _update(
         self, generation: str, owners: list[bytes], change: Callable[[bytes, Standing], Standing], is_skip: bool
@@ -280,16 +286,6 @@ class Positions:
         if (held_s := progress.held_s) is not None:
             pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
         return Standing(position, standing.done_us, msgspec.structs.replace(pending, wanted=wanted, ticket=ticket))
-
-    def forget(self, generation: str, owner: bytes, version: int) -> Script[None]:
-        """Remove an owner's pending entry, unless it wants this `version`: until then no cursor has passed that."""
-
-        def forgotten(_: bytes, standing: Standing) -> Standing:
-            return (
-                standing._replace(pending=None) if standing.pending and standing.pending.wanted < version else standing
-            )
-
-        return self._update(generation, [owner], forgotten, False)
 
     def replace(self, states: dict[int, PartitionState], record: PartitionRecord | None) -> Script[bool]:
         """Give partitions another record, or none. Return False if one has changed since its state was read.
