@@ -19,6 +19,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import timetier
+from support.markers import files_with
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError, InvalidRequest
 from timetier.cluster.connection.local_stores import find_local_store
@@ -107,16 +108,12 @@ def test_the_clock_of_kept_data_is_not_moved(tmp_path: Path) -> None:
 def test_a_purge_erases_a_deleted_value_from_all_files() -> None:
     secret = os.urandom(32)
     with timetier.local(config=FEW_BUCKETS) as store:
-
-        def files_with_it() -> list[Path]:
-            return [path for path in store.folder.rglob("*") if path.is_file() and secret in path.read_bytes()]
-
         store.table("t").put("a", 1, secret)
         store.sink(before=2, by_event_time=True)
-        assert any("cold-0-0" in path.parts for path in files_with_it())
+        assert any("cold-0-0" in path.parts for path in files_with(store.folder, secret))
         store.table("t").delete_timeline("a")
         assert store.sink(purge=True)["purged"]
-        assert files_with_it() == []
+        assert files_with(store.folder, secret) == []
 
 
 @pytest.mark.medium

@@ -1,14 +1,10 @@
 """An erasure holds for consumers although a replica or a worker is cut off."""
 
-import asyncio
-from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
-from clusters.clocked_cluster import ClockedCluster
+from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
-from clusters.three_tiers import POLICY
-from support import virtual_time
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.client.erased_owners import ErasedOwner, erased_timeline, record_erasure
 from timetier.cluster.client.group_calls import Renewal
@@ -20,14 +16,6 @@ from timetier.cluster.scripting.drive import drive
 
 pytestmark = pytest.mark.medium
 LEASE_S = 5.0
-
-
-@asynccontextmanager
-async def started(folder):
-    async with ClockedCluster(folder, 3, POLICY) as cluster, cluster.store:
-        await cluster.start()
-        await cluster.start_cache_node("cache-0-0", clock=asyncio.get_running_loop().time, wall_us=cluster.now_us)
-        yield cluster
 
 
 def run(cluster, script):
@@ -62,8 +50,8 @@ def count(cluster, timeline):
 
 @pytest.mark.parametrize("later", [[], [b"back"]])
 def test_a_replica_that_has_missed_an_erasure_serves_no_erased_value(tmp_path, later):
-    async def main():
-        async with started(tmp_path) as cluster, store_of_worker(cluster) as store:
+    async def main(cluster):
+        async with store_of_worker(cluster) as store:
             await drained(cluster.table, "old")
             await cluster.table.append("ann", b"secret")
             lagging, *others = store.view.routing.storage_order(timeline_key(b"t", b"ann", store.buckets))
@@ -75,25 +63,24 @@ def test_a_replica_that_has_missed_an_erasure_serves_no_erased_value(tmp_path, l
             assert await drained(store.table("t"), "old") == {"ann": later}
             assert await drained(cluster.table, "new") == ({"ann": later} if later else {})
 
-    virtual_time.run(main())
+    play(tmp_path, main)
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
 def test_a_record_hides_no_item_whose_version_was_used_again_after_a_restore(tmp_path, version):
-    async def main():
-        async with started(tmp_path) as cluster:
-            await run(cluster, record_erasure(cluster.store.view, "t", b"ann", ErasedOwner(version, [])))
-            await cluster.table.append_many([("ann", b"1")] * 1_000)  # a full batch
-            await cluster.table.append("ann", b"2")
-            assert await drained(cluster.table, "g") == {"ann": [b"1"] * 1_000 + [b"2"]}
+    async def main(cluster):
+        await run(cluster, record_erasure(cluster.store.view, "t", b"ann", ErasedOwner(version, [])))
+        await cluster.table.append_many([("ann", b"1")] * 1_000)  # a full batch
+        await cluster.table.append("ann", b"2")
+        assert await drained(cluster.table, "g") == {"ann": [b"1"] * 1_000 + [b"2"]}
 
-    virtual_time.run(main())
+    play(tmp_path, main)
 
 
 @pytest.mark.parametrize("steps", ["reset", "reset reset", "remove", "remove create", "drop"])
 def test_erase_outwaits_a_cut_off_worker_whose_group_has_ended_and_only_once(tmp_path, steps):
-    async def main():
-        async with started(tmp_path) as cluster, store_of_worker(cluster) as store:
+    async def main(cluster):
+        async with store_of_worker(cluster) as store:
             await cluster.table.append_many([("ann", b"secret"), ("bob", b"secret")])
             group = Group(cluster.store.view, "t", "g")
             actions = {
@@ -114,41 +101,39 @@ def test_erase_outwaits_a_cut_off_worker_whose_group_has_ended_and_only_once(tmp
                 assert waited_s >= LEASE_S and await erase(cluster, other) == 0
                 cluster.network.heal()
 
-    virtual_time.run(main())
+    play(tmp_path, main)
 
 
 def test_erase_does_not_outwait_a_worker_that_has_followed_a_reset(tmp_path):
-    async def main():
-        async with started(tmp_path) as cluster, cluster.table.consume("g", takeover_s=2 * LEASE_S):
+    async def main(cluster):
+        async with cluster.table.consume("g", takeover_s=2 * LEASE_S):
             await run(cluster, Group(cluster.store.view, "t", "g").reset("all"))
             assert await erase(cluster, "ann") < LEASE_S
 
-    virtual_time.run(main())
+    play(tmp_path, main)
 
 
 def test_the_leases_of_ended_groups_do_not_pile_up_without_erasures(tmp_path):
-    async def main():
-        async with started(tmp_path) as cluster:
-            group, kept = Group(cluster.store.view, "t", "g"), []
-            await drained(cluster.table, "g")
-            for days in (0, 0, 2):
-                cluster.passed_us += days * DAY_US
-                await run(cluster, group.renew(Renewal("silent")))
-                await run(cluster, group.reset("all"))
-                kept.append(await count(cluster, timeline_key(b"_timetier", b"leases", cluster.store.buckets)))
-            assert kept == [1, 2, 1]
+    async def main(cluster):
+        group, kept = Group(cluster.store.view, "t", "g"), []
+        await drained(cluster.table, "g")
+        for days in (0, 0, 2):
+            cluster.passed_us += days * DAY_US
+            await run(cluster, group.renew(Renewal("silent")))
+            await run(cluster, group.reset("all"))
+            kept.append(await count(cluster, timeline_key(b"_timetier", b"leases", cluster.store.buckets)))
+        assert kept == [1, 2, 1]
 
-    virtual_time.run(main())
+    play(tmp_path, main)
 
 
 def test_an_erased_owner_has_one_record_without_which_new_groups_would_get_its_name(tmp_path):
-    async def main():
-        async with started(tmp_path) as cluster:
-            for _ in range(2):
-                await cluster.table.append_many([("ann", b"secret"), ("bob", b"plain")])
-                await erase(cluster, "ann")
-            await cluster.table.delete_timeline("bob")
-            assert await count(cluster, erased_timeline(cluster.store.view)) == 1
-            assert await drained(cluster.table, "new") == {"bob": []}
+    async def main(cluster):
+        for _ in range(2):
+            await cluster.table.append_many([("ann", b"secret"), ("bob", b"plain")])
+            await erase(cluster, "ann")
+        await cluster.table.delete_timeline("bob")
+        assert await count(cluster, erased_timeline(cluster.store.view)) == 1
+        assert await drained(cluster.table, "new") == {"bob": []}
 
-    virtual_time.run(main())
+    play(tmp_path, main)

@@ -153,6 +153,7 @@ def test_timelines_in_quarantine_hold_up_only_their_owners(tmp_path: Path, monke
     async def body(scene: Scene) -> None:
         lease, owners = await scene.create(), [b"bad", b"good", b"unplaced"]
         await scene.write(owners)
+        await scene.cluster.agree()
         for core in scene.cores():
             core.isolate(scene.cluster.key("t", b"bad"), ZeroDivisionError())
         page = await scene.calls.changes(lease.partitions, lease.cursor, 0)
