@@ -21,6 +21,7 @@ from ..messages import PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .group_calls import Batch, digest_of
+from .spans import TimelineSpan, read_span
 from .transport.read_requests import ReadQueries
 from .transport.reads_and_writes import read_pages
 from .transport.single_calls import read_stored, write_one
@@ -28,6 +29,7 @@ from .transport.write_requests import WriteRequest
 
 ERASED_OWNERS = Gate(4)
 _OWNER: Annotated[bytes, ERASED_OWNERS] = b"erased"
+_MANY_OWNERS = 100
 
 
 class ErasedOwner(msgspec.Struct, array_like=True):
@@ -57,20 +59,32 @@ def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) ->
 
 def without_erased(view: View, table: str, group: str, batches: list[Batch]) -> Script[list[Batch]]:
     """Return the batches without erased values, and with no work for owners erased before the group was created."""
-    with_work = [at for at, one in enumerate(batches) if one.is_work]
-    if not with_work:
+    records = yield from _read_records(view, table, [one.owner for one in batches if one.is_work])
+    if not records:
         return batches
-    keys = [_key(table, batches[at].owner) for at in with_work]
-    found = yield from read_stored(view, [erased_timeline(view)] * len(keys), keys, view.settings.timeout_s)
-    records = {at: _decode(item.value) for at, item in zip(with_work, found.items, strict=True) if item}
     checked = list(batches)
-    for at, record in records.items():
-        one = batches[at]
+    for at, one in enumerate(batches):
+        if (record := records.get(one.owner)) is None:
+            continue
         if one.version < record.version:
             one = yield from _after_erasure(view, table, one, record.version)
         is_empty = one.version == record.version and not (one.position or one.changes or one.is_long)
         checked[at] = one._replace(missed_deletions=False) if is_empty and group not in record.groups else one
     return checked
+
+
+def _read_records(view: View, table: str, owners: list[bytes]) -> Script[dict[bytes, ErasedOwner]]:
+    """Return the records of those owners that have one. While a table has few, listing costs less than looking up."""
+    timeline, timeout_s, keys = erased_timeline(view), view.settings.timeout_s, [_key(table, one) for one in owners]
+    if len(keys) >= _MANY_OWNERS:
+        name = table.encode()
+        span = TimelineSpan(timeline, item_key(0, name + b"/"), item_key(0, name + b"0"))  # "0" follows "/"
+        page = yield from read_span(view, span, _MANY_OWNERS, timeout_s)
+        if page.next is None:
+            values = {item_key(0, item.id): item.value for item in page.items}
+            return {owner: _decode(values[key]) for owner, key in zip(owners, keys, strict=True) if key in values}
+    items = (yield from read_stored(view, [timeline] * len(keys), keys, timeout_s)).items if keys else []
+    return {owner: _decode(item.value) for owner, item in zip(owners, items, strict=True) if item}
 
 
 def _after_erasure(view: View, table: str, batch: Batch, erased: int) -> Script[Batch]:
