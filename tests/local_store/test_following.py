@@ -7,6 +7,7 @@ import contextlib
 
 import pytest
 import timetier
+from support.waiting import until
 
 pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("error::UserWarning")]
 
@@ -56,6 +57,12 @@ def test_it_follows_neither_from_nor_to_kept_data_and_says_so(found, tmp_path, k
     with found(tmp_path if kept == "first" else None, client={"timeout_s": 2}):
         application = timetier.connect()
     with application, found(tmp_path if kept == "second" else None) as store:
-        with pytest.raises(timetier.Unavailable, match=r"has ended: .* connect again"):
-            application.table("t").append("a", b"x")
+
+        def refusal():
+            with pytest.raises((timetier.Unavailable, timetier.OutcomeUnknown)) as raised:
+                application.table("t").append("a", b"x")
+            # If this process stalls, a ping times out before the connection is refused.
+            return raised.type is timetier.Unavailable and raised
+
+        assert until(refusal).match(r"has ended: .* connect again")
         assert store.table("t").count("a") == 0
