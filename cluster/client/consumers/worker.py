@@ -42,6 +42,7 @@ class Tasks:
         self._loop, self._on_reset = loop, on_reset
         self._scopes: dict[asyncio.Task[None], object] = {}
         self._waiters: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._savers: dict[asyncio.Future[None], Save] = {}  # too many to check at each change of the state
         self._is_notified = False
 
     def spawn(self, scope: object, work: Coroutine[Any, Any, None]) -> None:
@@ -60,6 +61,7 @@ class Tasks:
         elif isinstance(error, Exception) and self.error is None:
             self.error = error
             self.cancel(*set(self._scopes.values()))
+            self.wake_savers()
         self.notify()
 
     def notify(self) -> None:
@@ -88,6 +90,22 @@ class Tasks:
             finally:
                 del self._waiters[woken]
         return True
+
+    def wake_savers(self) -> None:
+        for woken, save in self._savers.items():
+            if not woken.done() and (self.error is not None or save.is_saved):
+                woken.set_result(None)
+
+    async def until_saved(self, save: Save) -> None:
+        """Wait until `wake_savers` finds it saved. Raises the `error`."""
+        while not save.is_saved:
+            if self.error is not None:
+                raise self.error
+            self._savers[woken := self._loop.create_future()] = save
+            try:
+                await woken
+            finally:
+                del self._savers[woken]
 
 
 class Worker:
@@ -391,7 +409,7 @@ class Worker:
             if not save.is_saved:
                 self._awaited = save
                 self.tasks.notify()
-                await self.tasks.until(partial(getattr, save, "is_saved"))
+                await self.tasks.until_saved(save)
 
     def _must_write(self) -> bool:
         return not (self._awaited is None or self._awaited.is_saved) or len(self._state.unsaved[None]) >= MOST_AT_ONCE
@@ -414,6 +432,7 @@ class Worker:
                 state.write_failed()
             else:
                 state.written(partition, saves, now())
+                self.tasks.wake_savers()
                 if any(one.ends and one.ends.behind is not state.behind for one in saves):
                     self._unpark()
             self._changed()
