@@ -6,7 +6,7 @@
     python -m tests.simulation --replay SEED [--log FILE]   repeat a run, and log each event
     python -m tests.simulation --shrink SEED [--log FILE]   find the fewest faults and operations that still fail
     python -m tests.simulation --planted [--only NAME]      find each planted bug by its recorded check and seed
-    python -m tests.simulation --planted --record           the same, and renew the records that are stale or missing
+    python -m tests.simulation --planted --record           the same, and save findings; a lost seed needs a directed test
 
 Exit status 1 on any violation, and if a planted bug is not found. A seed determines a run completely, given the same
 `--operations` or `--plans`. Without `--plans`, every fifth seed is also run with an object store.
@@ -118,6 +118,7 @@ def main(arguments: Sequence[str]) -> int:
             base_seed=options.base_seed,
             jobs=options.jobs,
             record=options.record,
+            reseed=options.reseed,
             any_check=options.any_check,
         )
     if options.shrink is not None:
@@ -142,6 +143,7 @@ def _parser() -> argparse.ArgumentParser:
         "--planted", action="store_true", help="find planted bugs (recorded seeds first, unless --base-seed)"
     )
     parser.add_argument("--record", action="store_true", help="with --planted: save the check and seed of each bug")
+    parser.add_argument("--reseed", action="store_true", help="with --record: new seeds instead of directed tests")
     parser.add_argument("--any-check", action="store_true", help="with --planted: accept another check than recorded")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="bugs with this in their name")
     parser.add_argument("--max-seeds", type=_positive, default=MAX_SEEDS, help="runs for each planted bug")

@@ -70,6 +70,13 @@ def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, re
 RUN_AS_CONTROLS = {bug.plans for bug in BUGS if not bug.schedule}  # by `--planted`, without their bug
 FEW_OPERATIONS = {"owners": 4, "large values": 5}  # and so more seeds
 FIRST = [pytest.param(name, [0], 0, id=name) for name in PLANS if name not in RUN_AS_CONTROLS]
+RECORDED = read_records().values()
+IN_USE = {(record.plans, record.seed) for record in RECORDED if not record.schedule}
+IN_USE |= {(name, 0) for name in PLANS if name not in RUN_AS_CONTROLS}
+FORMER = [  # of bugs that have a directed test by now
+    pytest.param(name, [seed], 0, id=f"{name}, seed {seed}")
+    for name, seed in sorted({(record.plans, record.seed) for record in RECORDED if record.plans} - IN_USE)
+]
 FURTHER = [
     pytest.param(name, range(1, FEW_OPERATIONS.get(name, 3) + 1), 100, id=f"further {name}", marks=pytest.mark.soak)
     for name in PLANS
@@ -77,7 +84,7 @@ FURTHER = [
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "seeds", "operations"), [*FIRST, *FURTHER])
+@pytest.mark.parametrize(("name", "seeds", "operations"), [*FIRST, *FORMER, *FURTHER])
 def test_a_plan_violates_nothing(name: str, seeds: Sequence[int], operations: int) -> None:
     outcomes = [run_plan(PLANS[name](seed)) for seed in seeds]
     assert not [violation for outcome in outcomes for violation in outcome.violations]
@@ -184,6 +191,27 @@ def test_a_stale_seed_is_followed_by_a_search(
     assert records.read_text() == stale
     assert run_planted([EASY], record=True) == 0
     assert read_records()[EASY] == Record(ITS_CHECK, "everything", 0)
+
+
+@pytest.mark.medium
+def test_a_lost_seed_is_not_renewed_while_another_bug_shows_its_check(
+    records: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = {"check": ITS_CHECK, "plans": "everything", "seed": 9}
+    records.write_text(json.dumps({EASY: record, "answer before fsync": record}))
+    monkeypatch.setattr(search, "find", lambda bug, *_, **__: search.Finding(bug.name, Record(ITS_CHECK, bug.plans, 0)))
+    assert run_planted([EASY]) == 0
+    assert f"LOST ITS SEED: give {EASY!r}" in capsys.readouterr().out
+    assert (run_planted([EASY], record=True), read_records()[EASY].seed) == (1, 9)
+    assert (run_planted([EASY], record=True, reseed=True), read_records()[EASY].seed) == (0, 0)
+
+
+@pytest.mark.medium
+def test_a_bug_that_gets_a_directed_test_leaves_its_seed_as_a_control(records: Path) -> None:
+    bug = BY_NAME["accepts below its promise"]
+    records.write_text(json.dumps({bug.name: {"check": "linearizable", "plans": "rivals", "seed": 9}}))
+    assert run_planted([bug.name], record=True, any_check=True) == 0
+    assert read_records()[bug.name] == Record(trials.SCRIPT, "rivals", 9, bug.schedule)
 
 
 @pytest.mark.medium

@@ -94,6 +94,26 @@ def test_blocks_move_to_a_new_group_and_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_the_files_that_a_move_has_emptied_leave_their_old_group(tmp_path: Path) -> None:
+    """That group stays, so nothing else empties it."""
+
+    async def run() -> None:
+        world = await grown(tmp_path)
+        world.change(ColdRebalancing(2, 1, 1, 2))
+        for _ in range(2):
+            assert not (await world.move()).errors
+        world.change(ColdRebalancing(3, 1, 2, 2))
+        for _ in range(2):
+            assert not (await world.run()).errors
+        buckets = {bucket_of(key) for key in world.storage.timelines if is_system(key)}
+        linked = {block.file for bucket in buckets for link in world.storage.links(bucket) for block in link.blocks}
+        await world.stop()
+        assert {path.name for path in world.files()} == linked
+
+    asyncio.run(run())
+
+
+@pytest.mark.long
 def test_a_group_is_kept_until_readers_no_longer_need_its_files(tmp_path: Path) -> None:
     async def run() -> None:
         world = await grown(tmp_path)

@@ -302,6 +302,7 @@ BUGS = [
             Edit("admit_all", "and timeline.promised is NO_BALLOT", ""),
         ],
         plans="rivals",
+        schedule="test_a_timeline_that_a_peer_has_promised_away_does_not_hold_up_the_others",
     ),
     Bug(
         "vote for a flight counted for all of it",

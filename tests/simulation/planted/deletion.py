@@ -18,6 +18,7 @@ BUGS = [
             ),
         ],
         plans="doubts",
+        schedule="test_a_vote_from_before_a_horizon_is_asked_for_again",
     ),
     Bug(
         "horizon in doubt not reported",
@@ -30,6 +31,7 @@ BUGS = [
             )
         ],
         plans="doubts",
+        schedule="test_horizons_are_known_after_a_restart_at_once_and_after_a_crash_in_the_middle",
     ),
     Bug(
         "page with expired items proven",

@@ -18,11 +18,13 @@ BUGS = [
         "sealed upload is not fenced",
         "the collector keeps a commit that is on its way from being applied",
         [Edit("Collector._end_commit", "if not (yield from", "if False and not (yield from")],
+        schedule="test_the_head_of_a_later_upload_does_not_show_that_a_commit_is_over",
     ),
     _bug(
         "sealed upload counts as abandoned",
         "the heads of a sealed upload may have been written",
         [Edit("Collector._stop", "if manifest.stage == Stage.OPEN else", "if True else")],
+        schedule="test_a_put_whose_writer_dies_after_the_commit_keeps_its_parts",
     ),
     _bug(
         "stopped upload goes on",
@@ -33,6 +35,7 @@ BUGS = [
         "appended head is not searched",
         "the collector finds the items whose keys their writer has not recorded",
         [Edit("Collector._locate", "while len(keys) < len(manifest.values):", "while False:")],
+        schedule="test_an_append_whose_writer_dies_before_it_notes_the_place_keeps_its_parts",
     ),
     _bug(
         "manifest goes before its parts",
@@ -66,6 +69,7 @@ BUGS = [
         "a head that is hidden by a horizon keeps its parts while a reset may uncover it",
         [Edit("Collector._collect_stopped", "yield from fence_reset(self._view, main, self._timeout_s)", "pass")],
         plans="horizon resets",
+        schedule="test_a_reset_uncovers_no_head_whose_parts_were_collected",
     ),
     Bug(
         "collector does not wait for a lowered horizon",

@@ -11,6 +11,7 @@ BUGS = [
         "a file counts as stored when it has been read back",
         [Edit("ObjectFiles.write", "if await self._has(file, len(data), crc):", "if True:")],
         plans="objects",
+        schedule="test_a_put_that_stores_other_bytes_is_not_confirmed",
     ),
     Bug(
         "object missing for any error",

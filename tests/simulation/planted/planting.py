@@ -86,8 +86,8 @@ class Bug:
     """One bug to be found. `rule`: the rule that it violates; `changes`: what plants it.
 
     `plans`: the kind of plans to run, a key of `PLANS`. `schedule`: a directed schedule that finds it, where seeds
-    seldom do: the name of a test in `tests/cluster` with no fixture but `tmp_path`, or of an interaction script
-    without its number. A bug that has one is not looked for with seeds.
+    seldom do or its seed was lost: the name of a test in `tests/cluster` with no fixture but `tmp_path`, or of an
+    interaction script without its number. A bug that has one is not looked for with seeds.
     """
 
     name: str

@@ -228,6 +228,7 @@ BUGS = [
         "files that have lost their blocks to another group are removed in the end",
         [Edit("FileWriter.add_copy", "pending.replaced.update(self._run.files_of(link))", "pass")],
         plans="cold moves",
+        schedule="test_the_files_that_a_move_has_emptied_leave_their_old_group",
     ),
     Bug(
         "old files sought in the new group",
@@ -240,6 +241,7 @@ BUGS = [
             )
         ],
         plans="cold moves",
+        schedule="test_the_files_that_a_move_has_emptied_leave_their_old_group",
     ),
     Bug(
         "group removed with its files",

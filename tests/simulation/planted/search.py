@@ -3,6 +3,9 @@
 A finding counts only if the same run passes without the bug. These controls are the simulation's fixed seeds, so one
 that fails is not replaced by another seed. Any change of the product may change what a seed does, so a seed that no
 longer finds its bug is merely stale: the seeds from 0 are then searched for the same check.
+
+A bug that has lost its seed would lose the next one too, so it gets a directed test instead of a new record. Only the
+last bug of a check keeps getting seeds: nothing else shows that this check can fail.
 """
 
 from __future__ import annotations
@@ -30,7 +33,10 @@ RECORDS = Path(__file__).with_name("records.json")
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The check that finds a bug, either with a `seed` of its `plans` or in a directed `schedule`."""
+    """The check that finds a bug, either with a `seed` of its `plans` or in a directed `schedule`.
+
+    A seed beside a schedule is the bug's former one. It stays a fixed seed: `test_planted.py` runs it without a bug.
+    """
 
     check: str
     plans: str = ""
@@ -106,12 +112,13 @@ def run_planted(
     jobs: int = 1,
     record: bool = False,
     any_check: bool = False,
+    reseed: bool = False,
 ) -> int:
     """Find the bugs whose names contain one of `names` (default: all). Print a table and finally JSON.
 
     `base_seed`: None for the recorded seed first, then seeds from 0. `record`: save the findings. `any_check`: accept
-    another check than the recorded one. Return the exit status: 1 if a bug is outdated, not found, or left without a
-    record.
+    another check than the recorded one. `reseed`: replace lost seeds too. Return the exit status: 1 if a bug is
+    outdated, not found, or left without a record, or if `record` meets one that needs a directed test.
     """
     bugs = [bug for bug in BUGS if not names or any(name in bug.name for name in names)]
     records = read_records()
@@ -121,12 +128,16 @@ def run_planted(
         known = records.get(bug.name, Record(""))
         first = [known.seed] if base_seed is None and known.seed is not None else []
         seeds = list(dict.fromkeys([*first, *range(base_seed or 0, (base_seed or 0) + max_seeds)]))
-        return find(bug, seeds, check="" if any_check else known.check, clean=clean[bug.plans])
+        finding = find(bug, seeds, check="" if any_check else known.check, clean=clean[bug.plans])
+        if bug.schedule and finding.record is not None:
+            finding.record = msgspec.structs.replace(finding.record, plans=known.plans, seed=known.seed)
+        return finding
 
     outdated = [bug.name for bug in bugs if not _fits(bug)]
     missed: list[str] = []
     stale: list[str] = []
     unrecorded: list[str] = []
+    undirected: list[str] = []
     width = max((len(bug.name) for bug in bugs), default=0)
     print(f"{'bug':{width}}  {'runs':>4}  {'s':>5}  found by", flush=True)
     for one in _in_processes(search, [bug for bug in bugs if bug.name not in outdated], jobs):
@@ -135,19 +146,32 @@ def run_planted(
         if one.record is None:
             missed.append(one.bug)
             continue
-        if one.record.seed is not None:
+        if one.record.seed is not None and not one.record.schedule:
             clean[one.record.plans].add(one.record.seed)
         if one.record != known:
             (stale if known else unrecorded).append(one.bug)
-        if record:  # at once, so that an interrupted search is not lost
+        if base_seed is None and not reseed and _needs_directed_test(one.bug, one.record, records, undirected):
+            undirected.append(one.bug)
+        elif record:  # at once, so that an interrupted search is not lost
             records[one.bug] = one.record
             _write_records(records)
-    if (stale or unrecorded or missed) and not record and base_seed is None:
+    for name in undirected:
+        print(f"LOST ITS SEED: give {name!r} a test as its `schedule`, then --record --any-check --only {name!r}")
+    if ({*stale} - {*undirected} or unrecorded or missed) and not record and base_seed is None:
         print("Renew the records: python -m tests.simulation --planted --record")
     found = [bug for bug in bugs if bug.name not in (*outdated, *missed)]
     counts = {"planted": len(bugs), "found": len(found), "directed": sum(bool(bug.schedule) for bug in found)}
     print(json.dumps({**counts, "outdated": outdated, "missed": missed, "stale": stale, "unrecorded": unrecorded}))
-    return 1 if outdated or missed or (unrecorded and not record) or not bugs else 0
+    return 1 if outdated or missed or (undirected if record else unrecorded) or not bugs else 0
+
+
+def _needs_directed_test(bug: str, found: Record, records: Mapping[str, Record], undirected: Container[str]) -> bool:
+    """Return whether a bug has lost its seed, while another one keeps a seed for the same check."""
+    known = records.get(bug)
+    if known is None or found.schedule or found.seed == known.seed:
+        return False
+    others = [record for name, record in records.items() if name != bug and name not in undirected]
+    return any(other.check == known.check and not other.schedule for other in others)
 
 
 def _fits(bug: Bug) -> bool:

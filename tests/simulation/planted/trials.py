@@ -99,7 +99,7 @@ def _watchdog() -> Iterator[list[int]]:
 def player(schedule: str) -> Callable[[], Trial]:
     """Return a function that plays a directed schedule. Raises LookupError if there is none of that name."""
     if schedule.startswith("test_"):
-        path = _only(schedule, [path for path, text in _test_files().items() if f"\ndef {schedule}(" in text])
+        path = _only(schedule, [path for path, text in _test_files().items() if f"def {schedule}(" in text])
         return partial(_play_test, getattr(_imported(path), schedule))
     path = _only(schedule, list(TESTS.glob(f"cluster/**/testdata/[0-9]*_{schedule}.txt")))
     return partial(_play_script, _imported(path.parents[1] / "test_interactions.py"), path.read_text())

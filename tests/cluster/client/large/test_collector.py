@@ -117,6 +117,20 @@ def test_a_fence_for_another_upload_disturbs_neither_writers_nor_watches(tmp_pat
     play(tmp_path, steps)
 
 
+async def check_a_death_after_the_commit(cluster, kind):
+    await PausedWriter(cluster, "x", kind).go_until("x")
+    assert await collect(cluster, impatient=True) == 0
+    assert await cluster.values("x") == [VALUE]
+
+
+def test_a_put_whose_writer_dies_after_the_commit_keeps_its_parts(tmp_path):
+    play(tmp_path, lambda cluster: check_a_death_after_the_commit(cluster, "put"))
+
+
+def test_an_append_whose_writer_dies_before_it_notes_the_place_keeps_its_parts(tmp_path):
+    play(tmp_path, lambda cluster: check_a_death_after_the_commit(cluster, "append"))
+
+
 def test_the_head_of_a_later_upload_does_not_show_that_a_commit_is_over(tmp_path):
     async def steps(cluster):
         writer = PausedWriter(cluster, "x", value=large("slow"))

@@ -264,6 +264,19 @@ def test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector
     play(tmp_path, steps, retention=YEAR_US)
 
 
+def test_a_reset_uncovers_no_head_whose_parts_were_collected(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        reset = await reset_that_uncovers_a_value(cluster, "a")
+        collector = Stepped(Collector(cluster.store.view, TIMEOUT_S).collect(b"t"))
+        await cluster.run(collector.until_it_writes(FENCE_KEY))  # it must not have judged the head by now
+        await cluster.run(reset.rest())
+        await cluster.run(collector.rest())
+        assert await parts_and_manifests(cluster, "a") == 2
+        assert await cluster.values("a") == [VALUE]
+
+    play(tmp_path, steps, retention=YEAR_US)
+
+
 def test_an_interrupted_reset_holds_up_the_collector_only_while_a_replica_is_away(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         reset = await reset_that_uncovers_a_value(cluster, "a")
