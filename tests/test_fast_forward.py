@@ -6,6 +6,7 @@ import asyncio
 import time
 
 from support import fast_forward
+from timetier.cluster.support.read_threads import ReadThreads
 
 DAY_S = 86_400
 
@@ -26,3 +27,14 @@ def test_a_time_limit_does_not_overtake_a_thread() -> None:
         return "done"
 
     assert fast_forward.run(asyncio.wait_for(asyncio.to_thread(work), DAY_S)) == "done"
+
+
+def test_a_time_limit_does_not_overtake_a_read_and_waiting_is_skipped_again_after_it() -> None:
+    async def read() -> None:
+        threads, ended = ReadThreads("read", 1), asyncio.Event()
+        threads.run([lambda: time.sleep(0.05)], lambda _: ended.set())
+        threads.stop()
+        await asyncio.wait_for(ended.wait(), DAY_S)
+        await asyncio.sleep(DAY_S)
+
+    fast_forward.run(read())

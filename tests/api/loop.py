@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from support.read_threads import LoopWithReads
+
 T = TypeVar("T")
 
 TURN_S = 1e-6  # of a round of callbacks, so that time also advances for code that polls it
@@ -38,7 +40,7 @@ class _Clock(selectors.SelectSelector):
         return found
 
 
-class Loop(asyncio.SelectorEventLoop):
+class Loop(LoopWithReads):
     """The loop. It runs only within `run`, and stands for the thread of a synchronous store."""
 
     def __init__(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
@@ -188,8 +187,7 @@ def play(
     """
 
     async def main() -> None:
-        loop: Any = asyncio.get_running_loop()
-        loop.run_in_executor = _run_in_place  # virtual time would run ahead of a thread
+        loop = asyncio.get_running_loop()
         whole = TablePolicy(**{"per_second": 1_000_000, "cold_after": 30 * DAY_US, "window": 30 * DAY_US, **policy})
         async with ClockedCluster(folder, replicas, whole, buckets) as cluster, cluster.store:
             cluster.skew_us = [skew_us] * replicas
@@ -198,13 +196,4 @@ def play(
             await cluster.start_cache_node("cache-0-0", clock=loop.time, seed=0)
             await steps(cluster)
 
-    virtual_time.run(main())
-
-
-def _run_in_place(_executor: object, work: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
-    result: Future[T] = Future()
-    try:
-        result.set_result(work(*arguments))
-    except Exception as error:
-        result.set_exception(error)
-    return asyncio.wrap_future(result)
+    virtual_time.run(main(), threads_in_place=True)

@@ -1,8 +1,8 @@
 """`run` for tests of real nodes in one process that wait for timers: the loop's clock skips the time of waiting.
 
 Unlike with `virtual_time`, work takes its real time and has real threads: nothing is skipped while an executor of the
-loop is busy. `InProcessCluster` gives this clock to its nodes. The wall clock does not follow it. Not suitable for
-tests that wait for that, for a socket, for another process, or for a thread of their own.
+loop or `ReadThreads` is busy. `InProcessCluster` gives this clock to its nodes. The wall clock does not follow it. Not
+suitable for tests that wait for that, for a socket, for another process, or for a thread of their own.
 """
 
 from __future__ import annotations
@@ -10,8 +10,12 @@ from __future__ import annotations
 import asyncio
 import selectors
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
+
+from timetier.cluster.support.read_threads import Done, Job, ReadThreads
+
+from .read_threads import LoopWithReads, run_in_threads
 
 T = TypeVar("T")
 
@@ -43,7 +47,7 @@ class _Selector(selectors.DefaultSelector):
         return found
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _Loop(LoopWithReads):
     def __init__(self) -> None:
         self._clock = _Selector()
         super().__init__(self._clock)
@@ -65,3 +69,11 @@ class _Loop(asyncio.SelectorEventLoop):
         in_threads.add(future)
         future.add_done_callback(in_threads.discard)
         return future
+
+    def run_reads(self, threads: ReadThreads, jobs: Sequence[Job], done: Done) -> None:
+        def ended(error: Exception | None) -> None:
+            self._clock.in_threads.discard(ended)
+            done(error)
+
+        self._clock.in_threads.add(ended)
+        run_in_threads(threads, jobs, ended)
