@@ -13,7 +13,6 @@ from random import Random
 import pytest
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
-from support.waiting import wait_for
 from timetier.cluster.admin import tiers as surveys
 from timetier.cluster.admin.tiers import FIRST_SAMPLE, Survey, TableTiers, accuracy_text, sample_order, survey
 from timetier.cluster.client.sync_store import mark_reads_as_own
@@ -205,7 +204,7 @@ def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_p
         assert by_age(after.storage_items)["older"] == 1
         assert after.cold_items == before.cold_items, "a block changes only with the next sink"
         await tiers.table.delete_timeline(OWNERS[1])
-        await wait_for(lambda: all(s.status()["chores"] == 0 for s in tiers.storage.services.values()), "the purge")
+        await tiers.storage.quiesce()
         wiped = (await look(tiers)).tables[0]
         assert sum(wiped.storage_items) == sum(after.storage_items) - 4 * 3
 

@@ -553,7 +553,8 @@ def test_the_items_of_a_backup_can_be_read_with_arrow_alone(tmp_path: Path) -> N
             for timeline in timelines:
                 await memory.put(timeline, {item_key(10 * number): b"value" for number in range(60)})
             await old.sink("t", 300, "first")
-            await wait_for(lambda: old.evicted() > 0, "rows to be evicted")
+            await old.quiesce()
+            assert old.evicted() > 0
             for timeline in timelines[::2]:
                 await memory.put(timeline, {item_key(20): None, item_key(30): b"late"})
             states = memory.states[timelines[1]]
@@ -572,7 +573,8 @@ def test_the_items_of_a_backup_can_be_read_with_arrow_alone(tmp_path: Path) -> N
                     await memory.put(timeline, {item_key(50): None, item_key(60): b"later"})
                 evicted = old.evicted()
                 await old.sink("t", 300, f"after-{name}")
-                await wait_for(lambda evicted=evicted: old.evicted() > evicted, "rows to be evicted")  # type: ignore[misc]
+                await old.quiesce()
+                assert old.evicted() > evicted
             for name, items in expected.items():
                 assert read_by_arrow(tmp_path / "backups", name, "t") == items
 

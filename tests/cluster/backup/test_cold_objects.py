@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from clusters.scripted_cluster import QUICK, Pages
-from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import RENUMBERED
 from timetier.cluster.backup.prune import prune_backups
@@ -38,7 +37,8 @@ async def fill(cluster: PrefixCluster) -> Pages:
     first = await cluster.sink("t", 200, "first")
     assert first.files
     # Rows that are not evicted yet would sink again, and the second file would replace the first.
-    await wait_for(lambda: cluster.evicted() >= first.rows, "eviction on all replicas")
+    await cluster.quiesce()
+    assert cluster.evicted() >= first.rows
     await cluster.sink("t", 300, "second")
     return await cluster.pages(timelines, limit=50)
 

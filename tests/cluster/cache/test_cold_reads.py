@@ -188,7 +188,8 @@ class Tiers:
             assert runs < 50, f"{sunk} of {rows} rows sank"
             await asyncio.sleep(0.01)
         evicted = [service.counters for service in self.storage.services.values()]
-        await wait_for(lambda: all(c.totals.get("rows_evicted") == rows for c in evicted), "eviction")
+        await self.storage.quiesce()
+        assert all(c.totals.get("rows_evicted") == rows for c in evicted)
 
     async def sink(self, run: str) -> int:
         cut_offs = chosen_cut_offs(POLICY, 0, before=WINDOWS * POLICY.window, by_event_time=True)

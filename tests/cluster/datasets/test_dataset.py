@@ -53,7 +53,8 @@ def rows_of(dataset: ds.Dataset, **more: Any) -> Rows:
 
 
 def wait_until_evicted(tiers: TiersInThread, rows: int) -> None:
-    tiers.wait_for(lambda: min(tiers.evicted()) >= rows, "eviction on all replicas")
+    tiers.quiesce()
+    assert min(tiers.evicted()) >= rows
 
 
 @pytest.mark.medium

@@ -59,7 +59,8 @@ def sunk(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
     evicted = min(tiers.evicted())
     rows = put(tiers, steps, value)
     tiers.sink_all(len(rows))
-    tiers.wait_for(lambda: min(tiers.evicted()) >= evicted + len(rows), "eviction on all replicas")
+    tiers.quiesce()
+    assert min(tiers.evicted()) >= evicted + len(rows)
     return rows
 
 

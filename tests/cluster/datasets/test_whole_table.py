@@ -57,7 +57,8 @@ def fill(tiers: TiersInThread, owners: Iterable[str] = OWNERS, each: int = 40, s
     tiers.table().put_many([(owner, at, value, item_id) for (owner, at, item_id), value in rows.items()])
     count = len(rows) // each * sunk
     tiers.sink_all(count, before=sunk * STEP)
-    tiers.wait_for(lambda: min(tiers.evicted()) >= count, "eviction on all replicas")
+    tiers.quiesce()
+    assert min(tiers.evicted()) >= count
     return rows
 
 
@@ -153,7 +154,7 @@ def test_writes_and_sinks_between_any_two_batches(
                 else:
                     table.put(place[0], place[1], value, id=place[2])
             for _ in range(2):
-                tiers.settle()
+                tiers.quiesce()
                 tiers.sink(before=choose.randrange(30, 41) * STEP)
     found = rows_of(batches)
     assert found.keys() <= allowed.keys()

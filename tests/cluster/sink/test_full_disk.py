@@ -12,7 +12,6 @@ from clusters.storage_cluster import POLICY, StorageCluster
 from fakes.small_disk import LimitedFiles, SmallDisk, small_disk
 from support.client_settings import client_settings
 from support.read_answers import keys_of, values_of
-from support.waiting import wait_for
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest, read_pages, write
 from timetier.cluster.client.types import to_pages
@@ -95,7 +94,8 @@ def test_a_sink_that_meets_a_full_cold_disk_fails_cleanly_and_the_next_run_moves
                 disk.make_room()
                 report = await tiers.sink("second")
                 assert report.errors == []
-                await wait_for(lambda: min(tiers.evicted()) == len(OWNERS) * ITEMS, "eviction on all replicas")
+                await tiers.storage.quiesce()
+                assert min(tiers.evicted()) == len(OWNERS) * ITEMS
                 await tiers.check()
                 report = await tiers.sink("third")
                 assert (report.errors, report.rows) == ([], 0)

@@ -10,7 +10,6 @@ import msgspec
 import numpy as np
 import pytest
 from clusters.scripted_cluster import ScriptedCluster
-from support.waiting import wait_for
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.datasets.overlays import OverlaySettings, read_group_overlays
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of, item_key, system_timeline
@@ -56,7 +55,8 @@ def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
             for key in keys:
                 await cluster.put(key, {item_key(at * window): b"old" for at in range(WINDOWS)})
             report = await cluster.sink("t", WINDOWS * window, "first")
-            await wait_for(lambda: cluster.evicted() >= report.rows, "eviction: else all windows sink again")
+            await cluster.quiesce()
+            assert cluster.evicted() >= report.rows
             for key in keys:
                 await cluster.put(key, {item_key(0): None, item_key(1): bytes(300_000)})
             expected = await cluster.pages(keys)
@@ -87,7 +87,8 @@ def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path, monkeypatch
             (key,) = neighbours(cluster, 1)
             await cluster.put(key, {item_key(0): b"first"})
             await cluster.sink("t", 10, "first")
-            await wait_for(cluster.evicted, "eviction: else the first row sinks again")
+            await cluster.quiesce()
+            assert cluster.evicted()
             (link,) = await links_of(cluster)
             owners = np.union1d(link.owner_hashes(), np.arange(100_000, dtype="<u8"))
             link = msgspec.structs.replace(link, owners=owners.tobytes(), versions=np.ones_like(owners).tobytes())

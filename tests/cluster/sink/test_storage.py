@@ -10,7 +10,6 @@ import pytest
 from clusters.storage_cluster import POLICY, StorageCluster
 from support.client_settings import client_settings
 from support.read_answers import keys_of
-from support.waiting import wait_for
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest, read_pages, write
 from timetier.cluster.client.types import to_pages
@@ -95,7 +94,8 @@ def test_items_stay_readable_while_they_sink_change_and_sink_again(tmp_path: Pat
             report = await tiers.sink(20 * STEP, "first")
             assert report.errors == []
             assert (report.rows, report.skipped_timelines, report.fenced_buckets) == (20 * len(OWNERS), 0, 0)
-            await wait_for(lambda: tiers.evicted() == [20 * len(OWNERS)] * 3, "eviction on all replicas")
+            await tiers.storage.quiesce()
+            assert tiers.evicted() == [20 * len(OWNERS)] * 3
             await tiers.check()
 
             await tiers.write(OWNERS[0], {item_key(3 * STEP): b"late", item_key(4 * STEP): None})
@@ -104,7 +104,8 @@ def test_items_stay_readable_while_they_sink_change_and_sink_again(tmp_path: Pat
             report = await tiers.sink(22 * STEP, "second")
             assert report.errors == []
             assert report.rows == 2 * len(OWNERS) + 3
-            await wait_for(lambda: min(tiers.evicted()) >= 22 * len(OWNERS) + 3, "eviction on all replicas")
+            await tiers.storage.quiesce()
+            assert min(tiers.evicted()) >= 22 * len(OWNERS) + 3
             await tiers.check()
 
             again = await tiers.sink(22 * STEP, "third")
@@ -142,7 +143,8 @@ def test_two_runs_at_once_do_no_harm_to_real_services(tmp_path: Path) -> None:
             last = await tiers.sink(20 * STEP, "c")
             assert last.errors == []
             assert first.rows + second.rows + last.rows >= 20 * len(OWNERS)
-            await wait_for(lambda: tiers.evicted() == [20 * len(OWNERS)] * 3, "eviction on all replicas")
+            await tiers.storage.quiesce()
+            assert tiers.evicted() == [20 * len(OWNERS)] * 3
             await tiers.check()
 
     asyncio.run(asyncio.wait_for(body(), 600))

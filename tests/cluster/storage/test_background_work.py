@@ -40,7 +40,8 @@ def test_the_sink_and_the_mover_do_not_yield_to_their_own_requests(tmp_path: Pat
             asked.clear()
             await cluster.sink("t", 10, "first")
             assert not asked
-            await wait_for(lambda: cluster.storage["storage-0-0"].counters.totals["rows_evicted"] == 8, "eviction")
+            await cluster.quiesce()
+            assert cluster.storage["storage-0-0"].counters.totals["rows_evicted"] == 8
             await cluster.put(keys[0], {item_key(2): b"later"})
             asked.clear()
             await cluster.sink("t", 10, "second")  # it reads links, blocks and deletions

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.sync_tiers import NOW_US, OpenTiers, open_tiers
-from support.waiting import wait_for
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -55,7 +54,7 @@ def test_the_instants_of_a_span_fit_in_64_bits_and_include_its_items(span: Erasu
 
 async def chores_are_done(tiers: OpenTiers) -> None:
     services = tiers.storage.services.values()
-    await wait_for(lambda: not any(service.status().get("chores") for service in services), "the chores")
+    await tiers.storage.quiesce()
     for service in services:
         assert "lives_ended_by_errors" not in service.counters.totals
         assert not service.status()["quarantine"]

@@ -434,8 +434,7 @@ def test_a_replica_finds_nearly_all_blocks_cached_in_a_tree_that_is_being_writte
         await cluster.ready()
         node, loaded = Node(cluster, 0), 0
         # Each restart adds a file, and their compaction would replace the blocks that were just prefetched.
-        compactions = "rocksdb.compaction-pending", "rocksdb.num-running-compactions"
-        await wait_for(lambda: not any(map(node.engine._db.property_int_value, compactions)), "no compaction runs")
+        await cluster.quiesce()
         node.prefetcher.reads.is_slow = is_slow
         node.forget()
 

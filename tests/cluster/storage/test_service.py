@@ -181,9 +181,8 @@ def test_a_fence_in_a_system_timeline_is_no_link(tmp_path: Path) -> None:
         async with StorageCluster(tmp_path) as cluster:
             outcome, _ = await cluster.put(0, system_timeline(5), rid(1), [(FENCE_KEY, b"run-1")])
             assert outcome == OK
-            await wait_for(
-                lambda: all(s.status()["chores"] == 0 for s in cluster.services.values()), "the chores to end"
-            )
+            await cluster.quiesce()
+            assert all(s.status()["chores"] == 0 for s in cluster.services.values())
 
     asyncio.run(run())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from pathlib import Path
 from typing import Any, Self
 
@@ -28,6 +29,7 @@ from timetier.cluster.support.counters import Counters
 
 Node = StorageService | ColdService | ObjectColdService | CacheService
 PREFIX = ObjectPrefix("memory://history/test")  # no client opens it: datasets would ask a real cloud for s3://
+_COMPACTION = "a compaction"
 
 
 def in_object_store(topology: Topology, prefix: ObjectPrefix = PREFIX) -> Topology:
@@ -183,21 +185,32 @@ class InProcessCluster:
 
     async def agree(self) -> None:
         """Wait until every running replica knows that every entry was chosen: the sink skips open entries."""
+        await wait_for(self._replicas_agree, "the replicas agree")
 
-        async def have_equal_lists() -> bool:
-            lists: dict[int, object] = {}
-            for name, node in self.storage.items():
-                found = await node.handle(AskChosen(0, b""))
-                if not isinstance(found, ChosenList) or lists.setdefault(_position(name)[0], found) != found:
-                    return False
-            return True
+    async def quiesce(self) -> None:
+        """Wait until the running replicas agree, have evicted and purged what is due, and run no compaction.
 
-        await wait_for(have_equal_lists, "the replicas agree")
+        Call it before counting rows, and between two sinks: rows that are not evicted yet would sink again. It doesn't
+        wait for work that a later timer begins, and can't end beside steady writes or with a replica that is cut off.
+        """
 
-    async def settle(self) -> None:
-        """Wait until the replicas agree and have evicted what has sunk, which a run would else sink and count again."""
-        await self.agree()
-        await wait_for(lambda: not any(node.status()["chores"] for node in self.storage.values()), "maintenance")
+        def at_work() -> dict[str, str]:
+            return {name: work for name, node in self.storage.items() if (work := _background_work(node))}
+
+        async def is_quiet() -> bool:
+            if _COMPACTION in at_work().values():
+                await asyncio.to_thread(time.sleep, 0.005)  # a clock that skips would run ahead of RocksDB's threads
+            return await self._replicas_agree() and not at_work()  # in this order: an entry may bring chores
+
+        await wait_for(is_quiet, "the end of background work", state=lambda: at_work() or "the replicas differ")
+
+    async def _replicas_agree(self) -> bool:
+        lists: dict[int, object] = {}  # by group
+        for name, node in self.storage.items():
+            found = await _chosen_lists(node)
+            if not found or lists.setdefault(_position(name)[0], found) != found:
+                return False
+        return True
 
     def change_topology(self, **changes: Any) -> None:
         """Begin a new epoch of the topology and send it to all running nodes, as the Router does."""
@@ -224,6 +237,30 @@ class InProcessCluster:
                     )
                 except FolderGone:  # a thread of the stopped node still writes there; a process's would have ended
                     await asyncio.sleep(0.05)
+
+
+async def _chosen_lists(node: StorageService) -> list[ChosenList]:
+    """Return all pages of a replica's versions; none if it doesn't serve."""
+    pages, question = [], AskChosen(0, b"")
+    while isinstance(page := await node.handle(question), ChosenList):
+        pages.append(page)
+        if page.next_bucket < 0:
+            return pages
+        question = AskChosen(page.next_bucket, page.next_cursor)
+    return []
+
+
+def _background_work(node: StorageService) -> str:
+    """Return what a node is busy with; "" if nothing."""
+    replica, space = node._life.replica, node._purger._compactions.space
+    if replica is None:
+        return "its start"
+    if replica.maintenance.pending:
+        return f"{replica.maintenance.pending} chores"
+    if space is None:
+        return ""
+    is_due = space._is_automatic and space._figure("compaction-pending")
+    return _COMPACTION if space.ledger.job or is_due or space._figure("num-running-compactions") else ""
 
 
 def _clock_option() -> dict[str, Any]:

@@ -69,7 +69,7 @@ class MarkedCluster(ScriptedCluster):
     async def sink_all(self, tables: Sequence[str], rows: int, **options: Any) -> None:
         """Repeat the sink until `rows` have sunk: a replica may not know yet that an entry was chosen."""
         for _ in range(1_000):
-            await self.settle()
+            await self.quiesce()
             rows -= (await self.run(START_S, tables, CutOffs(1_000, 1 << 62), **options)).rows
             if rows <= 0:
                 return
@@ -92,7 +92,7 @@ class MarkedCluster(ScriptedCluster):
         """Delete all markers but `kept`. Only the one that is overwritten and sunk is taken out of its live block."""
         await self.put(self.of("overwritten and sunk"), {item_key(10): b"new"})
         await self.sink_all(("t",), 1, **options)
-        await self.settle()
+        await self.quiesce()
         await self.run(START_S + 50, ("kept",), **options)
         await self.wipe(self.of("timeline"))
         await self.wipe(self.of("other table"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Mapping
@@ -12,9 +11,7 @@ from random import Random
 from typing import Any, Self
 
 from fakes.memory_objects import MemoryObjects
-from support.waiting import TIMEOUT_S
 from timetier.cluster.cold_placement import ObjectPrefix
-from timetier.cluster.messages import AskChosen, ChosenList
 from timetier.cluster.placement.cold_rebalancing import finished
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.drive import drive
@@ -51,12 +48,8 @@ class PrefixCluster(ScriptedCluster):
     async def put(self, timeline: bytes, items: Mapping[bytes, bytes | None], *, if_version: int = -1) -> int:
         """Also wait until every replica knows that the entry was chosen: the sink skips open entries."""
         version = await super().put(timeline, items, if_version=if_version)
-        async with asyncio.timeout(TIMEOUT_S):
-            while True:
-                lists = [await self.client.call(name, AskChosen(0, b""), TIMEOUT_S) for name in self.storage]
-                if all(isinstance(one, ChosenList) and one == lists[0] for one in lists):
-                    return version
-                await asyncio.sleep(0.005)
+        await self.agree()
+        return version
 
     async def claim(self, *, adopt: bool = False) -> list[str]:
         """Claim the prefix that gets new blocks, as each run of the sink does."""

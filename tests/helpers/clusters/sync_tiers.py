@@ -130,12 +130,12 @@ class TiersInThread:
         sunk, ends = 0, time.monotonic() + 300
         while sunk < rows:
             assert time.monotonic() < ends, f"{sunk} of {rows} rows sank"
-            self.settle()
+            self.quiesce()
             sunk += self.sink(table, **more).rows
 
-    def settle(self) -> None:
-        """See `InProcessCluster.settle`."""
-        self.thread.run(self.tiers.storage.settle())
+    def quiesce(self) -> None:
+        """See `InProcessCluster.quiesce`."""
+        self.thread.run(self.tiers.storage.quiesce())
 
     def wait_for(self, condition: Callable[[], bool], what: str, timeout_s: float = 300.0) -> None:
         """Wait for a condition, which is evaluated on the nodes' loop."""

@@ -1,0 +1,26 @@
+"""`pytest --delay-maintenance`: replicas begin their chores late, which fails tests that lack a `quiesce()`."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from support import fast_forward
+from timetier.cluster.storage.service import StorageService
+
+DELAY_S = 0.15  # for the first replica; the others take two and three times as long, so that they differ meanwhile
+
+
+def delay_maintenance(patch: pytest.MonkeyPatch) -> None:
+    """Delay the storage nodes of this process. Those in virtual time have no races, and stay as they are."""
+    maintain = StorageService._maintain
+
+    async def delayed(self: StorageService) -> float:
+        pause_s = await maintain(self)
+        if not pause_s or self._node.now != fast_forward.clock():
+            return pause_s
+        await asyncio.sleep(pause_s)
+        replica = self._life.replica
+        return DELAY_S * (1 + self._node.number) if replica is not None and replica.maintenance.pending else 0.0
+
+    patch.setattr(StorageService, "_maintain", delayed)
