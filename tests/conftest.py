@@ -27,6 +27,7 @@ from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
 from support.run_report import CpuMeter, RunReport
+from support.stacks import show_stacks_of_children
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.cluster.support.system_calls import usable_cpus
@@ -40,6 +41,7 @@ hypothesis.settings.load_profile("fixed")
 _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
 os.environ.update(with_forked_workers(os.environ))
+show_stacks_of_children(_FOLDER / "stacks.txt")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin after each import of NumPy
 
 # Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
@@ -63,6 +65,7 @@ _FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "test
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--file-durations", type=int, default=0, metavar="N", help="show the N files that take most CPU")
+    parser.addoption("--delay-maintenance", action="store_true", help="let storage nodes begin their chores late")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -149,6 +152,16 @@ def _short_collections() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _delayed_maintenance(pytestconfig: pytest.Config) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if pytestconfig.getoption("delay_maintenance"):
+            from clusters.delayed_maintenance import delay_maintenance  # most of the product: only if it is needed
+
+            delay_maintenance(patch)
+        yield
 
 
 @pytest.fixture(scope="session")

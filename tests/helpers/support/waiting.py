@@ -1,6 +1,6 @@
 """Wait for a condition that no event signals: `until` blocks, and `wait_for` is the same for coroutines.
 
-The default deadline only ends a test that hangs, so that a slow machine is no failure.
+The default deadline only ends a test that hangs, so that a slow machine is no failure. A failure shows all stacks.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+
+from .stacks import all_stacks
 
 TIMEOUT_S = 300.0
 
@@ -27,7 +29,8 @@ def until(
     """Return the first true result of `condition`. At the deadline, fail with `what` and the result of `state`."""
     deadline, pause_s = time.monotonic() + timeout_s, 0.01
     while not (found := condition()):
-        assert time.monotonic() < deadline, _failure(what, state)
+        if time.monotonic() >= deadline:
+            raise _failure(what, state)
         _PAUSE.wait(pause_s)
         pause_s = min(2 * pause_s, 0.1)  # polling a cluster of processes costs processor time
     return found
@@ -44,11 +47,14 @@ async def wait_for(
     now = asyncio.get_running_loop().time
     deadline, pause_s = now() + timeout_s, 0.001
     while not (found := await condition() if inspect.iscoroutinefunction(condition) else condition()):
-        assert now() < deadline, _failure(what, state)
+        if now() >= deadline:
+            raise _failure(what, state)
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, 0.005)
     return found
 
 
-def _failure(what: str, state: Callable[[], object] | None) -> str:
-    return f"not in time: {what}" + (f"; {state()}" if state else "")
+def _failure(what: str, state: Callable[[], object] | None) -> AssertionError:
+    error = AssertionError(f"not in time: {what}" + (f"; {state()}" if state else ""))
+    error.add_note(all_stacks())
+    return error

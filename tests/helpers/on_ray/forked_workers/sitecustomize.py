@@ -6,6 +6,8 @@ therefore has their namespaces, limits and standard streams. It ends with the ra
 
 The workers of a server share their hash seed, and the code as it was at the server's start. A test that changes the
 code of an environment touches that environment's folder, and gets a new server.
+
+All other Python programs get ready to show their stacks: see `support/stack_dumps.py`.
 """
 
 import os
@@ -50,3 +52,9 @@ def _fork_worker() -> None:
 _IS_WORKER = sys.argv[0].endswith(("/workers/default_worker.py", "/workers/setup_worker.py"))
 if _IS_WORKER and sys.platform == "linux" and "RAY_RAYLET_PID" in os.environ:
     _fork_worker()
+else:
+    sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
+    import stack_dumps  # type: ignore[import-not-found]
+
+    del sys.path[0]
+    stack_dumps.prepare()
