@@ -1,4 +1,6 @@
-"""Runs steps in lanes: those of a lane one after the other, the lanes side by side. The first failure ends all of them.
+"""Runs steps in lanes: those of a lane one after the other, the lanes side by side.
+
+The first failure ends all of them. With `keep_going` it only leaves out the steps that need the failed one.
 
 Each step has a process that stays the ancestor of all that the step starts, Ray's daemons too. It measures their CPU
 time, and ends those that are left.
@@ -26,17 +28,21 @@ sys.path.append(str(ROOT / "tests/helpers"))
 
 from support.cpu_time import start_cpu_clock  # noqa: E402
 
-PASSED, FAILED, STOPPED = "passed", "FAILED", "stopped"
+PASSED, FAILED, STOPPED, SKIPPED = "passed", "FAILED", "stopped", "skipped"
 _CLEAN_UP_S = 30  # for a step that is interrupted
 _PR_SET_CHILD_SUBREAPER = 36
 _END_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
 
 class Step(NamedTuple):
-    """A command of bash. `after`: steps of other lanes that it waits for. `niceness`: its priority, as for `nice`."""
+    """A command of bash. `niceness`: its priority, as for `nice`.
+
+    `needs`: steps that must have passed, since they install what it uses. `after`: steps that must merely have ended.
+    """
 
     name: str
     command: str
+    needs: tuple[str, ...] = ()
     after: tuple[str, ...] = ()
     niceness: int = 0
 
@@ -70,11 +76,11 @@ class _Running:
         return result, cpu_s
 
 
-def run_plan(plan: Plan, *, prelude: Path, variables: Mapping[str, str]) -> int:
+def run_plan(plan: Plan, *, prelude: Path, variables: Mapping[str, str], keep_going: bool = False) -> int:
     """Run each step after the script `prelude`, print a table of their times, and return the exit status."""
     began, waiting = time.monotonic(), [list(lane) for lane in plan]
     running: dict[int, _Running] = {}
-    passed: set[str] = set()
+    results: dict[str, str] = {}  # by step
     rows: list[tuple[str, float]] = []
 
     def finish(lane: int) -> bool:
@@ -85,27 +91,40 @@ def run_plan(plan: Plan, *, prelude: Path, variables: Mapping[str, str]) -> int:
             (f"{result:7} {lane + 1:4} {one.began - began:7.0f} {wall_s:7.0f} {cpu_s:7.0f}  {one.step.name}", cpu_s)
         )
         print(f"== {one.step.name}: {result} after {wall_s:.0f} s, {cpu_s:.0f} s of CPU", flush=True)
-        if result == PASSED:
-            passed.add(one.step.name)
+        results[one.step.name] = result
         return result == PASSED
+
+    def next_lane() -> int | None:
+        """Return an idle lane whose next step has nothing to wait for."""
+        for lane, steps in enumerate(waiting):
+            if lane not in running and steps and results.keys() >= {*steps[0].needs, *steps[0].after}:
+                return lane
+        return None
+
+    def begin_or_skip(lane: int) -> None:
+        step, at_s = waiting[lane].pop(0), time.monotonic() - began
+        if missing := [name for name in step.needs if results[name] != PASSED]:
+            print(f"== {step.name}: {SKIPPED}, since it needs {', '.join(missing)}", flush=True)
+            results[step.name] = SKIPPED
+            rows.append((f"{SKIPPED:7} {lane + 1:4} {at_s:7.0f} {0:7} {0:7}  {step.name}", 0.0))
+        else:
+            print(f"== {step.name}: begins at {at_s:.0f} s", flush=True)
+            running[lane] = _Running(step, f"{prelude.read_text()}\n{step.command}", variables, is_alone=len(plan) == 1)
 
     for number in _END_SIGNALS:
         signal.signal(number, signal.default_int_handler)
     try:
         while running or any(waiting):
-            for lane, steps in enumerate(waiting):
-                if lane not in running and steps and passed.issuperset(steps[0].after):
-                    step = steps.pop(0)
-                    print(f"== {step.name}: begins at {time.monotonic() - began:.0f} s", flush=True)
-                    running[lane] = _Running(
-                        step, f"{prelude.read_text()}\n{step.command}", variables, is_alone=len(plan) == 1
-                    )
+            if (idle := next_lane()) is not None:
+                begin_or_skip(idle)
+                continue
             if not running:
                 raise ValueError(f"these steps wait for ever: {[steps[0].name for steps in waiting if steps]}")
             ready = wait([one.pipe for one in running.values()])
-            if not finish(next(lane for lane, one in running.items() if one.pipe in ready)):
+            has_passed = finish(next(lane for lane, one in running.items() if one.pipe in ready))
+            if not has_passed and not keep_going:
                 return 1
-        return 0
+        return 0 if all(result == PASSED for result in results.values()) else 1
     except KeyboardInterrupt:
         return 130
     finally:

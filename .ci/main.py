@@ -20,17 +20,20 @@ def main() -> int:
     steps = {step.name: step for lane in PLANS[script] for step in lane}
     parser = argparse.ArgumentParser(prog=f".ci/{script}", epilog=f"steps: {', '.join(steps)}")
     parser.add_argument("names", nargs="*", metavar="STEP", help="run only these, in an environment that is kept")
-    names = parser.parse_args(arguments).names
+    parser.add_argument("--keep-going", action="store_true", help="after a failure, run all steps that don't need it")
+    options = parser.parse_intermixed_args(arguments)
+    names = options.names
     if unknown := [name for name in names if name not in steps]:
         parser.error(f"no step is called {unknown[0]!r}: choose from {', '.join(steps)}")
     if not names:
         with tempfile.TemporaryDirectory(prefix="ci") as folder:
-            return _run(PLANS[script], Path(folder))
-    return _run([[steps[name]._replace(after=()) for name in dict.fromkeys(names)]], _kept_folder())
+            return _run(PLANS[script], Path(folder), keep_going=options.keep_going)
+    lane = [steps[name]._replace(needs=(), after=()) for name in dict.fromkeys(names)]
+    return _run([lane], _kept_folder(), keep_going=options.keep_going)
 
 
-def _run(plan: Plan, work: Path) -> int:
-    return run_plan(plan, prelude=ROOT / ".ci/steps.sh", variables={"work": str(work)})
+def _run(plan: Plan, work: Path, *, keep_going: bool = False) -> int:
+    return run_plan(plan, prelude=ROOT / ".ci/steps.sh", variables={"work": str(work)}, keep_going=keep_going)
 
 
 def _kept_folder() -> Path:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from lanes import Plan, Step
 
 _LOW, _LOWER = 3, 8  # a half and a sixth of the share of other steps
+_PYTHON = ("environment",)
 _INSTALLED = ("programs", "environment")
 _SIMULATION = "python -m tests.simulation"
+_IN_PROCESS = "not (shared_ray or own_ray or browser or soak)"
 _FOR_MACOS = "--platform darwin -p timetier.actors -p timetier.cluster -p timetier.jobs"
 
 
@@ -17,53 +19,62 @@ def _pytest(markers: str, options: str = "-n 0") -> str:
 
 _PROGRAMS = Step("programs", "install_s3_servers; install_from_debian")
 _ENVIRONMENT = Step("environment", "install_the_tests")
-_MANUAL = Step("manual", 'install_into tests -r pyproject.toml --extra docs; mkdocs build --strict -d "$work/site"')
-_APPS = Step("apps", "add_the_apps")
-INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MANUAL, _APPS]
+_MKDOCS = Step("mkdocs", "install_into tests -r pyproject.toml --extra docs", _PYTHON)
+_APPS = Step("apps", "add_the_apps", _PYTHON)
+INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MKDOCS, _APPS]
 
 GATE: Plan = [
     [  # real processes on Ray, one cluster at a time
         _PROGRAMS,
-        Step("shared-ray", _pytest("shared_ray and not soak"), after=_INSTALLED),
-        Step("own-ray", _pytest("own_ray and not soak")),
-        Step("chaos", _pytest("chaos"), after=("without-c",)),  # it would starve tests that run in real time
+        Step("shared-ray", _pytest("shared_ray and not soak"), _INSTALLED),
+        Step("own-ray", _pytest("own_ray and not soak"), _INSTALLED),
+        # It would starve tests that run in real time.
+        Step("chaos", _pytest("chaos"), _INSTALLED, after=("without-c",)),
     ],
     [  # the other tests that run in real time
         _ENVIRONMENT,
-        Step("lint", "ruff check .; ruff format --check .; lint-imports --no-cache"),
-        Step("quick", "pytest -qx --file-durations=10"),  # the README's command, which must pass without the extra docs
-        _MANUAL,
+        Step("lint", "ruff check .; ruff format --check .; lint-imports --no-cache", _PYTHON),
+        # The README's command, which must pass without the extra docs.
+        Step("quick", "pytest -qx --file-durations=10", _PYTHON),
+        _MKDOCS,
+        Step("manual", 'mkdocs build --strict -d "$work/site"', (*_PYTHON, "mkdocs")),
         _APPS,
-        Step("lowest", "test_the_lowest_versions"),
-        Step("long", _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"), _INSTALLED),
+        Step("lowest", "test_the_lowest_versions", _PYTHON),
+        Step(
+            "long",
+            _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"),
+            (*_INSTALLED, "mkdocs", "apps"),
+        ),
         Step(
             "without-c",
             "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
+            _PYTHON,
         ),
     ],
     [  # the rest; what only computes comes last, and takes the CPU time that the others leave
-        Step("types", 'mypy --cache-dir "$work/mypy"', after=("environment",)),
-        Step("machines", "python -m tests.machines", after=_INSTALLED),
-        Step("demo", "run_the_demo"),
-        Step("client", "bash .ci/client"),
-        Step("simulated", _pytest("long and simulated and not soak"), niceness=_LOW),
-        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", niceness=_LOWER),
-        Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", niceness=_LOW),
-        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', niceness=_LOW),
+        Step("types", 'mypy --cache-dir "$work/mypy"', _PYTHON),
+        Step("machines", "python -m tests.machines", _INSTALLED),
+        Step("demo", "run_the_demo", _PYTHON),
+        Step("client", "bash .ci/client", _PYTHON),
+        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOW),
+        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, niceness=_LOWER),
+        Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", _PYTHON, niceness=_LOW),
+        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOW),
     ],
 ]
 
 SOAK: Plan = [
     [
         _PROGRAMS,
-        Step("benchmarks", _pytest("soak and not simulated"), after=_INSTALLED),
-        Step("chaos", "python -m tests.chaos --seconds 360 --seed 2"),
+        Step("benchmarks", _pytest("soak and not simulated"), _INSTALLED),
+        Step("chaos", "python -m tests.chaos --seconds 360 --seed 2", _INSTALLED),
     ],
     [
         _ENVIRONMENT,
-        Step("simulated", _pytest("soak and simulated")),
-        Step("seeds", f"{_SIMULATION} --base-seed 0 --seeds 80"),
-        Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1005 --seeds 15"),
+        Step("simulated", _pytest("soak and simulated"), _PYTHON),
+        Step("seeds", f"{_SIMULATION} --base-seed 0 --seeds 80", _PYTHON),
+        Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1005 --seeds 15", _PYTHON),
+        Step("delayed-maintenance", _pytest(_IN_PROCESS, "-n 0 --delay-maintenance tests/cluster"), _INSTALLED),
     ],
 ]
 

@@ -22,13 +22,16 @@ DAEMON = "(setsid sh -c 'echo $$ >pid; exec sleep 900' &); until [[ -s pid ]]; d
 COMPUTES = "import time\nwhile time.process_time() < 1: pass"
 
 
-def run_lanes(folder: Path, *lanes: list[tuple[object, ...]]) -> tuple[int, dict[str, str], str]:
+def run_lanes(
+    folder: Path, *lanes: list[tuple[object, ...]], keep_going: bool = False
+) -> tuple[int, dict[str, str], str]:
     """Return the exit status, the result of each step, and the output."""
     (folder / "prelude").write_text('cd "$work"; both() { false; true; }')
     program = f"""
 from lanes import *
 plan = [[Step(*step) for step in lane] for lane in {lanes}]
-sys.exit(run_plan(plan, prelude=Path(sys.argv[1], "prelude"), variables={{"work": sys.argv[1]}}))
+variables = {{"work": sys.argv[1]}}
+sys.exit(run_plan(plan, prelude=Path(sys.argv[1], "prelude"), variables=variables, keep_going={keep_going}))
 """
     command = [sys.executable, "-c", program, str(folder)]
     done = subprocess.run(command, cwd=ROOT / ".ci", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
@@ -58,6 +61,42 @@ def test_a_failure_stops_the_other_lanes_which_clean_up_and_leave_no_process(tmp
     assert found[:2] == (1, {"red": "FAILED", "endless": "stopped"})
     assert (tmp_path / "cleaned").exists()
     assert not start_time(int((tmp_path / "pid").read_text()))
+
+
+def test_keep_going_skips_only_what_needs_a_failed_step(tmp_path: Path) -> None:
+    status, results, output = run_lanes(
+        tmp_path,
+        [("indirect", "touch wrong", ("direct",)), ("ordered", "test -e ended", (), ("red", "direct"))],
+        [("red", "touch ended; false"), ("direct", "touch wrong", ("red",)), ("next", "touch next")],
+        [("beside", "until [[ -e next ]]; do sleep 0.05; done"), ("last", "touch wrong", ("red",))],
+        keep_going=True,
+    )
+    skipped = dict.fromkeys(("direct", "indirect", "last"), "skipped")
+    assert (status, results) == (
+        1,
+        {"red": "FAILED"} | skipped | dict.fromkeys(("ordered", "next", "beside"), "passed"),
+    )
+    assert "direct: skipped, since it needs red" in output
+    assert not (tmp_path / "wrong").exists()
+
+
+@pytest.mark.parametrize("script", ["run", "soak"])
+@pytest.mark.parametrize("failing", ["", "simulated", "chaos manual lint without-c", "environment"])
+def test_in_the_real_plans_only_a_failed_installation_costs_other_steps(script: str, failing: str) -> None:
+    program = f"""
+import main
+for lane in main.PLANS[{script!r}]:
+    lane[:] = [step._replace(command="false" if step.name in {failing.split()} else "true") for step in lane]
+print(*(step.name for lane in main.PLANS[{script!r}] for step in lane), flush=True)
+raise SystemExit(main.main())
+"""
+    command = [sys.executable, "-c", program, script, "--keep-going"]
+    done = subprocess.run(command, cwd=ROOT / ".ci", capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    others = "skipped" if failing == "environment" else "passed"
+    expected = {name: "FAILED" if name in failing.split() else others for name in done.stdout.splitlines()[0].split()}
+    rows = re.findall(r"^(\w+)(?: +\d+){4}  (\S+)$", done.stdout, re.MULTILINE)
+    assert {name: result for result, name in rows} == expected | {"programs": "passed"}
+    assert done.returncode == bool(failing)
 
 
 def test_a_step_that_can_never_begin_is_no_success(tmp_path: Path) -> None:
