@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
+from support import fast_forward
 from timetier.cluster.admin.explain import explain
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.admin.verify import VerifySettings, verify_replicas
@@ -53,7 +54,7 @@ def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: 
                 await cluster.move(to)
                 cluster.tell_client()
 
-    asyncio.run(body())
+    fast_forward.run(body())
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 from clusters.storage_cluster import BUCKETS, POLICY, StorageCluster
+from support import fast_forward
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.admin.compare import BEHIND, DIFFERS
@@ -244,7 +245,7 @@ def test_a_replica_that_is_down_is_said_and_is_no_success(tmp_path: Path) -> Non
                 assert [(n.replica, n.node) for n in report.not_compared] == [(1, "storage-0-1")]
                 assert report.equal == report.timelines == len(TIMELINES)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    fast_forward.run(asyncio.wait_for(body(), 600))
 
 
 def test_rows_that_only_some_replicas_have_evicted_yet_are_no_difference(tmp_path: Path) -> None:
@@ -300,4 +301,4 @@ def test_a_wiped_replica_is_not_compared_while_it_learns_and_equal_when_it_votes
                 await wait_for(lambda: bool(versions), "writes that went on")
             assert report.equal == len(TIMELINES)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    fast_forward.run(asyncio.wait_for(body(), 600))

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from clusters.scripted_cluster import QUICK, Pages
+from support import fast_forward
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import RENUMBERED
 from timetier.cluster.backup.prune import prune_backups
@@ -132,7 +133,7 @@ def test_a_restore_is_resumed_through_another_node(tmp_path: Path) -> None:
             assert (await restore(new, target)).files_written == files - 1 > 0
             await expect(new, expected)
 
-    asyncio.run(body())
+    fast_forward.run(body())
 
 
 def test_backups_read_each_object_once_and_are_pruned_and_give_a_table_back(tmp_path: Path) -> None:

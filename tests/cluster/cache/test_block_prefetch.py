@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from timetier.cluster.cache.shared_block_reads import SharedBlockReads
 from timetier.cluster.messages import BlockBytes, BlockRead, Failure, Message
 from timetier.cluster.scripting.effects import Call
@@ -68,7 +69,7 @@ def test_an_early_read_serves_the_first_who_asks_for_the_same_rows_and_nobody_el
         assert await reads.call(NODE, question(1), 5.0) == BlockBytes(b"1")
         assert len(node.seen) == 4, "the early block was handed over once"
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_early_reads_leave_half_of_the_calls_to_others_and_their_blocks_take_bounded_memory() -> None:
@@ -93,7 +94,7 @@ def test_early_reads_leave_half_of_the_calls_to_others_and_their_blocks_take_bou
             await settled()
         assert len(reads._kept) == 64
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_failed_prefetch_is_not_kept() -> None:
@@ -109,4 +110,4 @@ def test_a_failed_prefetch_is_not_kept() -> None:
         assert await reads.call(NODE, question(1), 5.0) == BlockBytes(b"1")
         assert len(node.seen) == 2
 
-    asyncio.run(main())
+    virtual_time.run(main())

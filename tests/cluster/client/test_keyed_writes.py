@@ -16,6 +16,7 @@ from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster
 from fakes.client_model import PATIENT, FixedSource
 from msgspec.structs import force_setattr
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
 from timetier.cluster.client.batches import Batch
@@ -229,7 +230,7 @@ def test_only_a_first_attempt_is_told_that_nothing_was_applied(tmp_path: Path, h
                 await table.put_many([("alice", 1, b"x"), ("bob", 1, b"x")], idempotency_key=key)
             assert [type(one) for one in raised.value.results] == [kind, kind]
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize("error", [TooLarge("too many keys"), Unavailable("no answer; the write was not applied")])

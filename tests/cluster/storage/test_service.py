@@ -294,7 +294,7 @@ def test_a_disk_whose_free_space_cannot_be_read_leaves_the_other_figures_current
             assert "disk_free_bytes" not in figures
             await asyncio.sleep(0.3)
 
-    asyncio.run(run())
+    fast_forward.run(run())
     told = [record for record in caplog.records if "free space" in record.getMessage()]
     assert len(told) == 3, "one line for each node"
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 from fakes.model_reader import ModelReader, T
 from fakes.storage_model import DEAD, PAUSED, UP, key_of
+from support import virtual_time
 from support.read_answers import keys_of, travelled
 from timetier.cluster.cache.lookups import NO_PAGE, ItemLookup, PageLookup
 from timetier.cluster.cache.pages import labels, native
@@ -290,7 +291,7 @@ def test_pages_that_come_while_a_proof_is_under_way_share_the_next_and_none_that
         proofs.prove("late", [good])
         assert proofs.told["late"] == [good], "who has stopped proves nothing"
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_proof_that_takes_long_holds_up_the_next_one_only_for_a_while() -> None:
@@ -310,7 +311,7 @@ def test_a_proof_that_takes_long_holds_up_the_next_one_only_for_a_while() -> Non
         assert proofs.told == {"fast": [], "slow": [slow], "queued": [fast]}, "what was given up has proven nothing"
         assert proofs.given_up == len(proofs.asked) - 1
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_page_answer_is_what_the_long_way_gives() -> None:
