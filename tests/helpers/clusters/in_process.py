@@ -257,7 +257,7 @@ def _background_work(node: StorageService) -> str:
         return "its start"
     if replica.maintenance.pending:
         return f"{replica.maintenance.pending} chores"
-    if space is None:
+    if space is None or node._disk.compaction_needs:  # a job that lacks room waits for the test to make some
         return ""
     is_due = space._is_automatic and space._figure("compaction-pending")
     return _COMPACTION if space.ledger.job or is_due or space._figure("num-running-compactions") else ""
