@@ -6,7 +6,7 @@
     python -m tests.simulation --replay SEED [--log FILE]   repeat a run, and log each event
     python -m tests.simulation --shrink SEED [--log FILE]   find the fewest faults and operations that still fail
     python -m tests.simulation --planted [--only NAME]      find each planted bug by its recorded check and seed
-    python -m tests.simulation --planted --record           the same, and save findings; a lost seed needs a directed test
+    python -m tests.simulation --planted --record           the same, and save the findings; a lost seed needs a test
 
 Exit status 1 on any violation, and if a planted bug is not found. A seed determines a run completely, given the same
 `--operations` or `--plans`. Without `--plans`, every fifth seed is also run with an object store.
