@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from clusters.scripted_cluster import QUICK, SINK, Pages, ScriptedCluster
+from support.waiting import wait_for
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
@@ -43,8 +44,7 @@ async def fill(cluster: ScriptedCluster, seed: int) -> list[bytes]:
     await cluster.put(timelines[-1], {item_key(at): b"old" for at in range(5)})
     for table in ("t", "kept"):
         await cluster.sink(table, 400, f"first-{table}")
-    await cluster.quiesce()
-    assert cluster.evicted() > 0
+    await wait_for(lambda: cluster.evicted() > 0, "rows to be evicted")
     for timeline in timelines[:-1:3]:
         await cluster.put(timeline, {item_key(35, b"late"): b"late", item_key(11): None, item_key(450): None})
     for timeline in timelines[1::9]:

@@ -17,10 +17,14 @@ def delay_maintenance(patch: pytest.MonkeyPatch) -> None:
 
     async def delayed(self: StorageService) -> float:
         pause_s = await maintain(self)
-        if not pause_s or self._node.now != fast_forward.clock():
+        if not pause_s or _has_chores(self) or self._node.now != fast_forward.clock():
             return pause_s
         await asyncio.sleep(pause_s)
-        replica = self._life.replica
-        return DELAY_S * (1 + self._node.number) if replica is not None and replica.maintenance.pending else 0.0
+        return DELAY_S * (1 + self._node.number) if _has_chores(self) else 0.0
 
     patch.setattr(StorageService, "_maintain", delayed)
+
+
+def _has_chores(node: StorageService) -> bool:
+    replica = node._life.replica
+    return replica is not None and replica.maintenance.pending > 0
