@@ -1,11 +1,15 @@
-"""What `Table.consume` returns, and the work that it hands out. All of it runs in a `Worker`, on the store's loop."""
+"""What `Table.consume` returns, and the work that it hands out. All of it runs in a `Worker`, on the store's loop.
+
+A signal handler may raise, or make a call of its own, between any two steps of a blocking call. So these take no lock,
+tell the worker before they note that they have, and tell it again if they are interrupted: twice does no harm.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextlib import suppress
-from functools import cached_property
 from itertools import chain
 from numbers import Real
 from operator import attrgetter
@@ -64,19 +68,27 @@ class BaseWork(Generic[V]):
         self._failures = turn.owner.failures
         self._reached = turn.start  # the index in the batch up to which it is done
         self._ended_by = ""
+        self._changes: list[Change[V]] | None = None  # `cached_property` has a lock, which a fork can leave held
+        # Not `__del__`, which would run for ended work too: Python swallows a Ctrl-C that comes within a finalizer.
+        turn.on_drop = weakref.ref(self, lambda _: _soon(worker, worker.report, turn, Outcome.FAILED))
 
     @property
     def owner(self) -> str | bytes:
         """The owner whose timeline has changed: a `str` if it is UTF-8."""
         return as_text(self._delivery.batch.owner)
 
-    @cached_property
+    @property
     def changes(self) -> list[Change[V]]:
         """Its next changes, in the order of their versions: up to about 1,000, or 8 MiB, or `max_changes`.
 
         Only `max_changes` and `done(through=...)` divide a version. None is of the kind "restart". A value that does
         not decode raises `BadValue` here, unless the table has `bad_values="return"`.
         """
+        if self._changes is None:
+            self._changes = self._decoded()
+        return self._changes
+
+    def _decoded(self) -> list[Change[V]]:
         owner, decode, delivery = self.owner, self._decode, self._delivery
         changes: list[Change[Any]] = delivery.batch.changes[delivery.start : delivery.end]
         if changes and type(changes[0].owner) is not type(owner):
@@ -116,9 +128,9 @@ class BaseWork(Generic[V]):
 
         Raises InvalidRequest if the work has ended.
         """
+        _require_own(self._worker)
         self._require_open("retry")
-        self._ended_by = "retry"
-        self._send(Outcome.FAILED)
+        self._report(Outcome.FAILED)
 
     def _require_open(self, call: str) -> None:
         if self._ended_by:
@@ -126,6 +138,7 @@ class BaseWork(Generic[V]):
 
     def _done(self, through: Change[Any] | None) -> Outcome | int:
         """Return what `done` has to report. Raises InvalidRequest."""
+        _require_own(self._worker)
         delivery = self._delivery
         if through is not None or not delivery.start < self._reached == delivery.end:  # done() may follow the last
             self._require_open("done")
@@ -133,38 +146,49 @@ class BaseWork(Generic[V]):
             self._reached = max(self._reached, self._index_of(through) + 1)
             if self._reached < delivery.end:
                 return self._reached
-        self._ended_by = "done"
         return Outcome.DONE
 
     def _index_of(self, change: Change[Any]) -> int:
         delivery = self._delivery
         if isinstance(change, Change) and change.owner == self.owner:
             # A version can change one item twice, so the very object counts first.
-            same = (at for at, one in enumerate(vars(self).get("changes", ()), delivery.start) if one is change)
+            same = (at for at, one in enumerate(self._changes or (), delivery.start) if one is change)
             for index in chain(same, indexes := range(delivery.start, delivery.end)):
                 if index in indexes and _place_of(delivery.batch.changes[index]) == _place_of(change):
                     return index
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 
-    def _exit(self, error: BaseException | None) -> bool:
-        """End the work after `with`, unless `done` has to: then return True."""
-        if not self._ended_by and (error is not None or self._reached > self._delivery.start):
-            self._ended_by = "done" if error is None else "retry"
-            self._send(Outcome.RETURNED if error is None else Outcome.FAILED)
-        return not self._ended_by
+    def _outcome_of_block(self, error: BaseException | None) -> Outcome | None:
+        """Return what the end of `with` has to report, if anything."""
+        if self._ended_by or _is_inherited(self._worker):
+            return None
+        if error is not None:
+            return Outcome.FAILED
+        return Outcome.RETURNED if self._reached > self._delivery.start else Outcome.DONE
+
+    def _report(self, outcome: Outcome | int) -> None:
+        """Tell the worker an outcome, without waiting until it is saved."""
+        try:
+            self._send(outcome)
+        except BaseException:
+            self._send(outcome)
+            raise
+        self._note(outcome)
 
     def _send(self, outcome: Outcome | int) -> None:
         if asyncio._get_running_loop() is self._worker.loop:
             self._worker.report(self._delivery, outcome)
         else:
             _soon(self._worker, self._worker.report, self._delivery, outcome)
+            if isinstance(outcome, Outcome):
+                self._delivery.on_drop = None  # the work may be dropped before the loop's next turn
+
+    def _note(self, outcome: Outcome | int) -> None:
+        if isinstance(outcome, Outcome):
+            self._ended_by = "retry" if outcome is Outcome.FAILED else "done"
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self._delivery.end - self._delivery.start} changes of {self.owner!r}>"
-
-    def __del__(self) -> None:
-        if not self._ended_by:  # as when its task has raised an exception
-            _soon(self._worker, self._worker.report, self._delivery, Outcome.FAILED)
 
 
 class AsyncWork(BaseWork[V]):
@@ -181,16 +205,19 @@ class AsyncWork(BaseWork[V]):
         """
         outcome = self._done(through)
         if wait:
+            self._note(outcome)
             await _on_loop_of(self._worker, self._worker.save([(self._delivery, outcome)]))
         else:
-            self._send(outcome)
+            self._report(outcome)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._exit(error):
+        if (outcome := self._outcome_of_block(error)) is Outcome.DONE:
             await self.done()
+        elif outcome is not None:
+            self._report(outcome)
 
 
 class AsyncConsumer(Generic[V]):
@@ -208,6 +235,7 @@ class AsyncConsumer(Generic[V]):
 
     async def begin(self) -> Worker:
         """Join the group; does nothing if that is done."""
+        _require_own(self._worker)
         async with self._beginning:
             if self._worker is None:
                 worker = await self._create()
@@ -231,24 +259,32 @@ class AsyncConsumer(Generic[V]):
         return await self._take(MOST_AT_ONCE)
 
     async def _take(self, most: int) -> list[AsyncWork[V]]:
+        _require_own(self._worker)
         if self._is_closed:
             return []
         worker = self._worker or await self.begin()
-        return await _on_loop_of(worker, _take(worker, most, AsyncWork, self.decode))
+        return await _on_loop_of(worker, _Step(worker).take(most, AsyncWork, self.decode))
 
     async def done_many(self, works: Iterable[BaseWork[V]]) -> None:
         """Do what `done()` does for each of these `works`, in shared writes.
 
         Raises InvalidRequest, and ends none, if one has ended or is of another consumer.
         """
+        own = self._checked(works)
+        for work in own:
+            work._note(Outcome.DONE)
+        if (worker := self._worker) is not None:
+            await _on_loop_of(worker, worker.save([(work._delivery, Outcome.DONE) for work in own]))
+
+    def _checked(self, works: Iterable[BaseWork[V]]) -> list[BaseWork[V]]:
+        _require_own(self._worker)
         given = list(works) if isinstance(works, Iterable) else [None]
         own = [work for work in given if isinstance(work, BaseWork) and work._worker is self._worker]
         if len(set(own)) < len(given):
             raise InvalidRequest("works: pass a list of this consumer's work, each piece once")
         for work in own:
             work._require_open("done_many")
-        if (worker := self._worker) is not None:
-            await _on_loop_of(worker, worker.save([(work._delivery, work._done(None)) for work in own]))
+        return own
 
     def stop(self) -> None:
         """End the iteration, also a step that waits. Work that you have can still be done; close the consumer then.
@@ -263,7 +299,7 @@ class AsyncConsumer(Generic[V]):
     async def aclose(self) -> None:
         """Leave the group. A step that waits raises StopAsyncIteration."""
         self._is_closed = True
-        if self._worker is not None and not self._worker.is_closed:
+        if self._worker is not None and not (self._worker.is_closed or _is_inherited(self._worker)):
             await _on_loop_of(self._worker, self._worker.close())
 
     async def __aenter__(self) -> Self:
@@ -277,6 +313,10 @@ class AsyncConsumer(Generic[V]):
 
     def __del__(self) -> None:
         # A loop that was left by `break` or by an exception does not close its iterator.
+        self._close_soon()
+
+    def _close_soon(self) -> None:
+        self._is_closed = True
         if (worker := self._worker) is not None and not worker.is_closed:
             _soon(worker, worker.close_soon)
 
@@ -286,6 +326,9 @@ class Work(BaseWork[V]):
 
     `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which propagates, and else
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
+
+    So a `break` or `return` before the first `done(through=...)` marks all as done. Write a loop that may end early
+    without `with`: call `done(through=change)` after each change, and `done()` in the loop's `else`.
     """
 
     def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:
@@ -295,9 +338,9 @@ class Work(BaseWork[V]):
     def done(self, *, through: Change[Any] | None = None, wait: bool = True) -> None:
         outcome = self._done(through)
         if wait:
-            self._run(self._worker.save([(self._delivery, outcome)]))
+            _save(self._run, self._worker, [self], outcome)
         else:
-            self._send(outcome)
+            self._report(outcome)
 
     done.__doc__ = AsyncWork.done.__doc__
 
@@ -305,8 +348,15 @@ class Work(BaseWork[V]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._exit(error):
-            self.done()
+        try:
+            if (outcome := self._outcome_of_block(error)) is Outcome.DONE:
+                _save(self._run, self._worker, [self], outcome)
+            elif outcome is not None:
+                self._report(outcome)
+        except BaseException:
+            if (outcome := self._outcome_of_block(error)) is not None:
+                self._report(outcome)
+            raise
 
 
 class Consumer(Generic[V]):
@@ -316,31 +366,45 @@ class Consumer(Generic[V]):
         """Joins the group. `run`: see `Store.run`."""
         self._consumer = consumer
         self._run = run
-        self._worker: Worker = run(consumer.begin())
+        try:
+            self._worker: Worker = run(consumer.begin())
+        except BaseException:
+            consumer._close_soon()
+            raise
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Work[V]:
-        for work in self._take(1):
-            return work
+        step = _Step(self._worker)
+        try:
+            for work in self._take(step, 1):
+                return work
+        except BaseException:
+            _soon(self._worker, step.abandon)
+            raise
         raise StopIteration
 
-    def _take(self, most: int) -> list[Work[V]]:
-        worker, run = self._worker, self._run
+    def take_many(self) -> list[Work[V]]:
+        step = _Step(self._worker)
         try:
-            return [] if worker.is_closed else run(_take(worker, most, Work, self._consumer.decode, run))
+            return self._take(step, MOST_AT_ONCE)
+        except BaseException:
+            _soon(self._worker, step.abandon)
+            raise
+
+    def _take(self, step: _Step, most: int) -> list[Work[V]]:
+        worker, run = self._worker, self._run
+        _require_own(worker)
+        try:
+            return [] if worker.is_closed else run(step.take(most, Work, self._consumer.decode, run))
         except (InvalidRequest, OutcomeUnknown):
             if not worker.is_closed:
                 raise
             return []
 
-    def take_many(self) -> list[Work[V]]:
-        return self._take(MOST_AT_ONCE)
-
     def done_many(self, works: Iterable[Work[V]]) -> None:
-        # A generator may call the store, so it runs in this thread.
-        self._run(self._consumer.done_many(list(works) if isinstance(works, Iterable) else works))
+        _save(self._run, self._worker, self._consumer._checked(works), Outcome.DONE)
 
     def stop(self) -> None:
         self._consumer.stop()
@@ -353,8 +417,13 @@ class Consumer(Generic[V]):
 
         Work that has not ended counts as failed. The other workers get this one's partitions at once.
         """
-        if not self._worker.is_closed:
-            self._run(self._consumer.aclose())
+        try:
+            if not (self._worker.has_left or _is_inherited(self._worker)):
+                self._run(self._worker.close())
+        except BaseException as error:
+            self._consumer._close_soon()
+            if not (self._worker.is_closed and isinstance(error, InvalidRequest | OutcomeUnknown)):  # with its store
+                raise
 
     def __enter__(self) -> Self:
         return self
@@ -365,14 +434,60 @@ class Consumer(Generic[V]):
         self.close()
 
 
-async def _take(worker: Worker, most: int, kind: Callable[..., T], *arguments: object) -> list[T]:
-    """Return the next work. It is made on the worker's loop, so that it is given up if its caller has gone."""
-    return [kind(worker, delivery, *arguments) for delivery in await worker.take(most)]
+class _Step:
+    """One request for work. Its methods run on the worker's loop."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._taken: list[Delivery] = []
+        self._is_abandoned = False
+
+    async def take(self, most: int, kind: Callable[..., T], *arguments: object) -> list[T]:
+        """Return the next work. It is made here, so that it is given up if it is dropped on its way to the caller."""
+        self._taken = await self._worker.take(most)
+        if self._is_abandoned:
+            self.abandon()
+        return [kind(self._worker, delivery, *arguments) for delivery in self._taken]
+
+    def abandon(self) -> None:
+        """Give back what the caller will never get. It has not failed, and a traceback may keep it for long."""
+        self._is_abandoned = True
+        while self._taken:
+            self._worker.report(self._taken.pop(0), Outcome.RETURNED)
+
+
+def _save(run: Callable[..., Any], worker: Worker, works: list[BaseWork[Any]], outcome: Outcome | int) -> None:
+    """Block until an outcome is saved. After an interrupt the saving continues, and the call can be repeated."""
+    try:
+        run(worker.save([(work._delivery, outcome) for work in works]))
+    except BaseException:
+        for work in works:
+            work._send(outcome)
+        raise
+    for work in works:
+        work._note(outcome)
+
+
+def _is_inherited(worker: Worker) -> bool:
+    """Return whether a fork has copied the worker. Its loop does not run here, and its sockets are the parent's."""
+    return worker.pid != os.getpid()
+
+
+def _require_own(worker: Worker | None) -> None:
+    if worker is not None and _is_inherited(worker):
+        raise InvalidRequest(
+            f"this consumer belongs to process {worker.pid}, which opened it before a fork: "
+            "call consume() again in this process"
+        )
 
 
 def _soon(worker: Worker, call: Callable[..., object], *arguments: object) -> None:
-    with suppress(RuntimeError):  # the loop has ended, and the work comes again
-        worker.loop.call_soon_threadsafe(call, *arguments)
+    try:
+        if not _is_inherited(worker):
+            worker.loop.call_soon_threadsafe(call, *arguments)
+    except RuntimeError:
+        if not worker.loop.is_closed():  # else the work comes again
+            raise
 
 
 def _on_loop_of(worker: Worker, call: Coroutine[Any, Any, T]) -> Awaitable[T]:

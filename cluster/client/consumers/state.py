@@ -76,6 +76,7 @@ class Delivery:
     end: int = 0
     mark: Save | None = None
     is_overdue: bool = False
+    on_drop: object = None  # while it is open: a weak reference that ends it if the application drops its work
 
     def progress(self, count: int) -> Progress:
         """Return what to save when that many changes of the batch are done."""
@@ -194,6 +195,7 @@ class WorkerState:
         if one not in self.open:
             return self.advance(one, one.end, now) if outcome is Outcome.DONE else None
         del self.open[one]
+        one.on_drop = None
         one.owner.ticket = self.behind.next_ticket()
         self._quiet_since = max(self._quiet_since, now)
         return self._end(one, outcome)

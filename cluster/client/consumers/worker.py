@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -114,6 +115,7 @@ class Worker:
     def __init__(self, store: TableStore, table: str, options: Options) -> None:
         """Needs the store's event loop. Raises InvalidRequest."""
         self.table, self.options, self.loop = table, options, asyncio.get_running_loop()
+        self.pid = os.getpid()
         self.is_stopped = False
         self.tasks = Tasks(self.loop, self._hurry)
         self._store, self._calls = store, store.group_calls(table, options.group)
@@ -130,6 +132,11 @@ class Worker:
     @property
     def is_closed(self) -> bool:
         return self._closing is not None
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the closing has ended."""
+        return self._closing is not None and self._closing.done()
 
     # ------------------------------------------------------------ for the application
 
