@@ -167,6 +167,9 @@ class Wanted(Struct, forbid_unknown_fields=True):
     version: Number
 
 
+SLOW = "its items could not be read at once"  # a `Batch.problem`. Workers compare it, so it must stay as it is
+
+
 class Batch(NamedTuple):
     """The `changes` of an `owner` after its `position`, up to `version`. The two are equal if it is not behind.
 
@@ -194,7 +197,10 @@ class GroupCalls(Protocol):
     """The calls of one group of one table. Those with a `generation` raise VersionConflict if the group was reset.
 
     All raise InvalidRequest if it was removed, and Unavailable or OutcomeUnknown during an outage.
+    `most_scans`: how many reads of spans may hang without holding up these calls. None: any number.
     """
+
+    most_scans: int | None
 
     async def renew(self, renewal: Renewal) -> Lease:
         """Return the worker's lease. The first call creates the group."""
@@ -208,8 +214,11 @@ class GroupCalls(Protocol):
     async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         """Return a page of the pending entries of some partitions."""
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
-        """Return the next batch of as many of these owners as fit, and of one at least."""
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
+        """Return the next batch of as many of these owners as fit, and of one at least.
+
+        `is_urgent`: it hardly waits for the cold tier. The owners that may need that get the problem `SLOW` instead.
+        """
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         """Return first and last timestamps, between which lie all items after a position and up to a version."""

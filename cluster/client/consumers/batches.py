@@ -54,7 +54,6 @@ from .positions import Place
 
 BATCH_CHANGES, BATCH_BYTES = 1_000, 8 << 20  # a batch ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
-_PAGES_AT_ONCE = 25
 _NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
 
 
@@ -63,10 +62,10 @@ def unreadable(owner: bytes, position: int, problem: str) -> Batch:
     return Batch(owner, position, position, [], problem=problem)
 
 
-def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
-    """Return the next batches of as many of these owners as fit, and of one at least. All must be behind.
+def read_batches(view: View, places: Sequence[Place]) -> Script[tuple[list[Batch], list[Place]]]:
+    """Return the next batches from the logs, and the places that are beyond theirs. The cold tier is not needed.
 
-    Large values are heads.
+    It covers as many owners as fit, and one at least. All must be behind. Large values are heads.
     """
     found, problems = yield from read_entries(view, places)
     logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.outcome != STALE]
@@ -78,17 +77,12 @@ def read_batches(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
         else:
             batches.append(_from_log(place, entries, horizon))
     beyond = [place for place in places if (one := found.get(place.timeline)) and one.outcome == STALE]
-    size = sum(map(bytes_of, batches)) if beyond else 0
-    while beyond and size < BATCH_BYTES:
-        some = yield from _from_items(view, beyond[:_PAGES_AT_ONCE])
-        size += sum(map(bytes_of, some))
-        batches += some
-        del beyond[:_PAGES_AT_ONCE]
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
         yield from read_pages(view, queries, shared_timeout_s(view), own=True)
-    return batches + [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
+    batches += [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
+    return batches, beyond
 
 
 def bytes_of(batch: Batch) -> int:
@@ -180,9 +174,20 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
     return Batch(place.owner, place.position, version, changes, done_us=place.done_us)
 
 
-def _from_items(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
-    queries = ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
-    pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+def _first_pages(places: Sequence[Place]) -> ReadQueries:
+    return ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
+
+
+def find_unreadable(view: View, places: Sequence[Place]) -> Script[tuple[list[Batch], list[Place]]]:
+    """Return the batches of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
+    pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True, values=False)
+    failed = [unreadable(places[at].owner, places[at].position, error.message) for at, error in pages.errors.items()]
+    return failed, [place for at, place in enumerate(places) if at not in pages.errors]
+
+
+def read_beyond_logs(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
+    """Return the next batches of a few owners from their items, in any tier. Large values are heads."""
+    pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True)
     batches = []
     for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
         if index in pages.errors:

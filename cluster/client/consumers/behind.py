@@ -5,6 +5,9 @@ claim. So that the order outlasts it, pending entries store each owner's *ticket
 end, and a count. Claims only rise, so no clock is needed to compare the tickets of different workers.
 
 A *suspect* is an owner whose work a worker held when it died. One suspect at a time joins the round.
+
+The round never waits long for the cold tier. An owner that an urgent read has left out is *slow* until it has been read
+by a call that waits, beside the round.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class Owner:
     stored: int = 0  # the version in its pending entry
     failures: int = 0
     problems: int = 0  # how often in a row it could not be read
+    is_slow: bool = False
     is_suspect: bool = False
     part: bytes = b""  # see `Progress`
     tried_us: int = 0  # see `Noted`
@@ -81,6 +85,8 @@ class OwnersBehind:
         self.is_ordered = not lease.partitions  # whether the first round has begun
         self.deliveries = 0
         self.retries: deque[list[Owner]] = deque()  # each list is to be read by a call of its own
+        self.slow: deque[list[Owner]] = deque()  # the same for slow owners
+        self.slow_retries: deque[list[Owner]] = deque()  # and for those of them that have had a problem
         self.ready: deque[tuple[Batch, int, float]] = deque()  # each with its size, and since when
         self._table = table
         self._counts = [0] * len(Stage)
@@ -207,6 +213,9 @@ class OwnersBehind:
 
     def put_back(self, owners: Sequence[Owner]) -> None:
         """Give their places back to owners for which an answer had no room."""
+        if owners and owners[0].is_slow:
+            self._reads_of(owners[0]).appendleft(list(owners))
+            return
         for owner in reversed(owners):
             self._move(owner, Stage.QUEUED)
             self._queued.appendleft(owner)
@@ -220,10 +229,27 @@ class OwnersBehind:
         for owner in owners:
             self._count_as_tried(owner)
             self._move(owner, Stage.APART)
-        self.retries += owners[::2], owners[1::2]
+        self._reads_of(owners[0]).extend((owners[::2], owners[1::2]))
+
+    def set_slow(self, owner: Owner) -> None:
+        """Have an owner read by a call that waits."""
+        owner.is_slow = True
+        self._count_as_tried(owner)
+        self._queue(owner)
+
+    def pass_backlogs(self) -> None:
+        """Look for further owners although backlogs wait for their first turn, since reading them is slow."""
+        for name in self.backlogs if self._untried >= UNTRIED_OWNERS else ():
+            self._count_as_tried(self.owners[name])
+
+    def _reads_of(self, owner: Owner) -> deque[list[Owner]]:
+        if not owner.is_slow:
+            return self.retries
+        return self.slow_retries if owner.problems else self.slow
 
     def arrived(self, owner: Owner, batch: Batch, now: float) -> bool:
         """Take in a batch. Return True if it has nothing to hand out: then save its version, and call `ended`."""
+        owner.is_slow = False
         if batch.is_long:
             self._move(owner, Stage.APART)
             return False
@@ -310,13 +336,16 @@ class OwnersBehind:
     def _queue(self, owner: Owner) -> None:
         if self.is_ordered:
             self._ensure_ticket(owner)
-        self._move(owner, Stage.APART if owner.problems else Stage.QUEUED)
-        if not owner.problems:
+        if not (owner.problems or owner.is_slow):
+            self._move(owner, Stage.QUEUED)
             self._queued.append(owner)
-        elif self.retries and self.retries[-1][0].problems and len(self.retries[-1]) < OWNERS_A_READ:
-            self.retries[-1].append(owner)
+            return
+        self._move(owner, Stage.APART)
+        reads = self._reads_of(owner)
+        if reads and (owner.is_slow or reads[-1][0].problems) and len(reads[-1]) < OWNERS_A_READ:
+            reads[-1].append(owner)
         else:
-            self.retries.append([owner])
+            reads.append([owner])
 
     def _pause(self, owner: Owner, until: float) -> None:
         self._count_as_tried(owner)

@@ -378,8 +378,8 @@ class Consumer(Generic[V]):
     def __next__(self) -> Work[V]:
         step = _Step(self._worker)
         try:
-            for work in self._take(step, 1):
-                return work
+            if works := self._take(step, 1):
+                return works[0]
         except BaseException:
             _soon(self._worker, step.abandon)
             raise

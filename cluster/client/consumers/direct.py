@@ -15,20 +15,25 @@ from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
 from ..columns import has_head
 from ..erased_owners import without_erased
-from ..group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
+from ..group_calls import SLOW, Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..types import Item
 from ..watch_marks import WatchMark
-from .batches import BATCH_BYTES, bytes_of, later_spans, read_batches, unreadable
+from .batches import BATCH_BYTES, bytes_of, find_unreadable, later_spans, read_batches, read_beyond_logs, unreadable
 from .groups import Group
 from .positions import STATE_TABLE, OtherGeneration, Place
 
 T = TypeVar("T")
 
+PATIENCE_S = 1.0  # of an urgent read, for each step that may need the cold tier
+_PAGES_AT_ONCE = 25
+
 
 class DirectGroup:
     """See `GroupCalls`. `run`: runs a script on the store's carrier. `list_changes`: see `AsyncStore`."""
+
+    most_scans: int | None = None
 
     def __init__(
         self,
@@ -65,19 +70,57 @@ class DirectGroup:
     async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         return await self._run(self._group.positions.pending(generation, places))
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
         wanted = {one.owner: one.version for one in owners}
         places, problems = await self._run(self._group.positions.read(generation, list(wanted)))
         current = [unreadable(owner, 0, problem) for owner, problem in problems.items()]
         current += [Batch(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner]]
         behind = [place for place in places if place.position < wanted[place.owner]]
-        size = 0
-        for batch in await self._run(read_batches(self._store.view, behind)) if behind else ():
-            if size < 2 * BATCH_BYTES:
-                size += bytes_of(batch)
-                has_heads = has_head([change.value for change in batch.changes])
-                current.append(await self._with_whole_values(batch) if has_heads else batch)
+        if behind:
+            batches, beyond = await self._run(read_batches(self._store.view, behind))
+            if beyond:
+                batches += await self._beyond_logs(beyond, BATCH_BYTES - sum(map(bytes_of, batches)), is_urgent)
+            current += await self._whole_batches(batches, is_urgent)
         return await self._run(without_erased(self._store.view, self._group.table, self._group.name, current))
+
+    async def _beyond_logs(self, places: list[Place], room: int, is_urgent: bool) -> list[Batch]:
+        """Return batches of about `room` bytes. After a failure the others share one time-out, however many."""
+        view, batches = self._store.view, list[Batch]()
+        while places and room > 0:
+            try:
+                async with asyncio.timeout(PATIENCE_S if is_urgent else None):
+                    some = await self._run(read_beyond_logs(view, places[:_PAGES_AT_ONCE]))
+            except TimeoutError:
+                break
+            batches += some
+            places, room = places[_PAGES_AT_ONCE:], room - sum(map(bytes_of, some))
+            if places and any(batch.problem for batch in some):
+                if is_urgent:
+                    break
+                failed, places = await self._run(find_unreadable(view, places))
+                batches += failed
+        else:
+            return batches
+        return batches + [unreadable(place.owner, place.position, SLOW) for place in places]
+
+    async def _whole_batches(self, batches: list[Batch], is_urgent: bool) -> list[Batch]:
+        """Return as many batches as fit, with whole values. The parts of these may have sunk."""
+        whole, room, is_slow = [], 2 * BATCH_BYTES, False
+        for batch in batches:
+            if room <= 0 and not batch.problem:
+                continue
+            size = bytes_of(batch)
+            if has_head([change.value for change in batch.changes]):
+                try:
+                    async with asyncio.timeout(PATIENCE_S * (1 + size / BATCH_BYTES) if is_urgent else None):
+                        batch = batch if is_slow else await self._with_whole_values(batch)
+                except TimeoutError:
+                    is_slow = True
+                if is_slow:
+                    batch, size = unreadable(batch.owner, batch.position, SLOW), 0
+            whole.append(batch)
+            room -= size
+        return whole
 
     async def _with_whole_values(self, batch: Batch) -> Batch:
         """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""

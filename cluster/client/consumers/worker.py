@@ -6,8 +6,9 @@ import asyncio
 import logging
 import math
 import os
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -16,7 +17,7 @@ from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, Batch, Heartbeat, Noted, NotesPlace, Wanted
+from ..group_calls import MOST_AT_ONCE, SLOW, Batch, Heartbeat, Noted, NotesPlace, Wanted
 from ..store_interface import TableStore
 from .backlogs import Backlog
 from .behind import MOST_OWNERS, Owner, OwnersBehind
@@ -29,6 +30,7 @@ LEAVE_S = 5.0  # after this time a worker that closes is left to be taken for de
 BACKLOGS_AT_ONCE = 16  # that are read, and that keep their keys between turns
 RETRIES_AT_ONCE = 4  # reads of owners that could not be read before
 FIRST_PAGES = 8  # of changes, at most, before the first round begins
+_SLOW_SCAN_S = 3.0  # after which a backlog probably waits for the cold tier
 _DRAIN_WAIT_S = 0.1  # a wait for changes does not prove that there are none until it has ended
 _WARN_AFTER_S, _WARN_AT_PROBLEM = 10.0, 10
 
@@ -124,7 +126,9 @@ class Worker:
         self._writing: set[int | None] = set()  # the keys of `WorkerState.unsaved` that have a task
         self._awaited: Save | None = None
         self._outages: dict[object, str] = {}  # by call that is being retried, its last error
-        self._scans = asyncio.Semaphore(BACKLOGS_AT_ONCE)
+        scans = min(BACKLOGS_AT_ONCE, self._calls.most_scans or BACKLOGS_AT_ONCE)
+        self._scans = asyncio.Semaphore(scans)
+        self._retried_scans = asyncio.Semaphore(math.ceil(scans / 2))  # they leave room for those that can be read
 
     def __str__(self) -> str:
         return f"group {self.options.group!r} of table {self.table!r}"
@@ -292,7 +296,8 @@ class Worker:
         while behind.wants_read():
             await self._read(behind, behind.next_read())
         behind.begin_round()
-        retries = [self._keep_retrying(behind) for _ in range(RETRIES_AT_ONCE)]
+        queues = [behind.retries] * RETRIES_AT_ONCE + [behind.slow, behind.slow_retries]
+        retries = [self._keep_retrying(behind, reads) for reads in queues]
         for work in (self._keep_loading(behind, places), self._keep_reading(behind), self._wake(behind), *retries):
             tasks.spawn(behind, work)
         self._unpark()
@@ -352,14 +357,15 @@ class Worker:
         while await self.tasks.until(behind.wants_read):
             await self._read(behind, behind.next_read())
 
-    async def _keep_retrying(self, behind: OwnersBehind) -> None:
-        while await self.tasks.until(lambda: behind.retries and behind.has_room()):
-            await self._read(behind, behind.retries.popleft())
+    async def _keep_retrying(self, behind: OwnersBehind, reads: deque[list[Owner]]) -> None:
+        while await self.tasks.until(lambda: reads and behind.has_room()):
+            await self._read(behind, reads.popleft())
 
     async def _read(self, behind: OwnersBehind, owners: list[Owner]) -> None:
         asked = {owner.name: owner for owner in owners}
+        wanted, is_urgent = [Wanted(one.name, one.wanted) for one in owners], not owners[0].is_slow
         try:
-            batches = await self._calls.read(behind.lease.generation, [Wanted(one.name, one.wanted) for one in owners])
+            batches = await self._calls.read(behind.lease.generation, wanted, is_urgent)
         except VersionConflict:
             raise
         except Exception as error:  # what concerns the whole worker ends it at the next renewal
@@ -375,20 +381,29 @@ class Worker:
         if backlog is None or not backlog.covers(long.position):
             timeline = timeline_key(self.table.encode(), owner.name, self._store.buckets)
             backlog = behind.backlogs[owner.name] = Backlog(self._store, self._calls, timeline, long)
-        async with self._scans:
+        async with self._retried_scans if owner.problems else nullcontext(), self._scans:
             await self.tasks.until(behind.has_room)
             keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE
+            overdue = self.loop.call_later(_SLOW_SCAN_S, self._pass_backlogs, behind)
             try:
                 batch = await backlog.batch_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
             except Exception as error:
                 self._read_failed(behind, [owner], error)
                 return
+            finally:
+                overdue.cancel()
         if not backlog.covers(batch.version):
             del behind.backlogs[owner.name]
         self._arrived(behind, owner, batch._replace(done_us=long.done_us))
 
+    def _pass_backlogs(self, behind: OwnersBehind) -> None:
+        behind.pass_backlogs()
+        self.tasks.notify()
+
     def _arrived(self, behind: OwnersBehind, owner: Owner, batch: Batch) -> None:
-        if batch.problem:
+        if batch.problem == SLOW:
+            behind.set_slow(owner)
+        elif batch.problem:
             self._read_failed(behind, [owner], batch.problem)
         elif behind.arrived(owner, batch, self.loop.time()):
             self._state.skip(owner, batch, self.loop.time())

@@ -16,6 +16,8 @@ from ..schema.names import joined
 class RemoteGroup:
     """See `GroupCalls`. `call`: see `GatewayClient.call`. All can be repeated, so they are sent as reads are."""
 
+    most_scans: int | None = 3  # they reserve half of the memory that a gateway has for a token's reads, by default
+
     def __init__(self, call: Callable[..., Awaitable[Any]], table: str, group: str) -> None:
         self._call = call
         self._path = f"/v1/tables/{table}/consumers/{group}"
@@ -47,9 +49,9 @@ class RemoteGroup:
         )
         return page
 
-    async def read(self, generation: str, owners: list[Wanted]) -> list[Batch]:
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
         found = await self._call(
-            "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody(generation, owners)
+            "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody.of(generation, owners, is_urgent)
         )
         return list(map(consumers.portion_of, found.portions))
 

@@ -12,13 +12,14 @@ from msgspec import UNSET
 from ...client.catalog.table_changes import ChangesPage
 from ...client.change_waits import first_with_news
 from ...client.consumers.batches import BATCH_BYTES
-from ...client.group_calls import GroupCalls, Lease, NotesPage
+from ...client.group_calls import SLOW, Batch, GroupCalls, Lease, NotesPage
 from ...client.large.whole_values import memory_from
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
 from ...timelines.partitions import ALL_PARTITIONS, set_of
 from ..schema import consumers, types
 from ..schema.names import split
 from .counted_reads import ITEM_BYTES, scan_slot
+from .limits import QUEUE_TIMEOUT_S
 from .requests import Request
 
 _PAGE_BYTES = MAX_BATCH_ITEMS << 10  # memory while a page of owners is built
@@ -86,13 +87,27 @@ async def list_notes(request: Request) -> NotesPage:
 
 async def read_work(request: Request) -> consumers.Portions:
     """Read the next changes of some owners, after the positions of the group."""
+    call, portions = request.call, await _read_portions(request, is_urgent=True)
+    problems = {portion.problem for portion in portions}
+    if SLOW in problems and all(problems) and not request.body.is_urgent:
+        # Only a few wait for the cold tier, or its outage would leave no slots and no memory for other reads.
+        call.release_large()
+        await call.acquire_queued(call.limits.slow_work, 1, QUEUE_TIMEOUT_S)
+        try:
+            portions = await _read_portions(request, is_urgent=False)
+        finally:
+            call.limits.slow_work.release(call)
+    return consumers.Portions(list(map(consumers.portion_as_json, portions)))
+
+
+async def _read_portions(request: Request, *, is_urgent: bool) -> list[Batch]:
     calls, call = _calls(request), request.call
     async with scan_slot(call, 3 * BATCH_BYTES):
         with memory_from(call.reserve_large_json):
-            portions = await calls.read(request.body.generation, request.body.owners)
+            portions = await calls.read(request.body.generation, request.body.owners, is_urgent)
         sizes = [len(change.value) for portion in portions for change in portion.changes]
         await call.reserve(sum(size for size in sizes if size <= MAX_VALUE_BYTES) * 4 // 3 + len(sizes) * ITEM_BYTES)
-    return consumers.Portions(list(map(consumers.portion_as_json, portions)))
+    return portions
 
 
 async def get_later_spans(request: Request) -> consumers.Spans:

@@ -74,6 +74,7 @@ class Limits:
         watched = MAX_WATCHED // max(config.count, 1)
         self.watched = Quota("watched owners", watched, watched // 3)
         self.scans = Quota("scans in progress", 4 * MAX_SCANS_PER_TOKEN, MAX_SCANS_PER_TOKEN)
+        self.slow_work = Quota("reads of consumers that wait for the cold tier", 3, 2)
         eighth = config.max_queued_mb << 17
         self.bytes = Quota("bytes of bodies in flight", 8 * eighth, 4 * eighth)
         self.reading = Quota("bytes of reads in progress", 6 * eighth, 4 * eighth)

@@ -47,10 +47,22 @@ class NotesBody(Strict):
 
 
 class WorkBody(Strict):
-    """The `generation` of a lease, and owners that may be behind."""
+    """The `generation` of a lease, and owners that may be behind.
+
+    Name the first owner twice for an answer that hardly waits for the cold tier. Those that need it get a `problem`.
+    """
 
     generation: calls.Name
     owners: Annotated[list[calls.Wanted], Meta(min_length=1, max_length=calls.MOST_AT_ONCE)]
+
+    @classmethod
+    def of(cls, generation: str, owners: list[calls.Wanted], is_urgent: bool) -> WorkBody:
+        """See `GroupCalls.read`. Gateways of earlier releases would refuse a further field, but ignore a repetition."""
+        return cls(generation, [owners[0], *owners[: calls.MOST_AT_ONCE - 1]] if is_urgent else owners)
+
+    @property
+    def is_urgent(self) -> bool:
+        return self.owners[:1] == self.owners[1:2]
 
 
 class Portion(Struct):

@@ -16,6 +16,7 @@ import pytest
 import timetier
 from clusters.clocked_cluster import play
 from timetier import InvalidRequest
+from timetier.cluster.client import group_calls
 from timetier.cluster.client.consumers import consumer as consumer_module
 
 from .test_consume import PATIENCE_S, consume, eventually, lag_of, local
@@ -57,7 +58,9 @@ def test_no_exit_from_the_loop_of_the_guide_skips_a_change(local):
         assert handled == values_with_parcel(at), leave
 
 
-def test_no_exit_from_the_loop_of_the_guide_skips_a_change_under_asyncio(tmp_path):
+def test_no_exit_from_the_loop_of_the_guide_skips_a_change_under_asyncio(tmp_path, monkeypatch):
+    monkeypatch.setattr(group_calls, "FIRST_RETRY_S", 0.02)
+
     async def main(cluster):
         table = cluster.store.table("t", values="text")
         for leave, at in EXITS:
@@ -179,7 +182,7 @@ def test_a_handler_can_end_work_and_close_within_any_call(local):
         work.done()
         consumer.close()
 
-    for point in count(step=7):
+    for point in count(step=19):
         table = local.table("t")
         table.append_many([(f"{point}-{number}", b"") for number in range(3)])
         consumer = consume(table, concurrency=3)

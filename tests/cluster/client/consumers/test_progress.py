@@ -130,10 +130,10 @@ def test_an_owner_that_cannot_be_read_holds_up_only_itself_and_a_drain_says_why_
     table, read = local.table("t"), DirectGroup.read
     table.append_many([(str(number), b"%d" % number) for number in range(20)])
 
-    async def failing(self, generation, owners):
+    async def failing(self, generation, owners, is_urgent):
         if any(one.owner == b"7" for one in owners):
             raise timetier.TooLarge("whatever")
-        return await read(self, generation, owners)
+        return await read(self, generation, owners, is_urgent)
 
     async def away(*arguments):
         raise Unavailable("no majority")
