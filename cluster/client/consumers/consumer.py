@@ -439,21 +439,21 @@ class _Step:
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self._taken: list[Delivery] = []
+        self._works: list[Any] = []  # kept, or an interrupt would drop them, and they would count as failed
         self._is_abandoned = False
 
     async def take(self, most: int, kind: Callable[..., T], *arguments: object) -> list[T]:
         """Return the next work. It is made here, so that it is given up if it is dropped on its way to the caller."""
-        self._taken = await self._worker.take(most)
+        self._works = [kind(self._worker, delivery, *arguments) for delivery in await self._worker.take(most)]
         if self._is_abandoned:
             self.abandon()
-        return [kind(self._worker, delivery, *arguments) for delivery in self._taken]
+        return self._works
 
     def abandon(self) -> None:
         """Give back what the caller will never get. It has not failed, and a traceback may keep it for long."""
         self._is_abandoned = True
-        while self._taken:
-            self._worker.report(self._taken.pop(0), Outcome.RETURNED)
+        for work in self._works:
+            self._worker.report(work._delivery, Outcome.RETURNED)
 
 
 def _save(run: Callable[..., Any], worker: Worker, works: list[BaseWork[Any]], outcome: Outcome | int) -> None:

@@ -75,7 +75,7 @@ async def cold_outage(cluster, fault):
 
 async def served(consumer, count, within_s):
     """Do that many pieces of work, and return their owners."""
-    owners = []
+    owners: list[str] = []
     async with asyncio.timeout(within_s):
         while len(owners) < count:
             await consumer.done_many(works := await consumer.take_many())
