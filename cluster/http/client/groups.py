@@ -53,7 +53,8 @@ class RemoteGroup:
         found = await self._call(
             "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody.of(generation, owners, is_urgent)
         )
-        return list(map(consumers.portion_of, found.portions))
+        # A gateway of an earlier release may answer twice for the owner that is named twice.
+        return list({one.owner: consumers.portion_of(one) for one in found.portions}.values())
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         body = consumers.SpansBody(owner, position, version)

@@ -57,7 +57,7 @@ class WorkBody(Strict):
 
     @classmethod
     def of(cls, generation: str, owners: list[calls.Wanted], is_urgent: bool) -> WorkBody:
-        """See `GroupCalls.read`. Gateways of earlier releases would refuse a further field, but ignore a repetition."""
+        """See `GroupCalls.read`. Gateways of earlier releases would refuse a further field, but accept a repetition."""
         return cls(generation, [owners[0], *owners[: calls.MOST_AT_ONCE - 1]] if is_urgent else owners)
 
     @property
