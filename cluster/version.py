@@ -10,9 +10,9 @@ from __future__ import annotations
 from .errors import ConfigError
 from .status.actors import ReleaseFacts
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
-CLUSTER_VERSION = 4
+CLUSTER_VERSION = 5
 """The newest cluster version that this release knows. Releases with the same one differ in no format."""
 
 FIRST_CLUSTER_VERSION = 1

@@ -23,7 +23,7 @@ from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_fo
 
 pytestmark = pytest.mark.own_ray
 
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "1a7beb9d", "0.5.0"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "65ad5b34", "0.6.0"
 ENOUGH_FOR_FILES = """
 import os, time, timetier
 

@@ -200,14 +200,16 @@ def test_a_signal_lets_work_finish_and_a_short_run_takes_over_from_a_worker_that
 
 PREVIOUS = """
 import os, threading, timetier
-assert timetier.__version__ == "0.5.0"
+assert timetier.__version__ == os.environ["RELEASE"]
 
 def serve(name, store):
     for work in store.table("t").consume("g"):
         store.table("log").append_many([(work.owner, name + b" " + one.value) for one in work.changes])
         work.done()
 
-stores = {b"direct": timetier.connect(), b"http": timetier.connect(os.environ["URL"], token=os.environ["TOKEN"])}
+over_http = lambda: timetier.connect(os.environ["URL"], token=os.environ["TOKEN"])
+is_previous = timetier.__version__ == "0.6.0"  # earlier releases need a gateway
+stores = {b"direct": timetier.connect() if is_previous else over_http(), b"http": over_http()}
 for pair in stores.items():
     threading.Thread(target=serve, args=pair, daemon=True).start()
 with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
@@ -217,8 +219,9 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 
 
 @pytest.mark.long
-def test_workers_of_the_previous_release_share_a_group_with_a_new_one_and_its_gateway_serves_one(local, tmp_path):
-    unpack("1a7beb9d", tmp_path / "timetier", "local_store")
+@pytest.mark.parametrize(("commit", "release"), [("1a7beb9d", "0.5.0"), ("65ad5b34", "0.6.0")])
+def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_one(local, tmp_path, commit, release):
+    unpack(commit, tmp_path / "timetier", "local_store")
     table, log, owners = local.table("t", values="text"), local.table("log", values="text"), list(map(str, range(20)))
     written, unfinished = list[str](), list[object]()
 
@@ -237,7 +240,7 @@ def test_workers_of_the_previous_release_share_a_group_with_a_new_one_and_its_ga
         eventually(lambda: all(len(its) >= len(written) for its in logged(1)))
         return {its[-1] for its in logged(0)} == {"direct", "http", "new"}
 
-    with program(local, PREVIOUS, PYTHONPATH=str(tmp_path), FOLDER=str(tmp_path / "own")) as child:
+    with program(local, PREVIOUS, RELEASE=release, PYTHONPATH=str(tmp_path), FOLDER=str(tmp_path / "own")) as child:
         url, token = child.stdout.readline().split()
         with working(table, handle):
             eventually(all_take_part)
