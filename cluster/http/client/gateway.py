@@ -101,6 +101,7 @@ class GatewayClient:
     def __init__(self, address: Address, token: object) -> None:
         """Raises InvalidRequest."""
         self._tokens = TokenSource(token, address.url)
+        self.given_token = token
         self.address = address
         self.closing = False
         self._headers = {
@@ -124,6 +125,7 @@ class GatewayClient:
         if_absent: bool = False,
         key: IdempotencyKey | None = None,
         waits_s: float = 0.0,
+        prefer: str = "",
     ) -> T:
         """Send a request, retrying for up to `RETRY_TIMEOUT_S`.
 
@@ -134,6 +136,8 @@ class GatewayClient:
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
         if isinstance(body, bytes):
             headers["Content-Type"] = "application/octet-stream"
+        if prefer:
+            headers["Prefer"] = prefer
         if if_absent:
             headers["If-None-Match"] = "*"
         if effect != "read":

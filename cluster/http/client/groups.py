@@ -50,11 +50,10 @@ class RemoteGroup:
         return page
 
     async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
-        found = await self._call(
-            "POST", f"{self._path}/work", consumers.Portions, consumers.WorkBody.of(generation, owners, is_urgent)
-        )
-        # A gateway of an earlier release may answer twice for the owner that is named twice.
-        return list({one.owner: consumers.portion_of(one) for one in found.portions}.values())
+        body = consumers.WorkBody(generation, owners)
+        prefer = consumers.URGENT if is_urgent else ""
+        found = await self._call("POST", f"{self._path}/work", consumers.Portions, body, prefer=prefer)
+        return list(map(consumers.portion_of, found.portions))
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         body = consumers.SpansBody(owner, position, version)

@@ -86,10 +86,13 @@ async def list_notes(request: Request) -> NotesPage:
 
 
 async def read_work(request: Request) -> consumers.Portions:
-    """Read the next changes of some owners, after the positions of the group."""
+    """Read the next changes of some owners, after the positions of the group.
+
+    With `Prefer: wait=1` it hardly waits for the cold tier: owners that need that get a `problem`.
+    """
     call, portions = request.call, await _read_portions(request, is_urgent=True)
     problems = {portion.problem for portion in portions}
-    if SLOW in problems and all(problems) and not request.body.is_urgent:
+    if SLOW in problems and all(problems) and call.request.headers.get("Prefer") != consumers.URGENT:
         # Only a few wait for the cold tier, or its outage would leave no slots and no memory for other reads.
         call.release_large()
         await call.acquire_queued(call.limits.slow_work, 1, QUEUE_TIMEOUT_S)

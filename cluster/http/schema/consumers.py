@@ -46,23 +46,15 @@ class NotesBody(Strict):
     places: Annotated[list[calls.NotesPlace], _Partitions]
 
 
-class WorkBody(Strict):
-    """The `generation` of a lease, and owners that may be behind.
+# The header `Prefer` (RFC 7240) of an urgent read of work. Gateways of earlier releases would refuse a field.
+URGENT = "wait=1"
 
-    Name the first owner twice for an answer that hardly waits for the cold tier. Those that need it get a `problem`.
-    """
+
+class WorkBody(Strict):
+    """The `generation` of a lease, and owners that may be behind."""
 
     generation: calls.Name
     owners: Annotated[list[calls.Wanted], Meta(min_length=1, max_length=calls.MOST_AT_ONCE)]
-
-    @classmethod
-    def of(cls, generation: str, owners: list[calls.Wanted], is_urgent: bool) -> WorkBody:
-        """See `GroupCalls.read`. Gateways of earlier releases would refuse a further field, but accept a repetition."""
-        return cls(generation, [owners[0], *owners[: calls.MOST_AT_ONCE - 1]] if is_urgent else owners)
-
-    @property
-    def is_urgent(self) -> bool:
-        return self.owners[:1] == self.owners[1:2]
 
 
 class Portion(Struct):
