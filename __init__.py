@@ -7,7 +7,7 @@
     moments.put("alice", 1_700_000_000_000_000, b"good morning")
     page = moments.timeline("alice", limit=20)  # newest first: page.items, page.version, page.next
 
-`connect_async()` gives the same under asyncio. `local()` runs a store in this process, without a cluster.
+`connect_async()` gives the same under asyncio. `local()` runs a store without a cluster.
 """
 
 from __future__ import annotations
@@ -223,7 +223,7 @@ async def connect_async(
 def local(
     folder: str | os.PathLike[str] | None = None, *, config: Mapping[str, Any] | str | os.PathLike[str] | None = None
 ) -> LocalStore:
-    """Run a store in this process, without Ray, until it is closed. It behaves as a cluster with one copy of the data.
+    """Run a store in a helper process, without Ray, until it is closed. It is a cluster with one copy of the data.
 
     `folder`: where the data are kept; None for a temporary folder, which is removed with the store. `config`: keys of
     the configuration, as a dict or as the path of a YAML file; None for those that the folder had last.
@@ -241,7 +241,7 @@ def local(
 async def local_async(
     folder: str | os.PathLike[str] | None = None, *, config: Mapping[str, Any] | str | os.PathLike[str] | None = None
 ) -> AsyncLocalStore:
-    """Run a store in this process, for use on the running event loop. Its nodes run in a thread of their own.
+    """Run a local store, for use on the running event loop.
 
     `folder`, `config` and errors: see `local`.
     """
@@ -326,7 +326,7 @@ def _import_remote() -> None:
 
 
 def _import_connection() -> None:
-    """Import Ray and NumPy, which takes too long to do on an event loop."""
+    """Import the client and NumPy, which takes too long to do on an event loop."""
     import numpy  # noqa: F401
 
     from .actors.client import connection  # noqa: F401

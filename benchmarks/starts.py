@@ -22,17 +22,18 @@ from .harness.machine import describe_machine
 _TIMEOUT_S = 600
 _COMMAND = [sys.executable, "-c", "from timetier.jobs.command_line import main; main()"]
 _LOCAL = """
-import json, time, timetier
+import json, os, time, timetier
 
 def open_and_write():
     store = timetier.local()
     store.table("chats").append("team", b"hi")
     return store
 
-with open_and_write():
+with open_and_write() as store:
     answered = time.time()
     # Not `ru_maxrss`, which begins at the size of the parent process.
-    peak_kb = next(int(line.split()[1]) for line in open("/proc/self/status") if line.startswith("VmHWM"))
+    pids = {os.getpid(), store.status()["nodes"]["storage-0-0"]["pid"]}  # with its helper
+    peak_kb = sum(int(line.split()[1]) for pid in pids for line in open(f"/proc/{pid}/status") if "VmHWM" in line)
 began = time.time()
 with open_and_write():
     print(json.dumps([answered, time.time() - began, peak_kb / 1024]))

@@ -8,7 +8,7 @@ import os
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
-from functools import cache, cached_property
+from functools import cache
 from typing import Any, TypeVar
 
 from .. import AsyncLargeValues, AsyncTable, InvalidRequest, OutcomeUnknown, Table
@@ -36,6 +36,8 @@ def owner_of(name: object) -> str:
 class Bridge:
     """Runs coroutines on the event loop of a table's store. It can be pickled if the table can."""
 
+    _opened: tuple[AsyncTable[Any], AsyncLargeValues[bytes]] | None = None
+
     def __init__(self, table: Table[Any] | AsyncTable[Any]) -> None:
         """An `AsyncTable` has to be passed on its event loop."""
         if not isinstance(table, Table | AsyncTable):
@@ -50,14 +52,16 @@ class Bridge:
         (self._table,) = state
         self._place = self._table.store if isinstance(self._table, Table) else _spare_loop(os.getpid())
 
-    @cached_property
+    @property
     def values(self) -> AsyncLargeValues[bytes]:
         """The table, for such coroutines: of bytes, and through the view that also reads values stored in chunks.
 
-        It is opened on first use, since unpickling must not connect.
+        It is opened on first use, since unpickling must not connect, and again in a forked child.
         """
         inner = self._table.asynchronous if isinstance(self._table, Table) else self._table
-        return AsyncLargeValues[bytes](inner.plain or inner)
+        if self._opened is None or self._opened[0] is not inner:
+            self._opened = inner, AsyncLargeValues[bytes](inner.plain or inner)
+        return self._opened[1]
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result in a thread."""

@@ -59,7 +59,7 @@ class TimeTierSaver(BaseCheckpointSaver[Any]):
 
     @property
     def _threads(self) -> Threads:
-        if self._opened is None:
+        if self._opened is None or self._opened.values is not self._bridge.values:  # unpickled, or forked
             self._opened = Threads(self._bridge.values)
         return self._opened
 

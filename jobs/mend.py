@@ -18,6 +18,7 @@ from ..actors.runtime.local_ray import find_local_ray
 from ..cluster.cold.disk_markers import Damaged, read_marker
 from ..cluster.cold.file_system import SystemFiles
 from ..cluster.connection import local_stores
+from ..cluster.connection.local_claims import check_access
 from ..cluster.errors import Unavailable
 from ..cluster.identity.folder_identity import (
     IDENTITY_FILE,
@@ -50,6 +51,8 @@ def mend_folder(folder: Path, *, was_voting: bool = False, config_file: Path | N
     """
     if find_local_ray(folder) is not None:
         raise Unavailable(f"the cluster of {folder} is running: run `timetier down` first")
+    if local_stores.is_local_folder(folder):
+        check_access(folder)
     with ExitStack() as stack:
         nodes = [path for path in _node_folders(folder) if has_identity(path)]
         for node in nodes:

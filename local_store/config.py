@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import reduce
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from ..cluster.config.model import Config
 from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_document
 from ..cluster.connection.local_stores import NAMESPACE
 from ..cluster.errors import ConfigError, InvalidRequest
+from ..cluster.identity.folder_identity import Refused
 
 ConfigLike = Mapping[str, Any] | str | os.PathLike[str]
 
@@ -67,3 +69,14 @@ def local_config(given: ConfigLike, folder: Path) -> Config:
             place = document.at(tuple(key.split(".")))
             raise ConfigError(f"{place}: {key} is for a cluster: leave it out, or start one with `timetier up`")
     return config
+
+
+@contextlib.contextmanager
+def explained_errors(folder: object) -> Iterator[None]:
+    """Raise ConfigError in place of the errors of a folder that can't be used."""
+    try:
+        yield
+    except Refused as error:
+        raise ConfigError(error.message) from None
+    except OSError as error:
+        raise ConfigError(f"a local store can't use {error.filename or folder}: {error.strerror or error}") from None

@@ -5,32 +5,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shutil
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Executor
-from pathlib import Path
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.model import Config
 from ..cluster.connection import local_stores
+from ..cluster.connection.local_claims import claimed
 from ..cluster.connection.local_connection import LocalClient
 from ..cluster.connection.local_session import Session, path_hash
 from ..cluster.connection.socket_calls import SocketServer
-from ..cluster.errors import ConfigError, InvalidRequest, TimeTierError
-from ..cluster.identity.folder_identity import FolderLocked, Refused
-from ..cluster.identity.sockets import socket_path
+from ..cluster.errors import InvalidRequest, TimeTierError
+from ..cluster.identity.folder_identity import FolderLocked
 from ..cluster.router.state.router_state import RouterState
 from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
-from ..cluster.support.unshared_files import served_addresses
 from ..cluster.version import CLUSTER_VERSION
 from .clock import Clock
 from .config import local_config
 from .nodes import Nodes
 from .router import LocalRouter
+from .sockets import socket_folder
 
 T = TypeVar("T")
 
@@ -75,9 +74,9 @@ class LocalServer:
 
     async def _start(self, config: Config | None, upgrades: bool) -> None:
         stack, folder = self._stack, self._own.path
+        stack.enter_context(claimed(self._own))
         with self._own.entered() as anchor:
             self._session = stack.enter_context(contextlib.closing(Session(anchor)))
-            facts = anchor.stat()
         if config is None and not local_stores.has_data(folder):
             config = local_config({}, folder)
         # Each start brings a new secret: the folder may be a copy.
@@ -85,12 +84,8 @@ class LocalServer:
         stack.callback(state.store.folder.close)
         if upgrades:
             state.settings.raise_cluster_version(CLUSTER_VERSION)  # no node of an earlier release is left
-        # Clients find the store again after a restart, but never another one that has taken its path.
-        socket = socket_path(b"%b %d %d" % (bytes(folder), facts.st_dev, facts.st_ino), "router")
+        socket = stack.enter_context(socket_folder(self._own)) / "router.sock"
         self.socket = str(socket)
-        stack.callback(shutil.rmtree, socket.parent, ignore_errors=True)
-        served_addresses.add(self._serves)
-        stack.callback(served_addresses.discard, self._serves)
         inherited = self._session.read()
         self._clock.ahead_s += inherited.ahead_s
         nodes = Nodes(state, socket.parent, self._clock)
@@ -112,11 +107,6 @@ class LocalServer:
                 await self._start_gateway(inherited.gateway_port)
             except TimeTierError as error:
                 logger.warning("the local store in %s continues without its gateway: %s", folder, error)
-
-    def _serves(self, address: object) -> bool:
-        if isinstance(address, tuple):
-            return bool(address[1] == self._gateway_port)
-        return isinstance(address, str) and Path(address).parent == Path(self.socket).parent
 
     async def _connect(self) -> LocalClient:
         client = await LocalClient.connect(self.socket)
@@ -174,24 +164,13 @@ class LocalServer:
         self.is_over.set()
 
 
-@contextlib.contextmanager
-def explained_errors(folder: object) -> Iterator[None]:
-    """Raise ConfigError in place of the errors of a folder that can't be used."""
-    try:
-        yield
-    except Refused as error:
-        raise ConfigError(error.message) from None
-    except OSError as error:
-        raise ConfigError(f"a local store can't use {error.filename or folder}: {error.strerror or error}") from None
-
-
-async def outlast_thread_pools() -> None:
+def outlast_thread_pools() -> None:
     """Let this loop do the work of threads itself once the main thread has ended, when Python's pools take no more.
 
     The program's other threads and its exit handlers may still use the store then, and it has yet to be stopped.
     """
     loop = asyncio.get_running_loop()
-    in_thread = loop.run_in_executor
+    in_thread = partial(type(loop).run_in_executor, loop)
 
     async def in_place(work: Callable[..., T], *arguments: Any) -> T:
         return work(*arguments)

@@ -1,103 +1,125 @@
-"""Runs a `LocalServer` in a new process, for one that was forked after RocksDB had started.
+"""Has a `LocalServer` run in a helper process (`server_main.py`), so that RocksDB stays out of the application's.
 
-RocksDB has one pool of threads for each process. A forked child inherits the pool without its threads, so that its
-first flush would never end.
+RocksDB has one pool of threads for each process. A forked child inherits the pool without its threads: its first flush
+would never end, and its exit crashes. One helper runs all stores of a process, so only the first waits for its start.
+
+Each store has a channel, with lines of JSON: a `Start` one way; `Logged` and one `Started` the other way. The store
+stops when the application closes the channel or dies.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
+import logging
 import os
 import socket
-import subprocess
-import sys
-from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from ..cluster.config.model import Config
-from ..cluster.errors import TimeTierError, Unavailable
-from ..cluster.messages import Failure, failure, raise_failure
-from ..cluster.support.event_loop import new_event_loop
+from ..cluster.connection.local_stores import process_state, remark_on_process
+from ..cluster.errors import Unavailable
+from ..cluster.messages import Failure, raise_failure
+from ..cluster.support.helper_process import HelperProcess
 from ..cluster.support.own_folder import FolderLock, OwnFolder
+from ..cluster.support.per_process import PerProcess
 from ..cluster.support.unshared_files import close_unshared, open_unshared
-from .server import LocalServer, explained_errors
 
-_POLL_S = 0.1
+_LOOK_S = 5.0
+
+
+class HelperEnded(Unavailable):
+    """It was killed, or can't run at all. Its reason is on stderr."""
+
+
+class Start(msgspec.Struct):
+    """See `LocalServer.start`."""
+
+    folder: bytes
+    config: str | None
+    upgrades: bool
+    log_level: int
+
+
+class Started(msgspec.Struct, tag=True):
+    socket: str = ""  # "" if it has to be tried again
+    error: Failure | None = None
+
+
+class Logged(msgspec.Struct, tag=True):
+    logger: str
+    level: int
+    text: str
+
+
+_helpers = PerProcess(dict[tuple[int, int], HelperProcess])  # by user and group, which a server may change
 
 
 class ServerProcess:
-    """Like `LocalServer`. The process shares `lock`, and stops when this one closes their channel, or dies."""
+    """Like `LocalServer`. The helper takes `lock` over, so that no child of this process can inherit it."""
 
     def __init__(self, folder: OwnFolder, lock: FolderLock) -> None:
         self.socket = ""
         self.is_over = asyncio.Event()
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, str(folder.path)],
-                stdin=theirs.fileno(),
-                stdout=subprocess.DEVNULL,
-                pass_fds=lock.descriptors,
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))},
-                start_new_session=True,  # Ctrl-C is for the program, which may still write afterwards
-            )
-            self._channel = socket.socket(fileno=open_unshared(ours.detach))
+        self._folder = folder.path
+        self._started: asyncio.Future[Started] = asyncio.get_running_loop().create_future()
+        channel, self._pid = _open_channel(lock.descriptors)
+        self._channel = socket.socket(fileno=open_unshared(channel.detach))
         self._channel.setblocking(False)
-        self._watch = asyncio.create_task(self._await_exit())
+        lock.leave_to_copies()
+        self._listening = asyncio.create_task(self._listen())
 
     async def start(self, config: Config | None, *, upgrades: bool) -> bool:
-        loop, response = asyncio.get_running_loop(), b""
-        request = json.dumps([None if config is None else config.to_json(as_given=True), upgrades])
-        await loop.sock_sendall(self._channel, f"{request}\n".encode())
-        while not response.endswith(b"\n"):
-            if not (piece := await loop.sock_recv(self._channel, 1 << 16)):
-                raise Unavailable("the process that runs the local store after a fork has ended while it started")
-            response += piece
-        outcome = json.loads(response)
-        if not isinstance(outcome, str):
-            raise_failure(msgspec.convert(outcome, Failure))
-        self.socket = outcome
-        return bool(outcome)
+        given = None if config is None else config.to_json(as_given=True)
+        log_level = min(logging.INFO, logging.getLogger("timetier").getEffectiveLevel())
+        request = msgspec.json.encode(Start(bytes(self._folder), given, upgrades, log_level))
+        with contextlib.suppress(ConnectionError):  # it has ended
+            await asyncio.get_running_loop().sock_sendall(self._channel, request + b"\n")
+        if not await self._unless_suspended(self._started, self._listening):
+            raise Unavailable(f"the local store in {self._folder} does not start{remark_on_process(self._pid)}")
+        if not self._started.done():
+            raise HelperEnded(f"the helper process has ended while it started the local store in {self._folder}")
+        started = self._started.result()
+        if started.error is not None:
+            raise_failure(started.error)
+        self.socket = started.socket
+        return bool(self.socket)
 
     async def stop(self) -> None:
         with contextlib.suppress(OSError):
             self._channel.shutdown(socket.SHUT_WR)
-        await self._watch
+        if not await self._unless_suspended(self._listening):  # it stops the store when it is resumed
+            self._listening.cancel()
+            await asyncio.wait([self._listening])
         close_unshared(self._channel.detach())
 
-    async def _await_exit(self) -> None:
-        while self._process.poll() is None:  # noqa: ASYNC110  (asyncio's own way takes a thread or a signal)
-            await asyncio.sleep(_POLL_S)
+    async def _unless_suspended(self, *events: asyncio.Future[Any]) -> bool:
+        """Wait for the first of `events`, however slow the helper is. Return False if it is suspended."""
+        while True:
+            done, _ = await asyncio.wait(events, timeout=_LOOK_S, return_when=asyncio.FIRST_COMPLETED)
+            if done or process_state(self._pid) == "suspended":
+                return bool(done)
+
+    async def _listen(self) -> None:
+        rest = b""
+        with contextlib.suppress(ConnectionError):
+            while piece := await asyncio.get_running_loop().sock_recv(self._channel, 1 << 16):
+                *lines, rest = (rest + piece).split(b"\n")
+                for line in lines:
+                    message = msgspec.json.decode(line, type=Started | Logged)
+                    if isinstance(message, Started):
+                        self._started.set_result(message)
+                    else:
+                        logging.getLogger(message.logger).log(message.level, "%s", message.text)
         self.is_over.set()
 
 
-async def _serve(folder: Path, channel: socket.socket, config: str | None, upgrades: bool) -> None:
-    server = LocalServer(OwnFolder(folder).open())
-    outcome: str | Failure
-    try:
-        try:
-            with explained_errors(folder):
-                serves = await server.start(None if config is None else Config.from_json(config), upgrades=upgrades)
-            outcome = server.socket if serves else ""
-        except TimeTierError as error:
-            outcome = failure(error)
-        with contextlib.suppress(ConnectionError):
-            channel.sendall(msgspec.json.encode(outcome) + b"\n")
-        asyncio.get_running_loop().add_reader(channel, server.is_over.set)
-        await server.is_over.wait()
-        asyncio.get_running_loop().remove_reader(channel)
-    finally:
-        await server.stop()
-
-
-def main() -> None:
-    if request := sys.stdin.readline():
-        with asyncio.Runner(loop_factory=new_event_loop) as runner, socket.socket(fileno=os.dup(0)) as channel:
-            runner.run(_serve(Path(sys.argv[1]), channel, *json.loads(request)))
-
-
-if __name__ == "__main__":
-    main()
+def _open_channel(descriptors: list[int]) -> tuple[socket.socket, int]:
+    """Return a channel to this process's helper, and the helper's pid."""
+    helpers, user = _helpers(), (os.geteuid(), os.getegid())
+    with contextlib.suppress(KeyError, OSError):  # it has ended, as it does when it is idle
+        return helpers[user].open_channel(descriptors), helpers[user].pid
+    helper = helpers[user] = HelperProcess(f"{__package__}.server_main")
+    return helper.open_channel(descriptors), helper.pid

@@ -1,8 +1,9 @@
 """Lets any number of handles and processes open one folder.
 
 The handles of a process share a `_SharedFolder`. Of the processes, the one with the folder's lock is the *host*, and
-runs the nodes. The others keep trying that lock. All handles are ordinary clients, to which a takeover is a restart of
-the nodes: they send a write again with its request id, and the log applies it once.
+runs the nodes: an application in its helper process, a command by itself. The others keep trying that lock. All handles
+are ordinary clients, to which a takeover is a restart of the nodes: they send a write again with its request id, and
+the log applies it once.
 """
 
 from __future__ import annotations
@@ -18,22 +19,35 @@ import threading
 import weakref
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..cluster.client.loop_thread import LoopThread
 from ..cluster.config.changes import changed_keys, name_keys
 from ..cluster.config.model import Config
+from ..cluster.connection.local_claims import check_access
 from ..cluster.connection.local_session import Session, mark_open, path_hash
-from ..cluster.connection.local_stores import LOCK_FILE, START_S, find_local_store, has_data, is_local_folder
+from ..cluster.connection.local_stores import (
+    LOCK_FILE,
+    START_S,
+    find_local_store,
+    has_data,
+    is_local_folder,
+    remark_on_host,
+)
 from ..cluster.connection.socket_calls import SocketStub
 from ..cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ..cluster.router.state.file import StoredState, read_state, state_path
+from ..cluster.support.finalizers import finalize
+from ..cluster.support.helper_process import find_python
 from ..cluster.support.own_folder import FolderLock, FolderLost, OwnFolder
+from ..cluster.support.per_process import PerProcess
 from ..cluster.support.unshared_files import close_unshared
 from ..cluster.version import CLUSTER_VERSION
-from .config import ConfigLike, local_config
-from .server import LocalServer, explained_errors, outlast_thread_pools
-from .server_process import ServerProcess
+from .config import ConfigLike, explained_errors, local_config
+from .server_process import HelperEnded, ServerProcess
+
+if TYPE_CHECKING:
+    from .server import LocalServer
 
 T = TypeVar("T")
 
@@ -50,13 +64,18 @@ class Share:
     """One handle's part in a folder. `folder`, `config`: see `timetier.local`. Raises ConfigError, InvalidRequest.
 
     `is_guest`: it takes the store as it is, like a command. It keeps no program from bringing another configuration,
-    and leaves the folder usable for the release that has written it.
+    and leaves the folder usable for the release that has written it. `never_forks`: the nodes may run in this process.
     """
 
-    def __init__(self, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False) -> None:
+    def __init__(
+        self, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False, never_forks: bool = False
+    ) -> None:
         if not isinstance(folder, str | os.PathLike | None) or folder == "":
             raise InvalidRequest(f"folder={folder!r}: pass a path, or None for a temporary folder")
-        self.is_open, self.is_guest, self.makes_temporary = True, is_guest, folder is None
+        self.is_open = True
+        self.is_guest = is_guest
+        self.never_forks = never_forks or is_guest
+        self.makes_temporary = folder is None
         with explained_errors(folder or "a temporary folder"), contextlib.ExitStack() as undo:
             if folder is None:
                 undo.callback(os.rmdir, folder := tempfile.mkdtemp(prefix="timetier-"))
@@ -67,7 +86,8 @@ class Share:
             if has_data(path) and not is_local_folder(path):
                 raise ConfigError(f"{path} has a cluster's data: start it with `timetier up`, or use another folder")
             self.config = None if config is None else local_config(config, path)
-            self._shared = _process.add(self)
+            check_access(path)
+            self._shared = _process().add(self)
             undo.pop_all()
 
     async def open(self) -> str:
@@ -77,7 +97,7 @@ class Share:
 
     async def close(self) -> None:
         """Give it up. With the last share, this process leaves the store to the others, or ends it."""
-        if _process.remove(self, self._shared):
+        if _process().remove(self, self._shared):
             await self._shared.end()
 
     def abandon(self) -> None:
@@ -88,8 +108,7 @@ class Share:
 class _Process:
     """The open folders of this process, by device and inode."""
 
-    def __init__(self, *, inherits_engine: bool) -> None:
-        self.inherits_engine = self.has_run_engine = inherits_engine
+    def __init__(self) -> None:
         self.lock = threading.Lock()
         self._folders: dict[tuple[int, int], _SharedFolder] = {}
 
@@ -118,15 +137,7 @@ class _Process:
         return self._folders.get(shared.identity) is shared and bool(self._folders.pop(shared.identity))
 
 
-_process = _Process(inherits_engine=False)
-
-
-def _reset_after_fork() -> None:
-    global _process
-    _process = _Process(inherits_engine=_process.has_run_engine)
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
+_process = PerProcess(_Process)
 
 
 class _SharedFolder:
@@ -134,7 +145,7 @@ class _SharedFolder:
 
     def __init__(self, identity: tuple[int, int], own: OwnFolder, anchor: Path) -> None:
         self.identity = identity
-        self.shares: weakref.WeakSet[Share] = weakref.WeakSet()  # under `_process.lock`
+        self.shares: weakref.WeakSet[Share] = weakref.WeakSet()  # under `_Process.lock`
         self._admitted: weakref.WeakSet[Share] = weakref.WeakSet()  # without guests
         self._own = own
         with contextlib.ExitStack() as files:
@@ -144,14 +155,14 @@ class _SharedFolder:
             self._thread = LoopThread("timetier-local-store")
             self._files = files.pop_all()
         self._is_member = False  # of the session; a process with only guests is none
+        self._may_fork = False
         self._cluster_id = ""
         self._server: LocalServer | ServerProcess | None = None
         self._hosting = contextlib.AsyncExitStack()
         self._standby: asyncio.Task[None] | None = None
         self._changing = asyncio.Lock()
-        self._thread.submit(outlast_thread_pools())
         # Unlike with `atexit`, its clients end first. This object stays referenced, so it is called only at exit.
-        self._at_exit = weakref.finalize(self, self._end_at_exit)
+        self._at_exit = finalize(self, self._end_at_exit)
 
     async def on_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
         # A cancelled caller must not leave a part half started or half stopped.
@@ -166,15 +177,19 @@ class _SharedFolder:
             ending.add_done_callback(lambda _: self._thread.stop())
 
     def _end_at_exit(self) -> None:
-        if _process.forget(self):
+        if _process().forget(self):
             self._thread.run(self._end())
 
     # ------------------------------------------------------------ opening
 
     async def admit(self, share: Share) -> str:
         async with self._changing:
+            self._may_fork = self._may_fork or not share.never_forks
             try:
-                socket = await self._reach(share)
+                try:
+                    socket = await self._reach(share)
+                except HelperEnded:  # a second helper tells a kill from a broken installation
+                    socket = await self._reach(share)
                 self._cluster_id = self._cluster_id or read_state(state_path(self._own.path)).cluster_id
                 if not share.is_guest:
                     self._admitted.add(share)
@@ -210,6 +225,7 @@ class _SharedFolder:
         raise Unavailable(
             f"another process has locked {self._own.path}, and does not serve it to this one: try again if it is still "
             "starting; end it if it is suspended, of another user, or in another container"
+            + remark_on_host(self._own.path)
         )
 
     def _try_alone_again(self) -> bool:
@@ -285,15 +301,23 @@ class _SharedFolder:
             return False
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(lock.release)
+            check_access(self._own.path)
             if self._cluster_id:
                 self._stored()  # a takeover must not create a store, or open another one
-            server = ServerProcess(self._own, lock) if _process.inherits_engine else LocalServer(self._own)
-            _process.has_run_engine = True
+            server = self._new_server(lock)
             stack.push_async_callback(server.stop)
             if not await server.start(config, upgrades=upgrades):
                 return False
             self._server, self._hosting = server, stack.pop_all()
         return True
+
+    def _new_server(self, lock: FolderLock) -> LocalServer | ServerProcess:
+        if self._may_fork and find_python():
+            return ServerProcess(self._own, lock)
+        from .server import LocalServer, outlast_thread_pools  # loads RocksDB
+
+        outlast_thread_pools()
+        return LocalServer(self._own)
 
     async def _stop_hosting(self) -> None:
         if self._server is not None:

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-import weakref
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from ..cluster.client.catalog.table_listing import written_tables
-from ..cluster.client.loop_thread import LoopThread
-from ..cluster.client.store_interface import TableStore
-from ..cluster.client.sync_store import Store, close_with_thread, documented_by
+from ..cluster.client.sync_store import Store, documented_by
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.fields import parse_duration
 from ..cluster.connection.local_connection import LocalClient
-from ..cluster.connection.local_stores import START_S
+from ..cluster.connection.local_stores import START_S, has_data
 from ..cluster.connection.sink_following import follow_run
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.router.sink_options import SinkOptions
@@ -41,12 +38,26 @@ class AsyncLocalStore(LocalClient):
     _server: Share  # its part in the nodes, whichever process runs them
 
     @classmethod
-    async def open(cls, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False) -> Self:
-        """See `timetier.local`, and `Share` for `is_guest`."""
+    async def open(
+        cls, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False, never_forks: bool = False
+    ) -> Self:
+        """See `timetier.local`, and `Share` for the flags."""
         from .sharing import Share  # only now, so that `from timetier import *` stays light
 
         refuse_frozen_loop(asyncio.get_running_loop().time)
-        share = Share(folder, config, is_guest=is_guest)
+        return await cls._open_share(Share(folder, config, is_guest=is_guest, never_forks=never_forks))
+
+    async def _connect_in_child(self) -> Self:
+        from .sharing import Share
+
+        if not (self.greeting.stub.has_its_folder() and has_data(self.folder)):  # else this would create a store
+            raise Unavailable(f"the local store in {self.folder} has ended, and its folder is gone: open another one")
+        share = Share(self.folder, None, is_guest=self._server.is_guest)
+        share.makes_temporary = self.greeting.temporary is not None
+        return await self._open_share(share)
+
+    @classmethod
+    async def _open_share(cls, share: Share) -> Self:
         try:
             store = await cls.connect(await share.open(), str(share.folder))
         except BaseException:
@@ -68,14 +79,7 @@ class AsyncLocalStore(LocalClient):
         self._check_open()
         if type(port) is not int or not 0 <= port <= 65_535:
             raise InvalidRequest(f"port={port!r}: pass a number up to 65535, or 0 for any free one")
-        try:
-            return GatewayAccess(*await self.router_call("gateway", port, timeout_s=START_S))
-        except InvalidRequest as error:
-            if "has no gateway" not in error.message:
-                raise
-            raise Unavailable(
-                f"an earlier release runs the local store in {self.folder}: call gateway() in its process, or end that"
-            ) from None
+        return GatewayAccess(*await self.router_call("gateway", port, timeout_s=START_S))
 
     async def set_policy(self, table: str, **policy: Any) -> None:
         """Change the policy of a `table`, as `timetier tables set` does, but without asking.
@@ -167,6 +171,10 @@ class AsyncLocalStore(LocalClient):
             raise InvalidRequest(f"by={by!r}: pass a duration such as '90d', forward, and 100 years in all at most")
         await self.router_call("advance_clock", seconds, self.random.getrandbits(64), timeout_s=START_S)
 
+    def _abandon(self) -> None:
+        super()._abandon()
+        self._server.abandon()
+
     async def _release(self) -> None:
         await self._server.close()
 
@@ -174,22 +182,15 @@ class AsyncLocalStore(LocalClient):
 class LocalStore(Store):
     """A handle of a local store, from `timetier.local()`. It has all calls of `Store`."""
 
-    _not_closed: ClassVar[weakref.WeakValueDictionary[LoopThread, LocalStore]] = weakref.WeakValueDictionary()
-
-    def __init__(self, store: TableStore, thread: LoopThread) -> None:
-        self._store, self._thread = store, thread
-        self._end = weakref.finalize(self, _abandon, self._local, thread)
-        self._not_closed[thread] = self
-
     def close(self) -> None:
         """Close this handle, as exit does. The last one stops the store, and removes a temporary one."""
         super().close()
-        self._not_closed.pop(cast(LoopThread, self._thread), None)
 
     @property
     def folder(self) -> Path:
         """The folder of its data. Commands reach it with `--data-dir FOLDER`."""
-        return self._local.folder
+        assert self._connection is not None, "it can't be pickled"
+        return cast(AsyncLocalStore, self._connection.store).folder  # a forked child need not connect for this
 
     @documented_by(AsyncLocalStore.gateway)
     def gateway(self, port: int = 0) -> GatewayAccess:
@@ -216,13 +217,3 @@ class LocalStore(Store):
     @property
     def _local(self) -> AsyncLocalStore:
         return cast(AsyncLocalStore, self._store)
-
-
-def _abandon(store: AsyncLocalStore, thread: LoopThread) -> None:
-    """Free the thread and sockets of a handle that was not closed, as after each run of a notebook's cell."""
-    store.is_abandoned = True
-    store._server.abandon()
-    if thread in LocalStore._not_closed:  # at exit
-        close_with_thread(store, thread)
-    else:  # the garbage collector may run in the very thread that it would have to wait for
-        thread.stop_after(store.close)

@@ -19,8 +19,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
-import threading
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated
 
 from ..errors import InvalidRequest
@@ -133,14 +133,11 @@ class ClientHandshake:
         return _PREFIX + self._nonce + self._target + proof
 
 
-_proving = threading.Lock()
-# No thread is within OpenSSL when the process forks: a lock that it holds there would never be released in the child.
-os.register_at_fork(before=_proving.acquire, after_in_parent=_proving.release, after_in_child=_proving.release)
-
-
 def _proof(secret: bytes, role: bytes, target: bytes, server_nonce: bytes, client_nonce: bytes) -> bytes:
-    with _proving:
-        return hmac.digest(secret, b"".join((role, bytes([VERSION]), target, server_nonce, client_nonce)), "sha256")
+    message = b"".join((role, bytes([VERSION]), target, server_nonce, client_nonce))
+    # Given SHA-256 itself, `hmac` would take OpenSSL's locks without the GIL. An asynchronous store's thread is the
+    # application's, and does not pause for a fork, whose child would inherit them locked.
+    return hmac.digest(secret, message, partial(hashlib.sha256))
 
 
 def _both_offer(server_nonce: bytes, client_nonce: bytes) -> bool:

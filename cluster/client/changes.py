@@ -74,7 +74,8 @@ class BaseWatch(ABC, Generic[V]):
         self._pending: deque[tuple[bytes, Change[V]]] = deque()  # ready to be returned
         self._reading: asyncio.Task[None] | None = None
         self._step_lock = asyncio.Lock()
-        self._delivery_lock = threading.Lock()
+        # Among readers only: a signal handler may wait for the event loop while its thread holds this.
+        self._delivery_lock = threading.RLock()
 
     @property
     @abstractmethod
@@ -101,10 +102,10 @@ class BaseWatch(ABC, Generic[V]):
         the watch has started.
         """
         with self._delivery_lock:
+            cluster = self._cluster  # first: the versions of a former cluster must never get the id of the next
+            without_version = self._without_version
             return {
-                self._owners[timeline]: str(
-                    WatchMark(version, NO_CLUSTER if timeline in self._without_version else self._cluster)
-                )
+                self._owners[timeline]: str(WatchMark(version, NO_CLUSTER if timeline in without_version else cluster))
                 for timeline, version in self._delivered.items()
             }
 
@@ -131,12 +132,16 @@ class BaseWatch(ABC, Generic[V]):
         with self._delivery_lock:
             if not self._pending or self.is_over:
                 return None
-            timeline, change = self._pending.popleft()
+            delivered, without_version = self._delivered, self._without_version  # a new stream replaces them
+            try:
+                timeline, change = self._pending.popleft()
+            except IndexError:  # the loop has just withdrawn it
+                return None
             if change.is_last:
-                self._delivered[timeline] = change.version
-                self._without_version.discard(timeline)
+                delivered[timeline] = change.version
+                without_version.discard(timeline)
             elif change.kind == "restart":
-                self._without_version.add(timeline)
+                without_version.add(timeline)
         return change if self.decode is None or change.kind != "put" else self.decode(change.owner, change)
 
     async def _read(self, read: Callable[[], Coroutine[Any, Any, None]], deadline: float | None) -> None:

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 class OpenWorker(Protocol):
     """The worker of a consumer, which leaves its group before its store is closed."""
 
+    last_save: asyncio.Task[None]  # when the event loop ends and cancels it, it saves what the worker has noted
+
     async def close(self) -> None: ...
 
 
@@ -236,6 +238,14 @@ class TableStore(Protocol):
     @abstractmethod
     def is_closed(self) -> bool:
         """Whether it takes no more calls."""
+
+    async def _connect_in_child(self) -> TableStore:
+        """Return a new connection to the same store, in a forked child. It must leave this one alone."""
+        raise InvalidRequest("this store was opened by another process: connect again after a fork")
+
+    def _abandon(self) -> None:
+        """Note that it is about to be closed for a program that has not asked for that. Any thread may call it."""
+        self.is_abandoned = True
 
     async def _close_workers(self) -> None:
         await asyncio.gather(*[worker.close() for worker in self.workers])

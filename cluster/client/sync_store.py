@@ -4,16 +4,18 @@ Concurrent calls from several threads share messages as those of tasks do, so us
 a running event loop these calls work, but block that loop: use `timetier.connect_async()` there.
 
 Stores and tables can be pickled, and so be used in Ray tasks or by other processes: there they connect on first use,
-once per process (`pickling.py`).
+once per process (`pickling.py`). So do those that a forked child has inherited.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
+import os
+import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 from uuid import UUID
 
 from ..errors import BadValue, InvalidRequest, OutcomeUnknown, TimeTierError
@@ -21,6 +23,9 @@ from ..placement.topology import TablePolicy
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..support.finalizers import finalize
+from ..support.monkey_patches import has_green_threads
+from ..support.per_process import PerProcess, this_process
 from ..timelines.packed_items import V
 from . import pickling
 from .batches import Applied, Batch
@@ -86,53 +91,87 @@ class _BorrowedThread:
             raise InvalidRequest("the store is closed: connect again")
 
 
+class _Connection(NamedTuple):
+    """What a `Store` has in one process."""
+
+    store: TableStore
+    thread: LoopThread | _BorrowedThread
+    process: int
+    finalizer: weakref.finalize[..., Store] | None  # None if the connection is another store's
+
+
+_connecting = PerProcess(threading.RLock)  # a signal handler may make a call while its thread connects
+
+
 class Store:
     """A connection to one cluster, for any number of threads. Get one by `timetier.connect()`.
 
     Concurrent calls share messages, so use one store for all threads. Close it with `store.close()`, or use it in
-    `with`. After a fork the child must connect again. Stores and tables can be pickled, for Ray tasks and other
-    processes, where they connect on first use.
+    `with`. Stores and tables work in a forked child, and can be pickled for Ray tasks and other processes. There they
+    connect on first use.
     """
 
-    _store: TableStore
-    _thread: LoopThread | _BorrowedThread
-    _end: Callable[[], Any]
+    _connection: _Connection | None = None  # of this process or of an ancestor; None until an unpickled store is used
+    _place: Callable[[], Store] | None = None  # of an unpickled store
+    _is_closed = False
 
     def __init__(self, store: TableStore, thread: LoopThread) -> None:
         """`store` runs on the loop of `thread`; both end with this object."""
-        self._store = store
-        self._thread = thread
-        self._end = weakref.finalize(self, _abandon, store, thread)
+        self._own(store, thread)
 
     @classmethod
     def open(cls, connect: Callable[[], Coroutine[Any, Any, TableStore]]) -> Self:
         """Start a thread and open the asynchronous store there by `connect`."""
-        thread = LoopThread()
-        try:
-            return cls(thread.run(connect()), thread)
-        except BaseException:
-            thread.stop()
-            raise
+        return cls(*_open_in_thread(connect))
 
     @classmethod
     def sharing(cls, other: Store) -> Store:
         """Create a store that shares the connection of another one; closing it leaves the connection open."""
         store = cls.__new__(cls)
-        store._store, store._thread = other._store, _BorrowedThread(other)
-        store._end = store._thread.stop
+        store._connection = _Connection(other._store, _BorrowedThread(other), this_process(), None)
         return store
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return pickling.reduced(pickling.STORE, vars(self).get("_place") or pickling.location_of(self._store))
+        return pickling.reduced(pickling.STORE, self._place or pickling.location_of(self._store))
 
-    if not TYPE_CHECKING:
+    @property
+    def _store(self) -> TableStore:
+        return self._connected().store
 
-        def __getattr__(self, name: str) -> Any:
-            """Connect an unpickled store when one of its parts is first needed."""
-            if name not in ("_store", "_thread", "_end") or "_place" not in vars(self):
-                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            vars(self).update(vars(self._place()))
-            return vars(self)[name]
+    def _connected(self) -> _Connection:
+        """Return this process's connection. The first use after a fork or after unpickling makes it."""
+        while (connection := self._connection) is None or connection.process != this_process():
+            with _connecting():
+                if self._connection is connection:
+                    self._connect_in_place_of(connection)
+        return connection
+
+    def _connect_in_place_of(self, inherited: _Connection | None) -> None:
+        if self._is_closed:
+            raise InvalidRequest("the store is closed: connect again")
+        if self._place is not None:
+            self._connection = self._place()._connected()
+            return
+        assert inherited is not None, "only an unpickled store begins without a connection"
+        store, thread = _open_in_thread(inherited.store._connect_in_child)
+        if self._connection is inherited and not self._is_closed:
+            self._own(store, thread)
+        else:  # a signal handler has used or closed it meanwhile
+            _close_with_thread(store, thread)
+
+    def _own(self, store: TableStore, thread: LoopThread) -> None:
+        thread.resident = store
+        finalizer = finalize(self, _abandon, weakref.ref(self), store, thread)
+        self._connection = _Connection(store, thread, this_process(), finalizer)
+
+    def _runner(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
+        """Return `run` for an object that stays with this connection, even after a fork. It keeps the store open."""
+        thread = self._connected().thread
+
+        def run(coroutine: Coroutine[Any, Any, T], _kept: Store = self) -> T:
+            return thread.run(coroutine)
+
+        return run
 
     @overload
     def table(self, name: str, *, values: Literal["bytes"] = ..., bad_values: Literal["raise"] = ...) -> Table: ...
@@ -248,20 +287,23 @@ class Store:
 
     @documented_by(TableStore.close)
     def close(self) -> None:
-        end = self._end
-        if not isinstance(end, weakref.finalize):
-            end()
-        elif end.detach():
-            assert isinstance(self._thread, LoopThread), "it has a finalizer"
-            close_with_thread(self._store, self._thread)
+        self._is_closed = True
+        connection = self._connection
+        if connection is None or connection.process != this_process():
+            return
+        if connection.finalizer is None:
+            connection.thread.stop()
+        elif connection.finalizer.detach():
+            assert isinstance(connection.thread, LoopThread), "it has a finalizer"
+            _close_with_thread(connection.store, connection.thread)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a `coroutine` on the store's own event loop and wait for its result."""
-        return self._thread.run(coroutine)
+        return self._connected().thread.run(coroutine)
 
     def begin(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start a `coroutine` on the store's own event loop, without waiting for it."""
-        return self._thread.submit(coroutine)
+        return self._connected().thread.submit(coroutine)
 
     def __enter__(self) -> Self:
         return self
@@ -293,25 +335,25 @@ class Table(Generic[V]):
     """
 
     store: Store
-    _table: AsyncTable[V]
+    _opened: AsyncTable[V]
+    _opened_in: int | None = None  # the process of `_opened`; None until an unpickled table is used
 
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store
         self._name = table.name
         self._options = (table._values,) if table.codec is None else tuple(table.codec.options.values())
-        self._table = table
+        self._opened = table
+        self._opened_in = this_process()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return pickling.reduced(pickling.TABLE, self.store, self._name, *self._options)
 
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> Any:
-            """Open an unpickled table when it is first used."""
-            if name != "_table" or "_name" not in vars(self):
-                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            self._table = self.store.table(self._name, **self._named_options()).asynchronous
-            return self._table
+    @property
+    def _table(self) -> AsyncTable[V]:
+        if self._opened_in != this_process():
+            self._opened = self.store.table(self._name, **self._named_options()).asynchronous
+            self._opened_in = this_process()
+        return self._opened
 
     @property
     def name(self) -> str:
@@ -561,7 +603,7 @@ class Table(Generic[V]):
             max_changes=max_changes,
             drain=drain,
         )
-        return Consumer(consumer, self.store.run)
+        return Consumer(consumer, self.store._runner())
 
     @documented_by(AsyncTable.mark)
     def mark(self, version: int) -> str:
@@ -585,7 +627,7 @@ class Table(Generic[V]):
         from ..datasets import table_dataset  # noqa: F401 (here, so that the store's loop does not wait for it)
 
         async def create(table: AsyncTable[V]) -> ds.Dataset:
-            return dataset_of_table(table, self.store.run, text=text, times=times)
+            return dataset_of_table(table, self.store._runner(), text=text, times=times)
 
         return self.store.run(create(self._table))
 
@@ -600,7 +642,7 @@ class Table(Generic[V]):
 
         async def read(table: AsyncTable[V]) -> ds.Dataset:
             # The dataset reads through this store, and so keeps it alive.
-            return await dataset_of(access_to(table), text=text, times=times, run=self.store.run)
+            return await dataset_of(access_to(table), text=text, times=times, run=self.store._runner())
 
         return self.store.run(read(self._table))
 
@@ -620,7 +662,17 @@ class Watch(Generic[V]):
 
     def __init__(self, store: Store, watch: BaseWatch[V]) -> None:
         self._store = store
-        self._watch = watch
+        self._opened = watch
+        self._pid = os.getpid()
+
+    @property
+    def _watch(self) -> BaseWatch[V]:
+        if self._pid != os.getpid():
+            raise InvalidRequest(
+                f"this watch belongs to process {self._pid}, which opened it before a fork: call watch() again in "
+                "this process"
+            )
+        return self._opened
 
     @property
     def marks(self) -> dict[str | bytes, str]:
@@ -654,7 +706,7 @@ class Watch(Generic[V]):
 
     def close(self) -> None:
         """End the watch, even while another thread waits for its next change. Under asyncio: `await aclose()`."""
-        if not self._watch.is_over:
+        if self._pid == os.getpid() and not self._watch.is_over:
             self._store.run(self._watch.aclose())
 
     def __enter__(self) -> Self:
@@ -691,22 +743,34 @@ def run_script(store: Store, script: Callable[[View], Script[T]]) -> T:
 
 def _unpickled_store(place: Callable[[], Store]) -> Store:
     store = Store.__new__(Store)
-    vars(store)["_place"] = place
+    store._place = place
     return store
 
 
-def _abandon(store: TableStore, thread: LoopThread) -> None:
-    """Close a store at process exit, or for the garbage collector."""
-    store.is_abandoned = True
-    close_with_thread(store, thread)
+def _open_in_thread(connect: Callable[[], Coroutine[Any, Any, TableStore]]) -> tuple[TableStore, LoopThread]:
+    thread = LoopThread()
+    try:
+        return thread.run(connect()), thread
+    except BaseException:
+        thread.stop()
+        raise
 
 
-def close_with_thread(store: TableStore, thread: LoopThread) -> None:
+def _abandon(handle: weakref.ref[Store], store: TableStore, thread: LoopThread) -> None:
+    """Close a store at the exit of its process, or for the garbage collector."""
+    store._abandon()
+    if handle() is not None or has_green_threads():  # at exit; or the only loop must make way for the next
+        _close_with_thread(store, thread)
+    else:  # the garbage collector may run in a thread that closing would have to wait for
+        thread.stop_after(store.close)
+
+
+def _close_with_thread(store: TableStore, thread: LoopThread) -> None:
     """Close a store and its thread."""
     try:
         if not thread.is_current():
             thread.run(store.close())
     except TimeTierError:
-        pass  # already closed, or in a forked process: nothing to close
+        pass  # already closed
     finally:
         thread.stop()

@@ -23,6 +23,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 
 from ..blocks.link import horizon_key
 from ..errors import Unavailable
@@ -237,8 +238,7 @@ class AsyncWatch(BaseWatch):
         """Count a version as delivered, because it changes nothing, or all of its items have expired."""
         reread = self._rereads.get(cursor.timeline)
         if reread is None:
-            with self._delivery_lock:
-                self._delivered[cursor.timeline] = version
+            self._delivered[cursor.timeline] = version
         elif reread.held is not None:
             reread.held = reread.held._replace(version=version)
 
@@ -275,9 +275,8 @@ class AsyncWatch(BaseWatch):
         assert self._subscriptions is not None, "there are changes only after the start"
         cursor = next(cursor for cursor in self._cursors if cursor.timeline == timeline)
         self._unjoined.clear()  # they all come from one step, and so from one timeline
-        with self._delivery_lock:
-            self._pending = deque(one for one in self._pending if one[0] != timeline)
-            self._without_version.add(timeline)  # a reader of heads has taken changes that it could not use
+        self._without_version.add(timeline)  # a reader of heads has taken changes that it could not use
+        self._withdraw(timeline)
         while cursor.entries:
             self._buffer.pop(cursor)
         if cursor in self._buffer.ready:
@@ -285,6 +284,14 @@ class AsyncWatch(BaseWatch):
         cursor.has_gap = cursor.is_reread = True
         self._rereads[timeline] = self._unread[timeline] = _Reread(cursor)
         self._subscriptions.join([cursor, *self._buffer.take_unblocked()])
+
+    def _withdraw(self, timeline: bytes) -> None:
+        """Drop a timeline's pending changes. From the end, so that a thread that takes them meanwhile skips none."""
+        withdrawn = []
+        with suppress(IndexError):
+            while True:
+                withdrawn.append(self._pending.pop())
+        self._pending.extend([pending for pending in reversed(withdrawn) if pending[0] != timeline])
 
     # ------------------------------------------------------------ rereading
 

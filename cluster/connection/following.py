@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any, NoReturn, Self
 
-from ..client.loop_thread import LoopThread
+from ..client.loop_thread import LoopThread, run_on
 from ..client.table import AsyncTable
 from ..errors import Unavailable
 from .local_connection import LocalClient, greet
@@ -60,6 +60,18 @@ class FollowingClient:
                 task.cancel()
             await asyncio.gather(*self._closing, return_exceptions=True)
 
+    def _abandon(self) -> None:
+        self._client._abandon()
+
+    async def _connect_in_child(self) -> FollowingClient:
+        try:
+            return FollowingClient(await self._client._connect_in_child(), self._find)
+        except Unavailable:  # its store has ended
+            found = self._find()
+            if found is None or (greeting := await greet(found.socket, found.folder)).temporary is None:
+                raise
+            return FollowingClient(LocalClient.of(greeting), self._find)
+
     def current(self) -> LocalClient:
         """Return the client. Any thread may call it. It blocks while it moves, since `table` can't await."""
         client = self._client
@@ -67,7 +79,7 @@ class FollowingClient:
             if asyncio._get_running_loop() is self._own_loop:
                 self._move()
             elif self._own_loop.is_running():
-                asyncio.run_coroutine_threadsafe(self._current_on_loop(), self._own_loop).result()
+                run_on(self._own_loop, self._current_on_loop())
         return self._client
 
     async def _current_on_loop(self) -> None:

@@ -6,18 +6,21 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from ..carriers.direct import DirectCarrier, host_id
 from ..client.types import GatewayAccess
 from ..config.model import Config
-from ..errors import InvalidRequest, TimeTierError
+from ..errors import InvalidRequest, TimeTierError, Unavailable
 from ..placement.topology import Topology
 from ..placement.topology_codec import decode_topology
+from ..scripting.effects import Script
 from ..version import check_version
 from .cluster_store import ClusterStore
 from .local_session import MappedSession
 from .socket_calls import SocketStub
+
+T = TypeVar("T")
 
 _FIRST_CALL_S = 60.0  # the store's process may be busy with its program
 
@@ -56,6 +59,7 @@ class LocalClient(ClusterStore):
         carrier = DirectCarrier(bytes.fromhex(topology.secret), host_id=host_id())
         client = cls(carrier, topology, stub, config)
         client.greeting, carrier.before_connect = greeting, client._catch_up
+        client.view.remark_on_silence = stub.remark_on_host
         if temporary is not None:
             client.use_clock(lambda: time.time() + temporary.read().ahead_s)
         return client
@@ -64,6 +68,9 @@ class LocalClient(ClusterStore):
     async def connect(cls, socket: str, folder: str = "") -> Self:
         """`socket`, `folder`: see `SocketStub`. Raises the errors of `greet`."""
         return cls.of(await greet(socket, folder))
+
+    async def _connect_in_child(self) -> LocalClient:
+        return await LocalClient.connect(self.greeting.stub.path, self.greeting.stub.folder)
 
     @property
     def may_have_ended(self) -> bool:
@@ -74,6 +81,14 @@ class LocalClient(ClusterStore):
     def use_clock(self, wall_s: Callable[[], float]) -> None:
         """Go by the store's clock, which a test may move."""
         self.view.wall_s = self.warned.wall_s = wall_s
+
+    async def _drive(self, script: Script[T]) -> T:
+        try:
+            return await super()._drive(script)
+        except Unavailable as error:
+            if (remark := self.view.remark_on_silence()) not in error.message:
+                error.message += remark
+            raise
 
     async def _catch_up(self) -> None:
         """Get the secret before a connection to a node is opened, since each start of the nodes replaces it."""
@@ -89,10 +104,7 @@ class LocalClient(ClusterStore):
             raise ConnectionError("the local store has ended, and its folder has other data now: connect again")
 
     async def _running_gateway(self) -> GatewayAccess | None:
-        try:
-            found = await self.router_call("running_gateway", timeout_s=_FIRST_CALL_S)
-        except InvalidRequest:  # release 0.5 runs the store
-            return None
+        found = await self.router_call("running_gateway", timeout_s=_FIRST_CALL_S)
         return None if found is None else GatewayAccess(*found)
 
     def __reduce__(self) -> NoReturn:

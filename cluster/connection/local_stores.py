@@ -14,7 +14,7 @@ import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import msgspec
 
@@ -63,17 +63,54 @@ def has_data(folder: Path) -> bool:
 def find_local_store(folder: Path) -> RunningStore | None:
     """Return the running local store that a folder has a note of."""
     try:
-        found = msgspec.json.decode((folder / _NOTE_FILE).read_bytes(), type=RunningStore)
+        found = _read_note(folder)
         if found.noted_in != str(folder.resolve()) or (found.folder != found.noted_in and has_data(folder)):
             return None
-        if Path(found.socket).stat().st_uid != os.getuid():  # once the store has ended, anybody can take that path
-            return None
+        if found.folder != found.noted_in:  # each start of the nodes brings another socket
+            found = msgspec.structs.replace(found, socket=_read_note(Path(found.folder)).socket)
+        check_own_socket(found.socket)
         with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(BlockingIOError):  # it has a long queue
             probe.setblocking(False)
             probe.connect(found.socket)
     except (OSError, msgspec.MsgspecError):
         return None
     return found
+
+
+def _read_note(folder: Path) -> RunningStore:
+    return msgspec.json.decode((folder / _NOTE_FILE).read_bytes(), type=RunningStore)
+
+
+def check_own_socket(path: str) -> None:
+    """Raise OSError unless a socket is this user's. Outside a store's folder, anybody can take its path."""
+    if Path(path).stat().st_uid != os.geteuid():
+        raise PermissionError(f"{path} belongs to another user")
+
+
+def remark_on_host(folder: Path) -> str:
+    """Return the end of an error text that names the process of a store that does not respond; "" if there is none."""
+    try:
+        return remark_on_process(_read_note(folder).pid)
+    except (OSError, msgspec.MsgspecError):
+        return ""
+
+
+def remark_on_process(pid: int) -> str:
+    state = process_state(pid)
+    if state == "suspended":
+        return f"; the store runs in process {pid}, which is suspended: resume it by `kill -CONT {pid}`"
+    return "" if state == "ended" else f"; the store runs in process {pid}"
+
+
+def process_state(pid: int) -> Literal["running", "suspended", "ended"]:
+    try:
+        os.kill(pid, 0)
+        code = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+    except ProcessLookupError:
+        return "ended"
+    except OSError:  # it is another user's, or the system does not tell
+        return "running"
+    return "suspended" if code == b"T" else "ended" if code in b"ZX" else "running"
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """Calls of a local store's Router over a Unix socket, which take the place of calls through Ray.
 
-A call has a connection of its own. Only the store's user can reach the socket (`identity/sockets.py`).
+A call has a connection of its own. Only the store's user can reach the socket (`local_store/sockets.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..gates import Gate
 from ..messages import Failure, failure, raise_failure
 from ..support import formatting
 from .local_session import is_open
-from .local_stores import LOCAL_STORES, find_local_store
+from .local_stores import LOCAL_STORES, check_own_socket, find_local_store, remark_on_host
 
 _LENGTH_BYTES = 4
 _RETRY_S = 0.05
@@ -62,18 +62,33 @@ class SocketStub:
             async with asyncio.timeout(timeout_s):
                 while (response := await self._exchange(request)) is None:
                     if not self._follow():
-                        place = f" in {self.folder}" if self.folder else ""
-                        raise Unavailable(f"the local store{place} has ended: open it, or connect again to another one")
+                        raise self._ended()
                     await asyncio.sleep(_RETRY_S)
         except TimeoutError:
             waited = formatting.seconds(timeout_s)
-            raise Unavailable(f"the local store did not respond to {method} within {waited}") from None
+            raise Unavailable(
+                f"the local store did not respond to {method} within {waited}{self.remark_on_host()}"
+            ) from None
         if response.error is not None:
             raise_failure(response.error)
         return response.result
 
+    def remark_on_host(self) -> str:
+        if self.is_lost and self.has_its_folder():
+            return "; its socket is gone: it has ended or is starting, or its files were removed or replaced"
+        return remark_on_host(Path(self.folder)) if self.has_its_folder() else ""
+
+    def has_its_folder(self) -> bool:
+        return self._identity is not None and _identity_of(self.folder) == self._identity
+
+    def _ended(self) -> Unavailable:
+        place = f" in {self.folder}" if self.folder else ""
+        why = " its folder was removed, replaced or unmounted;" if self.folder and not self.has_its_folder() else ""
+        return Unavailable(f"the local store{place} has ended:{why} open it, or connect again to another one")
+
     async def _exchange(self, request: bytes) -> _Response | None:
         try:
+            check_own_socket(self.path)
             reader, writer = await asyncio.open_unix_connection(self.path)
             self.is_lost = False
             with contextlib.closing(writer):
@@ -84,8 +99,8 @@ class SocketStub:
             return None
 
     def _follow(self) -> bool:
-        """Return whether the store runs or is about to. Its socket may have moved, with the host's TMPDIR."""
-        if self._identity is None or _identity_of(self.folder) != self._identity:
+        """Return whether the store runs or is about to. Each start brings another socket."""
+        if not self.has_its_folder():
             return False
         if (running := find_local_store(Path(self.folder))) is not None:
             self.path = running.socket

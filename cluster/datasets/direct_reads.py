@@ -20,6 +20,7 @@ from ..cold_placement import ObjectPrefix
 from ..errors import InvalidRequest, TimeTierError
 from ..object_stores.cloud import open_store
 from ..object_stores.store import NoSuchKey, ObjectStore
+from ..support.per_process import this_process
 
 TRIAL_WAIT_S = 1.0
 REST_S = 60.0
@@ -28,15 +29,16 @@ OpenStore = Callable[[str, str, str], ObjectStore]  # URL, endpoint, region
 
 logger = logging.getLogger(__name__)
 
-_inherits_client = False
+_client_in: int | None = None  # the process that has imported the client: a child lacks its threads
 
 
-def _note_fork() -> None:
-    global _inherits_client
-    _inherits_client = "obstore" in sys.modules  # its threads are gone, so a request would never end
+def _note_client() -> None:
+    global _client_in
+    if _client_in is None and "obstore" in sys.modules:
+        _client_in = this_process()
 
 
-os.register_at_fork(after_in_child=_note_fork)
+os.register_at_fork(before=_note_client)  # the application may use it too
 
 
 class DirectReads:
@@ -50,9 +52,10 @@ class DirectReads:
         self._trial_began_s = 0.0
         self._rests_until_s = float("-inf")
         try:
-            if _inherits_client:
+            if _client_in not in (None, this_process()):
                 raise InvalidRequest("this process was forked from one that uses obstore")
             self._store = opener(prefix.url, prefix.endpoint, prefix.region)
+            _note_client()
         except TimeTierError as error:
             self._note(error.message)
 

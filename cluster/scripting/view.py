@@ -110,6 +110,7 @@ class View:
         self.closing = False  # calls in progress end at their next step
         self.reads_are_own = False  # reads by the store's own commands, which nodes don't count by age
         self.on_stale: Callable[[], None] = lambda: None  # called when a node rejects our topology
+        self.remark_on_silence: Callable[[], str] = lambda: ""  # added to the error of a call that has timed out
         self._seen: OrderedDict[bytes, int] = OrderedDict()
         self.suspicion = Suspicion(
             now,

@@ -21,9 +21,14 @@ _REASONS = {  # by name, since Ray is not imported here, and not each of its ver
 }
 
 
+def classes_of_ray(error: BaseException) -> list[str]:
+    """Return the names of Ray's classes that an error is of, without importing Ray."""
+    return [kind.__name__ for kind in type(error).__mro__ if kind.__module__.partition(".")[0] == "ray"]
+
+
 def root_cause(error: BaseException) -> str:
     """Return the reason of any error in one line, to follow the name of what has failed."""
-    of_ray = [kind.__name__ for kind in type(error).__mro__ if kind.__module__.partition(".")[0] == "ray"]
+    of_ray = classes_of_ray(error)
     if "RayTaskError" in of_ray and (cause := getattr(error, "cause", None)) is not None:
         return root_cause(cause)
     if isinstance(error, TimeTierError):

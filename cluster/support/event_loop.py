@@ -181,8 +181,11 @@ class QuickLoop(_RealTimeLoop):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Any:
         call = self.call_soon(callback, *args, context=context)
-        with suppress(OSError):  # the socket is full of wake-ups, or the loop has just been closed
+        try:
             self._wake_writer.send(b"\0")
+        except OSError as error:  # the socket is full of wake-ups, or the loop has just been closed
+            if error.errno is None:  # a signal handler's TimeoutError
+                raise
         return call
 
     def call_at(

@@ -126,7 +126,6 @@ class FolderLock:
     """
 
     def __init__(self, folder: Path, file: str) -> None:
-        self._pid = os.getpid()
         self.descriptors = [open_unshared(lambda: open_folder(folder))]
         try:
             _lock_if_possible(self.descriptors[0], fcntl.LOCK_EX)
@@ -138,11 +137,12 @@ class FolderLock:
 
     def release(self) -> None:
         while self.descriptors:
-            descriptor = self.descriptors.pop()
-            if os.getpid() == self._pid:  # a child shares the lock for a moment, so closing might not end it
-                with suppress(OSError):
-                    fcntl.flock(descriptor, fcntl.LOCK_UN)
-            close_unshared(descriptor)
+            close_unshared(self.descriptors.pop())
+
+    def leave_to_copies(self) -> None:
+        """Close the descriptors after another process was sent copies. The lock lasts until those are closed."""
+        while self.descriptors:
+            close_unshared(self.descriptors.pop(), unlocks=False)
 
 
 def is_locked(folder: Path, file: str) -> bool:

@@ -53,7 +53,7 @@ async def _serve(folder: Path | None, port: int | None, config_file: Path | None
         if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
             asyncio.get_running_loop().add_signal_handler(number, has_ended.set)
     async with contextlib.AsyncExitStack() as stack:
-        store = await stack.enter_async_context(await AsyncLocalStore.open(folder, config_file))
+        store = await stack.enter_async_context(await AsyncLocalStore.open(folder, config_file, never_forks=True))
         gateway = await store.gateway(store.config.gateway.port if port is None else port)
         await store.router_call("follow_schedule")
         is_default = _become_default(store, stack)

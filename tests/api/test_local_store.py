@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-import timetier
+from support.local_stores import local_in_this_process
 from support.waiting import until
 from timetier.cluster.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
@@ -62,7 +62,7 @@ class LocalChecked(Checked):
         self._connect()
 
     def _connect(self) -> None:
-        self.store = self.direct = timetier.local(self._folder / f"store-{self._clusters}", config=CONFIG)
+        self.store = self.direct = local_in_this_process(self._folder / f"store-{self._clusters}", CONFIG)
         self.client = self.store._store
         self.client.use_clock(self._clock.wall_s)
         self.cluster.topology = self.client.view.routing.topology

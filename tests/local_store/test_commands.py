@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 import timetier
+from support.local_stores import local_in_this_process
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.connection.local_stores import find_local_store
 from timetier.cluster.placement.topology import TablePolicy
@@ -100,7 +101,7 @@ def test_after_a_weekend_only_expiry_waits_for_a_confirmed_clock(by_command: boo
         "short": {"keep_last": 1},
     }
     on_friday = mock.patch.multiple(time, time=lambda: now() - WEEKEND_S, time_ns=lambda: now_ns() - WEEKEND_S * 10**9)
-    with on_friday, timetier.local("data", config=SMALL | {"tables": tables}) as store:
+    with on_friday, local_in_this_process("data", config=SMALL | {"tables": tables}) as store:
         for name in tables:
             store.table(name).append_many([("a", b"1"), ("a", b"2"), ("b", b"3")])
     if by_command:
@@ -108,7 +109,7 @@ def test_after_a_weekend_only_expiry_waits_for_a_confirmed_clock(by_command: boo
         assert "clocks --confirm" in run("sink")
         run("clocks --confirm")
     else:
-        with timetier.local("data") as store:
+        with local_in_this_process("data") as store:
             with pytest.warns(UserWarning, match="confirm_clock"):
                 report = store.sink(before=now_ns() // 1_000)
             assert report["rows"] and report["expiry_held_at"] == pytest.approx(now() - WEEKEND_S, abs=3_600)
@@ -116,14 +117,14 @@ def test_after_a_weekend_only_expiry_waits_for_a_confirmed_clock(by_command: boo
             assert "ALARM storage-0-0: the clock is" in run("status")
             store.confirm_clock()
             assert "the clock is" not in run("status --figures --tasks")
-    with timetier.local("data") as store:
+    with local_in_this_process("data") as store:
         assert store.sink()["expiry_held_at"] == 0
         assert [store.table(name).count("a") for name in tables] == [0, 0, 1]
 
 
 def back_up_two_tables() -> dict[str, Any]:
     """Return the policy of `own`. The table `plain` follows a default in seconds."""
-    with timetier.local("data", config=SMALL | {"default_table": {"timestamp_unit": "s"}}) as store:
+    with local_in_this_process("data", config=SMALL | {"default_table": {"timestamp_unit": "s"}}) as store:
         store.set_policy("own", timestamp_unit="ms", retention="90d", keep_last=9, idle_after="1y", max_ahead="1h")
         for name in ("own", "plain"):
             store.table(name).append("a", b"x")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 import timetier
 from programs.python_prompt import python_prompt
 from support.folders import contents
+from support.local_stores import host_of
 from support.waiting import until
 from timetier.cluster.connection.local_stores import find_local_store, is_local_folder
 
@@ -84,11 +84,12 @@ def test_a_temporary_store_removes_only_its_own_folder(tmp_path: Path) -> None:
 
 def test_deleting_lock_files_changes_nothing(tmp_path: Path) -> None:
     with timetier.local(tmp_path, config=SMALL) as store:
+        host = host_of(tmp_path)
         for path in [*tmp_path.rglob("LOCK"), *tmp_path.glob("local-store.[los]*")]:
             path.unlink()
         assert is_local_folder(tmp_path)
         with python_prompt(FOLDER=tmp_path) as other:
             assert "another configuration" in other(f"timetier.local(os.environ['FOLDER'], config={IMPATIENT})")
-            assert other("timetier.local(os.environ['FOLDER']).status()['nodes']['storage-0-0']['pid']") == os.getpid()
+            assert other("timetier.local(os.environ['FOLDER']).status()['nodes']['storage-0-0']['pid']") == host
         store.table("t").append("a", b"1")
     assert values(tmp_path) == [b"1"]

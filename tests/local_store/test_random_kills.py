@@ -1,8 +1,10 @@
-"""Four processes open, write to and close one folder while they are killed, and their history is checked."""
+"""Four processes share one folder while they and their helpers are killed; with a checked history."""
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -13,8 +15,8 @@ from random import Random
 import pytest
 import timetier
 from programs import folder_writer
+from support.local_stores import host_of
 from support.waiting import until
-from timetier.cluster.connection.local_stores import find_local_store
 
 
 def events_of(log):
@@ -43,9 +45,10 @@ def test_no_write_is_lost_or_doubled(tmp_path, kills):
                 running[subprocess.Popen([sys.executable, "-P", folder_writer.__file__, folder, log])] = log
             all_write()
             time.sleep(random.uniform(0, 0.2))
-            found = find_local_store(folder)
-            hosts = [process for process in running if found and process.pid == found.pid]
-            victim = random.choice([*running, *hosts * 6])
+            if (host := host_of(folder)) and random.random() < 0.7:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(host, signal.SIGKILL)
+            victim = random.choice([*running])
             victim.kill()
             assert victim.wait() == -signal.SIGKILL
             del running[victim]

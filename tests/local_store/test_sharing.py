@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -17,9 +18,9 @@ import timetier
 from programs.python_prompt import python_prompt
 from programs.releases import unpack
 from servers.ports import reserve_port
+from support.local_stores import host_of, is_hosted_here
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError
-from timetier.cluster.connection.local_stores import find_local_store
 from timetier.cluster.router.state.file import read_state, state_path
 from timetier.cluster.version import CLUSTER_VERSION
 
@@ -30,10 +31,6 @@ OTHER = SMALL | {"tables": {"t": {"keep_last": 5}}}
 OPEN = f"store = timetier.local(os.environ.get('FOLDER'), config={SMALL}); table = store.table('t')"
 AS_GUEST = "timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(os.environ['FOLDER'], None, is_guest=True))"
 APPEND = "store.table('t').append('a', b'x').version"
-
-
-def host_of(folder):
-    return getattr(find_local_store(folder), "pid", None)
 
 
 def append(store):
@@ -58,7 +55,7 @@ def test_handles_of_a_process_share_the_store_and_the_last_ends_it(tmp_path):
         assert append(handle) == version
         handle.close()
         handle.close()
-    assert host_of(folder) is None and read_state(state_path(folder)).secret == secret, "it has started once"
+    assert not host_of(folder) and read_state(state_path(folder)).secret == secret, "it has started once"
 
 
 def test_dropped_handles_leave_the_store_running_but_keep_neither_threads_nor_their_configuration(tmp_path):
@@ -69,18 +66,18 @@ def test_dropped_handles_leave_the_store_running_but_keep_neither_threads_nor_th
     assert [append(timetier.local(tmp_path, config=SMALL)) for _ in range(10)] == list(range(1, 11))
     gc.collect()
     until(lambda: clients() <= before, "their threads have ended")
-    assert host_of(tmp_path) == os.getpid()
+    assert is_hosted_here(tmp_path)
     with timetier.local(tmp_path, config=OTHER) as store:
         assert (store.table("t").policy.keep_last, append(store)) == (5, 11)
-    assert host_of(tmp_path) is None
+    assert not host_of(tmp_path)
 
 
-@pytest.mark.parametrize("end", ["close", "kill"])
+@pytest.mark.parametrize("end", ["close", "kill", "kill with its helper"])
 def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory, caplog):
     with python_prompt(TMPDIR=tmp_path_factory.mktemp("t")) as first:
         first.run(OPEN)
         folder = Path(first("str(store.folder)"))
-        with pytest.raises(ConfigError, match=f"open in process {first.process.pid} with another configuration"):
+        with pytest.raises(ConfigError, match=f"open in process {host_of(folder)} with another configuration"):
             timetier.local(folder, config=OTHER)
         with timetier.local(folder, config=SMALL) as store:
             store.set_policy("old", retention="90d")
@@ -105,10 +102,15 @@ def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory,
                 first.run("import select; p = select.poll(); p.register(0, 0); os.fork() or (p.poll(), os._exit(0))")
                 store.advance_clock("91d")
                 sinking = store.begin(store._local.sink())
-                first.kill() if end == "kill" else first.run("store.close()")
+                if end == "kill with its helper":
+                    os.kill(first.process.pid, signal.SIGSTOP)  # it would start another one
+                    os.kill(host_of(folder), signal.SIGKILL)
+                first.run("store.close()") if end == "close" else first.kill()
+                if end == "kill":  # its helper serves until it has noticed
+                    until(lambda: is_hosted_here(folder), "this process takes over")
                 check(append(store))
                 sinking.result()
-            assert host_of(folder) == os.getpid() and store.table("old").count("a") == 0
+            assert is_hosted_here(folder) and store.table("old").count("a") == 0
             store.advance_clock("9d")
             assert round((table.append("b", b"x").timestamp / 1e6 - time.time()) / 86_400) == 100
     assert not folder.exists() and "wrong secret" not in caplog.text
@@ -122,7 +124,7 @@ def test_the_gateway_keeps_its_port_beside_a_forked_child_that_has_not_run_yet(t
             # The fork of C runs none of Python's handlers, so the child keeps all files until the test ends.
             first.run("import ctypes; c = ctypes.PyDLL(None); hangup = (ctypes.c_int * 2)()")
             first.run("child = c.fork() or (c.poll(hangup, 1, -1), os._exit(0)); store.close()")
-            until(lambda: host_of(tmp_path) == os.getpid(), "this process takes over")
+            until(lambda: is_hosted_here(tmp_path), "this process takes over")
             assert store.gateway() == access
 
 
@@ -137,21 +139,22 @@ def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_
 
 
 def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path):
-    unpack("1a7beb9d", tmp_path / "timetier", "local_store")
+    unpack("65ad5b34", tmp_path / "timetier", "local_store")
     folder = tmp_path / "data"
     with python_prompt(FOLDER=folder, PYTHONPATH=tmp_path) as old:
         old.run(f"{OPEN}; store.close()")
         timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(folder, None, is_guest=True)).close()
         old.run(OPEN)
-        assert (old("timetier.__version__"), old(APPEND)) == ("0.5.0", 1)
+        assert (old("timetier.__version__"), old(APPEND)) == ("0.6.0", 1)
         with pytest.raises(ConfigError, match="another configuration"):
             timetier.local(folder, config=OTHER)
         with timetier.local(folder, config=SMALL) as store:
             assert append(store) == 2 and store.sink(before="2200-01-01")["rows"] == 2
-            with pytest.raises(timetier.Unavailable, match="an earlier release"):
-                store.gateway()
             old.kill()
             assert (append(store), store.table("t").count("a")) == (3, 3)
+            with python_prompt(FOLDER=folder, TIMETIER_DATA=folder, RAY_ADDRESS="", PYTHONPATH=tmp_path) as client:
+                client.run("store = timetier.connect()")
+                assert client(APPEND) == 4
     assert read_state(state_path(folder)).cluster_version == CLUSTER_VERSION
 
 

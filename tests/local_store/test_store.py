@@ -19,6 +19,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import timetier
+from support.local_stores import host_of, local_in_this_process
 from support.markers import files_with
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError, InvalidRequest
@@ -230,7 +231,7 @@ def test_a_lost_part_of_the_folder_is_not_taken_for_an_empty_store(tmp_path: Pat
 def test_a_copy_is_another_store(tmp_path: Path) -> None:
     with timetier.local(tmp_path / "data") as store:
         store.table("t").append("a", b"x")
-        shutil.copytree(tmp_path / "data", tmp_path / "copy")
+        shutil.copytree(tmp_path / "data", tmp_path / "copy", ignore=shutil.ignore_patterns("*.sock"))
         assert find_local_store(tmp_path / "copy") is None
         with timetier.local(tmp_path / "copy") as copy:
             copy.table("t").append("a", b"y")
@@ -252,6 +253,8 @@ def test_a_kill_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
         with subprocess.Popen([sys.executable, "-c", WRITES, tmp_path], stdout=subprocess.PIPE, text=True) as writer:
             assert writer.stdout
             printed = [writer.stdout.readline() for _ in range(lines)]
+            writer.send_signal(signal.SIGSTOP)  # it would start another helper
+            os.kill(host_of(tmp_path), signal.SIGKILL)
             writer.send_signal(signal.SIGKILL)
             last = int([*printed, *writer.stdout][-1])
         with timetier.local(tmp_path) as store:
@@ -268,13 +271,14 @@ if not os.fork():
 os.wait()
 def later():
     threading.main_thread().join()
-    print(store.table("t").append("a", b"y").version, store.table("t").count("a"), "ray" in sys.modules)
+    is_loaded = "ray" in sys.modules or "rocksdict" in sys.modules
+    print(store.table("t").append("a", b"y").version, store.table("t").count("a"), is_loaded)
 threading.Thread(target=later).start()
 """
 
 
 @pytest.mark.long
-def test_a_program_may_fork_and_exit_without_closing_and_has_not_imported_ray(tmp_path: Path) -> None:
+def test_a_program_may_fork_and_exit_without_closing_and_has_loaded_neither_ray_nor_rocksdb(tmp_path: Path) -> None:
     done = python(NEVER_CLOSED, TMPDIR=str(tmp_path), PYTHONUNBUFFERED="1", PYTHONWARNINGS="ignore:This process")
     folder, last = done.stdout.splitlines()
     assert (done.returncode, done.stderr, last) == (0, "", "2 2 False")
@@ -294,10 +298,11 @@ def allocated_mb() -> int:
 
 
 @pytest.mark.long
-def test_a_hundred_stores_leave_no_thread_file_or_memory() -> None:
+@pytest.mark.parametrize("open_store", [timetier.local, local_in_this_process])
+def test_a_hundred_stores_leave_no_thread_file_or_memory(open_store) -> None:
     def use(times: int) -> tuple[int, int, int]:
         for number in range(times):
-            with timetier.local(config=FEW_BUCKETS) as store:
+            with open_store(config=FEW_BUCKETS) as store:
                 store.table("t").append("a", b"x" * 100_000)
                 if number % 10 == 0:
                     store.gateway(), store.sink(before="2200-01-01"), store.table("t").timeline("a")

@@ -123,6 +123,8 @@ class Worker:
         self._store, self._calls = store, store.group_calls(table, options.group)
         self._state = WorkerState(store.random.randbytes(8).hex(), options, table.encode(), self.loop.time())
         self._closing: asyncio.Task[None] | None = None
+        self.last_save: asyncio.Task[None]  # from `begin` on
+        self._has_left = asyncio.Event()
         self._writing: set[int | None] = set()  # the keys of `WorkerState.unsaved` that have a task
         self._awaited: Save | None = None
         self._outages: dict[object, str] = {}  # by call that is being retried, its last error
@@ -157,6 +159,7 @@ class Worker:
         self._store.workers[self] = None
         self.tasks.spawn(self, self._keep_lease())
         self.tasks.spawn(self, self._listen())
+        self.last_save = self.loop.create_task(self._save_when_the_loop_ends())
         self.tasks.spawn(state.behind, self._follow(state.behind))
 
     async def take(self, most: int) -> list[Delivery]:
@@ -226,6 +229,19 @@ class Worker:
                     await self._flush([saves[-1] for saves in reversed(state.unsaved.values()) if saves])
                     await self._renew()
         self._store.workers.pop(self, None)
+        self._has_left.set()
+
+    async def _save_when_the_loop_ends(self) -> None:
+        """At its end `asyncio.run` cancels all tasks and waits for them. That is the last chance to save."""
+        try:
+            await self._has_left.wait()
+        except asyncio.CancelledError:
+            await asyncio.gather(*self.tasks.cancel(None), return_exceptions=True)
+            self._writing.clear()
+            if any(self._state.unsaved.values()) and not self._store.is_closed:
+                self._closing = self.loop.create_task(self._leave())
+                await self._closing
+            raise
 
     # ------------------------------------------------------------ the lease
 

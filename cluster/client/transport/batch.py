@@ -332,13 +332,14 @@ class RequestBatch(ABC, Generic[Q, R]):
         self.results[index] = self.timeout_error(index, f"{what} {why}", self.view.settings.back_off_max_s)
 
     def _give_up(self) -> None:
+        remark = self.view.remark_on_silence() if self.pending and not self.view.closing else ""
         for index in self.pending:
             what = describe_timeline(self.requests[index].timeline)
             last = ": ".join(self._reasons[index]) if index in self._reasons else "no answer yet"
             detail = self._causes.get(index) or f"last: {last}"
             why = "the store was closed" if self.view.closing else f"no answer within {seconds(self.timeout_s)}"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
-            self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail})", hint_s)
+            self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail}){remark}", hint_s)
 
 
 def call_patience_s(view: View, now: float, timeout_s: float) -> float:

@@ -78,7 +78,11 @@ _MAX_INLINE_BYTES = 16 << 10  # larger values of a batch are encoded while they 
 
 async def connect(url: str, token: object, ca_file: str | None) -> RemoteStore:
     """Connect to a gateway. There are no retries, so a wrong address fails quickly."""
-    gateway = GatewayClient(await asyncio.to_thread(Address.of, url, ca_file), token)
+    return await _connect(await asyncio.to_thread(Address.of, url, ca_file), token)
+
+
+async def _connect(address: Address, token: object) -> RemoteStore:
+    gateway = GatewayClient(address, token)
     try:
         return RemoteStore(gateway, await _token_facts(gateway))
     except BaseException as error:
@@ -240,6 +244,9 @@ class RemoteStore(TableStore):
     async def sink_outlook(self) -> NoReturn:
         self.require_direct("sink_outlook")
 
+    async def _connect_in_child(self) -> RemoteStore:
+        return await _connect(self._gateway.address, self._gateway.given_token)
+
     async def close(self) -> None:
         if self._closed:
             return
@@ -259,6 +266,8 @@ class RemoteStore(TableStore):
                 with suppress(Exception):  # the application's own calls will report an outage, or a failed renewal
                     self._facts = await _token_facts(self._gateway)
         except asyncio.CancelledError:  # also happens when the event loop ends with the store still open
+            saves = [worker.last_save for worker in self.workers if worker.last_save.cancelling()]
+            await asyncio.gather(*saves, return_exceptions=True)
             self._gateway.close()
             raise
 

@@ -164,10 +164,9 @@ class RemoteWatch(BaseWatch):
     def _start(self, start: events.Start) -> None:
         """Adopt the gateway's marks, because the address may now lead to a restored cluster."""
         marks = {self._timeline(one): str(one.after).partition("@") for one in start.owners}
-        with self._delivery_lock:
-            self._delivered = {timeline: int(version) for timeline, (version, _, _) in marks.items()}
-            self._without_version = {timeline for timeline, (_, _, of) in marks.items() if of == NO_CLUSTER}
-            self._cluster = start.cluster
+        self._delivered = {timeline: int(version) for timeline, (version, _, _) in marks.items()}
+        self._without_version = {timeline for timeline, (_, _, of) in marks.items() if of == NO_CLUSTER}
+        self._cluster = start.cluster  # last: see `marks`
         self._backoff.reset()
 
     def _timeline(self, one: events.Watched | events.Change) -> bytes:

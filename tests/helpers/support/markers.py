@@ -22,7 +22,7 @@ def files_with(folder: Path, value: bytes) -> list[Path]:
     found = []
     for path in _files(folder):
         with contextlib.suppress(FileNotFoundError):  # removed since it was listed
-            content = path.read_bytes()
+            content = b"" if path.is_socket() else path.read_bytes()
             if any(part in content for part in parts):
                 found.append(path)
     return found

@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 import timetier
+from support.local_stores import local_in_this_process
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.local_store.router import LocalRouter
@@ -199,7 +200,7 @@ def test_an_erasure_names_an_owner_that_only_a_backup_has_or_that_is_written_mea
 
     monkeypatch.setattr(LocalRouter, "status", wraps(status)(with_an_outdated_folder))
     store.close()
-    with timetier.local(store.folder):
+    with local_in_this_process(store.folder):
         assert "outdated folders of storage-0-1" in run("erase alice --yes --no-purge", 1)
 
 

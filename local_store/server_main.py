@@ -1,0 +1,114 @@
+"""The helper process of `server_process.py`. Each store has a thread and an event loop of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+
+from ..cluster.config.model import Config
+from ..cluster.messages import failure
+from ..cluster.support.event_loop import new_event_loop
+from ..cluster.support.helper_process import serve_channels
+from ..cluster.support.own_folder import FolderLost, OwnFolder, is_at
+from .config import explained_errors
+from .server import LocalServer
+from .server_process import Logged, Start, Started
+
+_IDLE_S = 10.0  # long enough for the next test's store
+_START_BYTES = 64 << 20
+_UNREAD_BYTES = 1 << 20  # of logs, while the application is suspended
+
+
+class _ToApplication(logging.Handler):
+    """Sends records over any open channel: they all lead to the same process."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.writers: list[asyncio.StreamWriter] = []
+        self._loop = asyncio.get_running_loop()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = self.format(record).encode(errors="backslashreplace").decode()
+        with contextlib.suppress(RuntimeError):  # the process ends
+            self._loop.call_soon_threadsafe(self._forward, Logged(record.name, record.levelno, text))
+
+    def _forward(self, logged: Logged) -> None:
+        if self.writers and self.writers[0].transport.get_write_buffer_size() < _UNREAD_BYTES:
+            _send(self.writers[0], logged)
+
+
+def _send(writer: asyncio.StreamWriter, message: Started | Logged) -> None:
+    if not writer.is_closing():
+        writer.write(msgspec.json.encode(message) + b"\n")
+
+
+async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication) -> None:
+    reader, writer = await asyncio.open_unix_connection(sock=channel, limit=_START_BYTES)
+    loop = asyncio.get_running_loop()
+
+    def run(start: Start) -> None:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            runner.run(
+                _run_store(start, locks[0], channel, lambda told: loop.call_soon_threadsafe(_send, writer, told))
+            )
+
+    logs.writers.append(writer)
+    channel = channel.dup()  # the transport closes its own when the application dies
+    try:
+        if (line := await reader.readline()).endswith(b"\n"):
+            start = msgspec.json.decode(line, type=Start)
+            logging.getLogger("timetier").setLevel(start.log_level)
+            with ThreadPoolExecutor(1, "timetier-local-store") as thread:
+                await loop.run_in_executor(thread, run, start)
+    except ConnectionError:
+        pass  # the application has died
+    except Exception:
+        logging.getLogger(__package__).exception("the local store has failed")
+        await asyncio.sleep(0)  # for that record
+    finally:
+        for lock in locks:  # before the application hears of the end
+            os.close(lock)
+        logs.writers.remove(writer)
+        channel.close()
+        writer.close()
+
+
+async def _run_store(start: Start, locked: int, channel: socket.socket, tell: Callable[[Started], object]) -> None:
+    """`locked`: the folder that the application has locked."""
+    folder = OwnFolder(Path(os.fsdecode(start.folder)))
+    server = LocalServer(folder)
+    try:
+        with explained_errors(folder.path):
+            with folder.open().entered() as anchor:
+                if not is_at(anchor, os.fstat(locked)):
+                    raise FolderLost.at(folder.path)
+            config = None if start.config is None else Config.from_json(start.config)
+            serves = await server.start(config, upgrades=start.upgrades)
+    except Exception as error:
+        tell(Started(error=failure(error)))
+    else:
+        tell(Started(server.socket if serves else ""))
+        asyncio.get_running_loop().add_reader(channel, server.is_over.set)
+        await server.is_over.wait()
+        asyncio.get_running_loop().remove_reader(channel)
+    finally:
+        with contextlib.closing(folder):
+            await server.stop()
+
+
+async def main() -> None:
+    logs = _ToApplication()
+    logging.getLogger().addHandler(logs)
+    await serve_channels(lambda channel, locks: _serve(channel, locks, logs), idle_s=_IDLE_S)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
