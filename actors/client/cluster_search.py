@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from ...cluster.errors import InvalidRequest, Unavailable
-from ..runtime.forks import inherits_ray
 from ..runtime.local_ray import find_local_ray
 from ..runtime.names import CHANGE_LOCK, ROUTER
 from ..runtime.ray_session import (
@@ -18,6 +17,7 @@ from ..runtime.ray_session import (
     RelayedRay,
     address_of_ray,
     borrow_ray,
+    connect_stand_in,
     default_data_dir,
     has_lost_ray,
     is_connected,
@@ -25,6 +25,7 @@ from ..runtime.ray_session import (
     locate_local_ray,
     locate_ray,
     lost_ray_finder,
+    needs_stand_in,
     relayed_ray,
     use_relayed_ray,
 )
@@ -32,19 +33,21 @@ from ..runtime.ray_session import (
 logger = logging.getLogger(__name__)
 
 
-def find_cluster(place: RayLocation | None, namespace: str) -> None:
+def find_cluster(place: RayLocation | None, namespace: str, *, is_application: bool = False) -> None:
     """Connect so that `get_actor` finds the actors of a cluster. Blocks for seconds.
 
     `place`: the Ray in which the cluster runs. None: that of this process, or of `RAY_ADDRESS`, or else the local one
     of the data folder. If this process uses another Ray than the cluster, it keeps it, and a helper process connects to
     the cluster's. Raises Unavailable, naming the Ray that was searched, if there is no such cluster.
+
+    `is_application`: keep Ray out of this process, unless it has imported it.
     """
     address = None if place is None else place.address
     known = relayed_ray(namespace)
     if known is not None and (place is None or place.address in known.names):
         return  # as for an earlier connection
-    if inherits_ray():
-        borrow_ray(place)
+    if needs_stand_in(is_application=is_application):
+        _find_through_stand_in(place, namespace)
         return
     is_lost = has_lost_ray()
     if not is_connected() and not is_lost:
@@ -58,10 +61,7 @@ def find_cluster(place: RayLocation | None, namespace: str) -> None:
         borrow_ray(place)
     elif runs_here or known is not None:
         used = address_of_ray() if known is None else known.place.address
-        raise InvalidRequest(
-            f"address={address!r}: this process uses the cluster of namespace {namespace!r} in the Ray at {used}, and "
-            "can use only one of that namespace: connect from another process, or give the clusters different ones"
-        )
+        raise _namespace_in_use(address, namespace, used)
     else:
         find = (lost_ray_finder(address) if is_lost else None) or _elsewhere(place, default_data_dir(), is_lost=is_lost)
         if find is None and is_lost:
@@ -70,6 +70,26 @@ def find_cluster(place: RayLocation | None, namespace: str) -> None:
             raise Unavailable(_not_found(namespace))
         also = "" if is_lost or not is_own else f", nor of this program's own at {address_of_ray()}"
         _use(find, namespace, also)
+
+
+def _find_through_stand_in(place: RayLocation | None, namespace: str) -> None:
+    stand_in = connect_stand_in(place)
+    runs_there = _has_cluster(stand_in.relay().get_actor, namespace)
+    if place is None or stand_in.may_be_at(place.address):
+        if not runs_there:
+            raise Unavailable(_not_found_in(stand_in.place.address, stand_in.relay().named_actors(), namespace))
+    elif (used := stand_in if runs_there else relayed_ray(namespace)) is not None:
+        raise _namespace_in_use(place.address, namespace, used.place.address)
+    else:
+        found = locate_ray(place.address, default_data_dir()) if place.settings is None else place
+        _use(lambda: found, namespace, "")
+
+
+def _namespace_in_use(address: str | None, namespace: str, used: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"address={address!r}: this process uses the cluster of namespace {namespace!r} in the Ray at {used}, and "
+        "can use only one of that namespace: connect from another process, or give the clusters different ones"
+    )
 
 
 def _runs_here(namespace: str) -> bool:
@@ -113,11 +133,13 @@ def _use(find: Callable[[], RayLocation], namespace: str, also: str) -> None:
 
 
 def _not_found(namespace: str) -> str:
-    """Return the error text for a Ray without this cluster: which Ray was searched, and where clusters do run."""
     from ray.util import list_named_actors
 
-    used = address_of_ray()
-    actors: Any = list_named_actors(all_namespaces=True)
+    return _not_found_in(address_of_ray(), list_named_actors(all_namespaces=True), namespace)
+
+
+def _not_found_in(used: str, actors: Any, namespace: str) -> str:
+    """Return the error text for a Ray without this cluster: which Ray was searched, and where clusters do run."""
     others = sorted(actor["namespace"] for actor in actors if actor["name"] == ROUTER)
     text = f"no cluster is running in the Ray namespace {namespace!r} of the Ray at {used}, which this process uses"
     if others:

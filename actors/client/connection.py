@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -24,12 +24,15 @@ from ...cluster.connection.following import FollowingClient
 from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.support import formatting
+from ...cluster.support.per_process import PerProcess
 from ..router.stub import RouterStub, check_version
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
 from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
+from ..runtime.relay import JOIN_S
 from ..runtime.store_choice import await_local_store, local_store_for
 from .cluster_search import find_cluster
 from .ray_carrier import RayCarrier, load_node_classes
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
 
 _FIRST_CALL_S = 60.0  # with `ray://` Ray starts a process for each client, which takes long on a busy machine
 _REPEATABLE = frozenset({"hello", "config", "topology", "status", "unset_table"})
+_SEARCH_S = JOIN_S + _FIRST_CALL_S
 _PAUSE_S = 0.1
 _LEAVE_S = 30.0  # how long closing waits for Ray, which may not respond
 
@@ -111,14 +115,14 @@ class ClusterLocation:
         Blocks while it connects. Raises the errors of `timetier.connect`, and InvalidRequest if another cluster runs
         there by now.
         """
-        with _connections.lock:
-            store = _connections.stores.get(self.cluster_id)
+        with _connections().lock:
+            store = _connections().stores.get(self.cluster_id)
             if store is None:
-                store = _connections.stores[self.cluster_id] = Store.open(self._connect)
+                store = _connections().stores[self.cluster_id] = Store.open(self._connect)
         return Store.sharing(store)
 
     async def _connect(self) -> RayStore:
-        store = await _open(self.ray, self.namespace, "auto")
+        store = await _open(self.ray, self.namespace, "auto", is_application=True)
         found = store.view.routing.topology.cluster_id
         if found != self.cluster_id:
             await store.close()
@@ -133,19 +137,11 @@ class _Connections:
     """Open connections of this process, by cluster. A forked process starts without any."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()  # a signal handler may make a call while its thread connects
         self.stores: dict[str, Store] = {}
 
 
-_connections = _Connections()
-
-
-def _reset_after_fork() -> None:
-    global _connections
-    _connections = _Connections()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
+_connections = PerProcess(_Connections)
 
 
 class _RayReference:
@@ -182,6 +178,11 @@ class RayStore(ClusterStore):
         self._close_stub = stub.close
         self._reference = reference
 
+    async def _connect_in_child(self) -> RayStore:
+        store = await _open(self.place.ray, self.place.namespace, "auto", is_application=True)
+        store.own_gateway = self.own_gateway
+        return store
+
     async def _release(self) -> None:
         self._close_stub()
         # A program that only drops its store, or exits, has not asked to leave Ray.
@@ -200,10 +201,16 @@ class RayStore(ClusterStore):
                 "a Ray dataset can't use Ray in this process, because it was forked from one that uses Ray: start "
                 "it by `spawn`, or use dataset() or cold_dataset()"
             )
-        from .ray_dataset import ray_dataset  # few programs need it, and Arrow's datasets take long to import
-
+        ray_dataset = await in_thread(_import_ray_dataset)
         keep_ray()  # the dataset outlives this store
         return await asyncio.to_thread(ray_dataset, data, self.place, parallelism)
+
+
+def _import_ray_dataset() -> Callable[..., Any]:
+    """Few programs need it, and it takes long: it imports Ray, by which a process that has a stand-in joins that."""
+    from .ray_dataset import ray_dataset
+
+    return ray_dataset
 
 
 async def connect_async(
@@ -211,12 +218,14 @@ async def connect_async(
     *,
     namespace: str = "timetier",
     carrier: Literal["auto", "direct", "ray"] = "auto",
+    is_application: bool = False,
 ) -> ClusterStore:
     """Connect to the cluster of a Ray namespace, or to the local store that `local_store_for` finds.
 
     `address`: as in `ray.init`, also `ray://host:port`. None = the Ray that this process is connected to, or
     `RAY_ADDRESS`, or the local one that `timetier up` has started; see `find_cluster`. `carrier`: `direct` connects to
     nodes by sockets, `ray` uses Ray calls, which need no open ports; `auto` uses Ray calls only for `ray://`.
+    `is_application`: see `find_cluster`.
 
     Raises Unavailable when there is no such Ray or no such cluster, ConfigError when its release is
     too far from this one.
@@ -229,28 +238,28 @@ async def connect_async(
         raise InvalidRequest(f"namespace={namespace!r}: pass the name of the cluster's Ray namespace")
     if (local := await await_local_store(address, namespace)) is not None:
         return await LocalClient.connect(local.socket, local.folder)
-    return await _open(None if address is None else RayLocation(address), namespace, carrier)
+    return await _open(None if address is None else RayLocation(address), namespace, carrier, is_application)
 
 
 async def connect_application(address: str | None, *, namespace: str) -> ClusterStore:
     """Like `connect_async`, but the connection follows a temporary local store to the next one, as no job may."""
-    store = await connect_async(address, namespace=namespace)
+    store = await connect_async(address, namespace=namespace, is_application=True)
     if isinstance(store, LocalClient) and store.greeting.temporary is not None:
         return cast(LocalClient, FollowingClient(store, lambda: local_store_for(address, namespace)))
     return store
 
 
-async def _open(place: RayLocation | None, namespace: str, carrier: Literal["auto", "direct", "ray"]) -> RayStore:
+async def _open(place: RayLocation | None, namespace: str, carrier: str, is_application: bool) -> RayStore:
     reference = _RayReference(refcount())
     try:
-        return await _open_held(place, namespace, carrier, reference)
+        await _find_cluster(place, namespace, is_application)
+        return await _open_held(namespace, carrier, reference)
     except BaseException as error:
         await reference.release(leave=True, wait_s=_LEAVE_S if isinstance(error, Exception) else 0)
         raise
 
 
-async def _open_held(place: RayLocation | None, namespace: str, carrier: str, reference: _RayReference) -> RayStore:
-    await in_thread(_find_cluster, place, namespace)  # takes seconds, and must not block the event loop
+async def _open_held(namespace: str, carrier: str, reference: _RayReference) -> RayStore:
     stub = ReconnectingStub(namespace)
     hello = await stub.call("hello", timeout_s=_FIRST_CALL_S)
     check_version(hello, is_client=True)
@@ -271,6 +280,16 @@ async def _open_held(place: RayLocation | None, namespace: str, carrier: str, re
     return RayStore(chosen, topology, stub, config, ray, reference)
 
 
-def _find_cluster(place: RayLocation | None, namespace: str) -> None:
-    with refcount().held():
-        find_cluster(place, namespace)
+async def _find_cluster(place: RayLocation | None, namespace: str, is_application: bool) -> None:
+    def find() -> None:
+        with refcount().held():
+            find_cluster(place, namespace, is_application=is_application)
+
+    ray = "Ray" if place is None else f"Ray at {place.address}"
+    try:
+        async with asyncio.timeout(_SEARCH_S):
+            await in_thread(find)
+    except TimeoutError:
+        raise Unavailable(f"can't connect to {ray}: no response within {formatting.seconds(_SEARCH_S)}") from None
+    except ConnectionError as error:
+        raise Unavailable(f"can't connect to {ray}: {error}") from None

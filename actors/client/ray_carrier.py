@@ -19,6 +19,7 @@ from ...cluster.node_names import in_tiers
 from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
 from ...cluster.support.counters import Counters
+from ...cluster.support.error_reasons import classes_of_ray
 from ..runtime.blocking_calls import in_thread, ray_future
 from ..runtime.ray_session import get_actor, is_ray_client
 
@@ -207,12 +208,10 @@ class _Node:
 
     def _failed(self, error: Exception) -> CallError:
         """Convert an error of Ray to a CallError; drop the handle if the actor or the client has failed."""
-        from ray.exceptions import RayActorError, RayError  # not at the top: see `connection.py`
-
         if isinstance(error, CallError):
             return error
         self._counters.add("failed_calls")
-        if isinstance(error, RayActorError) or not isinstance(error, RayError):
+        if "RayActorError" in classes_of_ray(error) or "RayError" not in classes_of_ray(error):
             self._method = None
         first_line = (str(error) or "no message").splitlines()[0]
         return CallError(f"{self._name}: {type(error).__name__}: {first_line}", sent=True)

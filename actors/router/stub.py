@@ -1,6 +1,6 @@
 """How nodes and clients call the Router from an event loop. An unavailable Router is a normal state.
 
-This module must not import Ray at the top: a client imports it before it has applied Ray's settings.
+This module must not import Ray: most applications reach it only through a helper process.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ...cluster.placement.topology import Topology
 from ...cluster.placement.topology_codec import decode_topology
 from ...cluster.support import formatting
 from ...cluster.support.backoff import Backoff
-from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.error_reasons import classes_of_ray, root_cause
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import check_version as check_version
 from ..runtime.blocking_calls import in_thread, ray_future
@@ -49,8 +49,6 @@ class RouterStub:
         Raises Unavailable when there is no response (a change may have been made anyway), and any TimeTierError that
         the Router raises.
         """
-        from ray.exceptions import RayError, RayTaskError
-
         try:
             async with asyncio.timeout(timeout_s):
                 handle = self._handle = self._handle or await in_thread(find_router, self._namespace)
@@ -59,11 +57,13 @@ class RouterStub:
             raise Unavailable(
                 f"the Router did not respond to {method} within {formatting.seconds(timeout_s)}"
             ) from None
-        except RayTaskError as error:
-            if isinstance(error.cause, TimeTierError):
-                raise error.cause from None
-            raise Unavailable(f"the Router failed in {method}: {root_cause(error)}") from None
-        except (RayError, ConnectionError) as error:
+        except Exception as error:
+            if "RayTaskError" in classes_of_ray(error):
+                if isinstance(cause := getattr(error, "cause", None), TimeTierError):
+                    raise cause from None
+                raise Unavailable(f"the Router failed in {method}: {root_cause(error)}") from None
+            if "RayError" not in classes_of_ray(error) and not isinstance(error, ConnectionError):
+                raise
             self._handle = None
             raise Unavailable(
                 f"the Router is unavailable: {root_cause(error)}; if this lasts, run `timetier up`"

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
+
+from ...cluster.support.client_threads import ClientThread
 
 T = TypeVar("T")
 _Settle = Callable[[Any, BaseException | None], None]
@@ -32,29 +33,39 @@ def in_thread(function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         else:
             settle(result, None)
 
-    threading.Thread(target=run, name="timetier-waiting", daemon=True).start()
+    ClientThread("timetier-waiting", run).start()
     return answer
 
 
 def ray_future(begin: Callable[[], Any], *, blocks: bool) -> asyncio.Future[Any]:
     """Make a Ray call, and return a future of its result. `begin`: makes the call, and returns Ray's reference.
 
+    For an actor of a `Relay` it returns a coroutine instead.
     `blocks`: whether `begin` may block, as it does with Ray Client, which requests the reference from its server.
     """
     answer, settle = _answer()
 
     def take(done: Any) -> None:
-        error = done.exception()
+        error = ConnectionError("the call was cancelled") if done.cancelled() else done.exception()
         settle(None if error else done.result(), error)
+
+    def relay(call: Coroutine[Any, Any, Any]) -> None:
+        task = asyncio.create_task(call)
+        task.add_done_callback(take)
+        answer.add_done_callback(lambda _: task.cancel())
 
     def run() -> None:
         try:
-            begin().future().add_done_callback(take)
+            reference = begin()
+            if isinstance(reference, Coroutine):
+                answer.get_loop().call_soon_threadsafe(relay, reference)
+            else:
+                reference.future().add_done_callback(take)
         except BaseException as error:
             settle(None, error)
 
     if blocks:
-        threading.Thread(target=run, name="timetier-calling", daemon=True).start()
+        ClientThread("timetier-calling", run).start()
     else:
         run()
     return answer

@@ -13,6 +13,7 @@ import contextlib
 import faulthandler
 import functools
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -32,6 +33,7 @@ def preserve_process_state() -> Iterator[None]:
     Ray has read its settings by then. What other threads change meanwhile stays.
     """
     before, hook, dumps = _variables(), sys.excepthook, faulthandler.is_enabled()
+    on_sigterm = signal.getsignal(signal.SIGTERM)
     try:
         yield
     finally:
@@ -40,6 +42,9 @@ def preserve_process_state() -> Iterator[None]:
         os.environ.update(before)
         if getattr(sys.excepthook, "__module__", "").startswith("ray."):
             sys.excepthook = hook
+        if getattr(signal.getsignal(signal.SIGTERM), "__module__", "").startswith("ray."):
+            with contextlib.suppress(ValueError):  # in another thread than the main one, Ray has not set it either
+                signal.signal(signal.SIGTERM, on_sigterm or signal.SIG_DFL)
         if not dumps:
             faulthandler.disable()
 

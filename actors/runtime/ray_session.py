@@ -1,7 +1,8 @@
 """Connect this process to a Ray, and look up actors.
 
-A cluster may run in another Ray than the one that this process uses. Its actors are then reached through a `Relay`, as
-they are from a process that was forked from one that uses Ray; this is transparent to callers of actors.
+An application that has not imported Ray gets a *stand-in* instead: a `Relay`, whose helper process joins Ray for it. So
+does a process that was forked from one that uses Ray. A cluster that runs in another Ray than the one that this process
+uses is reached through a relay too. All this is transparent to callers of actors.
 """
 
 from __future__ import annotations
@@ -16,9 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
+from ...cluster.support.helper_process import find_python
+from ...cluster.support.per_process import PerProcess
 from . import ray_internals
-from .forks import inherits_ray, note_left_ray
+from .forks import inherits_ray, note_ray
+from .late_import import after_import_of_ray
 from .local_ray import apply_settings, find_local_ray, remark_on_copy, settings_of_local_ray, use_local_ray
 from .proxies import proxy_exceptions
 from .ray_guest import RayUseDetector, preserve_process_state, quiet_start
@@ -57,7 +61,7 @@ class RelayedRay:
     """A Ray that this process reaches through a `Relay`, which is started again when it has ended.
 
     `find`: returns the current location of that Ray. Raises Unavailable while it does not run. `names`: addresses by
-    which the program knows it.
+    which the program knows it. `place`: where it is tried first.
     """
 
     def __init__(
@@ -66,31 +70,34 @@ class RelayedRay:
         self.place = place or find()
         self.names = {*names, self.place.address}
         self._find = find
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         self._relay: Relay | None = None
 
     def relay(self) -> Relay:
         """Return a relay that works. Blocks for seconds if it has to be started. Raises Unavailable."""
-        with self._lock:
+        with self._lock():
             if self._relay is None or not self._relay.works:
-                self.place = self._find()
-                _check_listening(self.place.address)
-                settings = self.place.settings
+                place = self.place if self._relay is None else self._find()
+                _check_listening(place.address)
                 try:
-                    self._relay = Relay(self.place.address, None if settings is None else dict(settings))
-                except ConnectionError as error:
-                    raise _cannot_connect(self.place.address, error) from None
+                    self._relay = Relay(place.address, None if place.settings is None else dict(place.settings))
+                except OSError as error:
+                    raise _cannot_connect(place.address, error) from None
+                self.place = RayLocation(self._relay.address, place.settings)
+                self.names.add(self.place.address)
             return self._relay
 
-    def for_child(self) -> RelayedRay:
-        """Return a copy for a forked process, which needs a helper of its own."""
-        return RelayedRay(self._find, self.names, self.place)
+    @property
+    def works(self) -> bool:
+        return self._relay is not None and self._relay.works
+
+    def may_be_at(self, address: str) -> bool:
+        return address in self.names or _may_be_same_ray(address, self.place.address)
 
     def close(self) -> None:
-        """End the helper process. The next call starts another one."""
-        relay, self._relay = self._relay, None
-        if relay is not None:
-            relay.close()
+        """End the helper process, unless a forked process uses it too. The next call starts another one."""
+        if self._relay is not None:
+            self._relay.close()
 
 
 @dataclass(slots=True)
@@ -108,35 +115,31 @@ class _Borrowed:
 
 
 class _ConnectionState:
-    """Connection state of this process. A forked process starts with a new one.
+    """Connection state of this process.
 
-    `others`: by Ray namespace, the other Ray in which its cluster runs. `inherited`: the Ray of the process that this
-    one was forked from. `find_again`: finds the Ray that this process is connected to again, after it has ended.
+    `others`: by Ray namespace, the other Ray in which its cluster runs. `stand_in`: the Ray that a helper has joined
+    for this process. `find_again`: finds the Ray that this process is connected to again, after it has ended.
     `names`: addresses of that Ray. `borrowed`: set if a store has made the connection.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.others: dict[str, RelayedRay] = {}
-        self.inherited: RelayedRay | None = None
+        self.stand_in: RelayedRay | None = None
         self.find_again: Callable[[], RayLocation] | None = None
         self.names: set[str] = set()
         self.borrowed: _Borrowed | None = None
         self.refcount = RayRefCount(lambda: _leave(), self.lock)  # it is defined below
 
-
-_state = _ConnectionState()
-
-
-def _reset_after_fork() -> None:
-    global _state
-    others, borrowed = _state.others, _state.borrowed
-    _state = _ConnectionState()
-    _state.borrowed = borrowed
-    _state.others = {namespace: other.for_child() for namespace, other in others.items()}
+    def for_child(self) -> _ConnectionState:
+        child = _ConnectionState()
+        child.others = dict(self.others)
+        child.stand_in = self.stand_in
+        child.borrowed = self.borrowed
+        return child
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+_state = PerProcess(_ConnectionState, _ConnectionState.for_child)
 
 
 def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> None:
@@ -148,9 +151,11 @@ def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> 
     """
     if not isinstance(address, str | None):
         raise InvalidRequest(f"address={address!r} is a {type(address).__name__}: pass str, or None")
-    with _state.lock:  # Ray raises an error on concurrent attempts
+    with _state().lock:  # Ray raises an error on concurrent attempts
         if inherits_ray():
-            _connect_inherited(None if address is None else RayLocation(address))
+            stand_in = connect_stand_in(None if address is None else RayLocation(address))
+            if address is not None and not stand_in.may_be_at(address):
+                raise _already_connected(address, stand_in.place.address)
         else:
             _connect(address, data_dir or default_data_dir())
             keep_ray()
@@ -159,10 +164,8 @@ def connect_ray(address: str | None = None, *, data_dir: Path | None = None) -> 
 def borrow_ray(place: RayLocation | None) -> None:
     """Like `connect_ray`, for a store: the program's settings are preserved, and the last store disconnects."""
     address = None if place is None else place.address
-    with _state.lock:
-        if inherits_ray():
-            _connect_inherited(place)
-        elif is_connected():
+    with _state().lock:
+        if is_connected():
             _connect(address, default_data_dir())
         else:
             _begin_borrowing(address, () if place is None else place.settings or ())
@@ -170,13 +173,13 @@ def borrow_ray(place: RayLocation | None) -> None:
 
 def refcount() -> RayRefCount:
     """Return the reference count of this process's connection to Ray."""
-    return _state.refcount
+    return _state().refcount
 
 
 def keep_ray() -> None:
     """Stay connected after the last store is closed, since something else uses Ray."""
-    if _state.borrowed is not None:
-        _state.borrowed.is_kept = True
+    if (borrowed := _state().borrowed) is not None:
+        borrowed.is_kept = True
 
 
 def _begin_borrowing(address: str | None, given: Iterable[tuple[str, str]]) -> None:
@@ -192,35 +195,35 @@ def _begin_borrowing(address: str | None, given: Iterable[tuple[str, str]]) -> N
         if not is_connected():
             apply_settings({})
         raise
-    _state.borrowed = _Borrowed(ray_internals.connection_identity(), None if used == usual else used)
-    _state.find_again = _finder(address_of_ray(), folder)
+    _state().borrowed = _Borrowed(ray_internals.connection_identity(), None if used == usual else used)
+    _state().find_again = _finder(RayLocation(address_of_ray(), _borrowed_settings()), folder)
 
 
 def _borrowed() -> _Borrowed | None:
     """Return the borrowed connection, unless the program has ended it (and maybe made its own since)."""
-    borrowed = _state.borrowed
+    borrowed = _state().borrowed
     return borrowed if borrowed is not None and borrowed.session is ray_internals.connection_identity() else None
 
 
 def _forget_borrowed() -> None:
-    if _state.borrowed is not None:
-        _state.borrowed.program_use.stop()
-        _state.borrowed = None
+    if (borrowed := _state().borrowed) is not None:
+        borrowed.program_use.stop()
+        _state().borrowed = None
 
 
 def _leave() -> None:
     """End the helper processes, and a borrowed connection that only stores have used."""
-    for other in (_state.inherited, *_state.others.values()):
+    for other in (_state().stand_in, *_state().others.values()):
         if other is not None:
             other.close()
+    _state().stand_in, _state().others = None, {}
     borrowed = _borrowed()
     if borrowed is None or borrowed.is_kept or borrowed.program_use.is_seen or inherits_ray():
         return
     import ray
 
     _forget_borrowed()
-    note_left_ray()
-    _state.others, _state.find_again, _state.names = {}, None, set()
+    _state().find_again, _state().names = None, set()
     ray.shutdown()
     apply_settings({})  # a later `ray.init` must not find our token
 
@@ -245,9 +248,10 @@ def _connect(address: str | None, folder: Path) -> None:
             raise _already_connected(address, address_of_ray())
     else:
         _begin_session(address or os.environ["RAY_ADDRESS"], folder)
+    note_ray()
     own = address_of_ray()
-    _state.find_again = _finder(own, folder)
-    _state.names = {own, address or own, *(_state.names if own in _state.names else ())}
+    _state().find_again = _finder(RayLocation(own, _borrowed_settings()), folder)
+    _state().names = {own, address or own, *(_state().names if own in _state().names else ())}
 
 
 def _begin_session(address: str, folder: Path) -> None:
@@ -274,25 +278,54 @@ def _begin_session(address: str, folder: Path) -> None:
             raise _cannot_connect(address, error) from None
 
 
-def _connect_inherited(place: RayLocation | None) -> None:
-    known = _state.inherited
-    if known is None:
-        found = _locate_for_child(place)
-        known = RelayedRay(lambda: found)
-    elif place is not None and not _has_port_of(place.address, known.place.address):
-        raise _already_connected(place.address, known.place.address)
-    known.relay()
-    _state.inherited = known
+# ---------------------------------------------------------------- the stand-in
 
 
-def _locate_for_child(place: RayLocation | None) -> RayLocation:
-    """Return the Ray for a forked process: that of its parent, or else the one that a new process would take."""
+def needs_stand_in(*, is_application: bool) -> bool:
+    """Return whether a store reaches Ray through a helper. A program that has imported Ray may mean to use it."""
+    return inherits_ray() or has_stand_in() or (is_application and "ray" not in sys.modules and bool(find_python()))
+
+
+def has_stand_in() -> bool:
+    return _state().stand_in is not None
+
+
+def connect_stand_in(place: RayLocation | None) -> RelayedRay:
+    """Return the stand-in. Unless one works, it joins the Ray at `place`. Blocks. Errors: see `connect_ray`."""
+    state = _state()
+    with state.lock:
+        stand_in = state.stand_in
+        if stand_in is None or not (stand_in.works or place is None or place.address in stand_in.names):
+            first = _locate_for_stand_in(place)
+            stand_in = RelayedRay(_finder(first, default_data_dir()), place=first)
+        stand_in.relay()
+        state.stand_in = stand_in
+        after_import_of_ray(_replace_stand_in)
+        return stand_in
+
+
+def _locate_for_stand_in(place: RayLocation | None) -> RayLocation:
+    """Return the Ray of a forked process's parent, or else the one that this process would join."""
     if is_connected():
         return RayLocation(address_of_ray() if place is None else place.address, _borrowed_settings())
-    if place is not None and place.settings:
-        return place
     address = os.environ.get("RAY_ADDRESS") if place is None else place.address
-    return locate_ray(address, default_data_dir()) if address else locate_local_ray(default_data_dir())
+    found = locate_ray(address, default_data_dir()) if address else locate_local_ray(default_data_dir())
+    if found.settings is None and place is not None and place.settings and "RAY_AUTH_TOKEN" not in os.environ:
+        return RayLocation(place.address, (*place.settings, *_settings_in_environment()))
+    return found
+
+
+def _replace_stand_in() -> None:
+    """Join Ray after all: the program has imported it, and its first task would else start another one."""
+    state = _state()
+    with state.lock:
+        if state.stand_in is not None:
+            try:
+                borrow_ray(state.stand_in.place)
+            except TimeTierError as error:
+                logger.warning("this program has not joined the Ray of its store: %s", error.message)
+            else:
+                state.stand_in = None  # its helper ends with the last handle of an actor
 
 
 # ---------------------------------------------------------------- locations
@@ -317,11 +350,10 @@ def locate_ray(address: str, folder: Path) -> RayLocation:
     return RayLocation(address, tuple(settings_of_local_ray(folder).items()))
 
 
-def _finder(address: str, folder: Path) -> Callable[[], RayLocation]:
+def _finder(place: RayLocation, folder: Path) -> Callable[[], RayLocation]:
     """Return a function that finds a Ray when it runs again. That of a data folder then has another address."""
-    if locate_ray(address, folder).settings is not None:
+    if locate_ray(place.address, folder).settings is not None:
         return lambda: locate_local_ray(folder)
-    place = RayLocation(address, _borrowed_settings())
     return lambda: place
 
 
@@ -345,7 +377,7 @@ def _is_of_this_machine(host: str) -> bool:
 
 def ray_location(namespace: str) -> RayLocation:
     """Return the location of the Ray in which the actors of a namespace are looked up, for another process."""
-    other = _state.others.get(namespace) or _state.inherited
+    other = _state().others.get(namespace) or _state().stand_in
     settings = _borrowed_settings() or _settings_in_environment()
     if other is None:
         return RayLocation(address_of_ray(), settings)
@@ -366,13 +398,13 @@ def address_of_ray() -> str:
 
 def relayed_ray(namespace: str) -> RelayedRay | None:
     """Return the other Ray in which the actors of a namespace are looked up; None for that of this process."""
-    return _state.others.get(namespace)
+    return _state().others.get(namespace)
 
 
 def use_relayed_ray(namespace: str, other: RelayedRay) -> None:
     """Look up the actors of a namespace in another Ray from now on, unless one is known for it already."""
-    with _state.lock:
-        if _state.others.setdefault(namespace, other) is not other:
+    with _state().lock:
+        if _state().others.setdefault(namespace, other) is not other:
             other.close()  # another thread was faster
 
 
@@ -381,30 +413,35 @@ def lost_ray_finder(address: str | None) -> Callable[[], RayLocation] | None:
 
     None if this process was connected to another Ray than that at `address`, or to none.
     """
-    return _state.find_again if address is None or address in _state.names else None
+    return _state().find_again if address is None or address in _state().names else None
 
 
 def get_actor(name: str, namespace: str) -> Any:
-    """Return the handle of a named actor, for `handle.method.remote(...).future()`.
+    """Return the handle of a named actor, for calls by `ray_future`.
 
     Blocks. Raises ValueError if there is no such actor, or this process is not connected.
     """
-    with _state.refcount.held():
+    with _state().refcount.held():
         return _get_actor(name, namespace)
 
 
 def _get_actor(name: str, namespace: str) -> Any:
-    other = _state.others.get(namespace) or _state.inherited
+    other = _state().others.get(namespace) or _state().stand_in
     if other is None and inherits_ray():
         raise ValueError("this process was forked, and has not reconnected since")
-    if other is None and _state.find_again is not None and has_lost_ray():
+    if other is None and _state().find_again is not None and has_lost_ray():
         other = _relay_to_successor(namespace)
     if other is not None:
         return other.relay().get_actor(name, namespace)
+    return own_actor(name, namespace)
+
+
+def own_actor(name: str, namespace: str) -> Any:
+    """Like `get_actor`, in the Ray that this very process has joined."""
+    if not is_connected():
+        raise ValueError("this process is not connected to Ray; call ray.init first")
     import ray
 
-    if not ray.is_initialized():
-        raise ValueError("this process is not connected to Ray; call ray.init first")
     handle = ray.get_actor(name, namespace=namespace)
     return ray_internals.ClientHandle(handle) if ray_internals.uses_client() else handle
 
@@ -431,10 +468,11 @@ def has_lost_ray() -> bool:
 
 def _relay_to_successor(namespace: str) -> RelayedRay:
     """Look up the actors of a namespace in the Ray that has taken the place of the lost one. Raises Unavailable."""
-    with _state.lock:
-        if namespace not in _state.others and _state.find_again is not None:
-            _state.others[namespace] = RelayedRay(_state.find_again, _state.names)
-    return _state.others[namespace]
+    state = _state()
+    with state.lock:
+        if namespace not in state.others and state.find_again is not None:
+            state.others[namespace] = RelayedRay(state.find_again, state.names)
+    return state.others[namespace]
 
 
 def _cannot_connect(where: str, error: Exception) -> Unavailable:
@@ -458,13 +496,15 @@ def _check_listening(address: str) -> None:
 
 
 def is_own_ray(address: str) -> bool:
-    """Return whether the Ray at `address` can be the one that this process is connected to.
+    """Return whether the Ray at `address` can be the one that this process is connected to."""
+    return _may_be_same_ray(address, address_of_ray())
 
-    Only ports are compared, since a host can have several names.
-    """
-    if address == "auto" or "://" in address or ray_internals.uses_client():
+
+def _may_be_same_ray(address: str, connected: str) -> bool:
+    """Only ports are compared, since a host can have several names."""
+    if address == "auto" or "://" in address or "://" in connected:
         return True
-    return _has_port_of(address, address_of_ray())
+    return address.rpartition(":")[2] == connected.rpartition(":")[2]
 
 
 def _already_connected(address: str, connected: str) -> InvalidRequest:
@@ -474,15 +514,9 @@ def _already_connected(address: str, connected: str) -> InvalidRequest:
     )
 
 
-def _has_port_of(address: str, other: str) -> bool:
-    return address.rpartition(":")[2] == other.rpartition(":")[2]
-
-
 def is_ray_client() -> bool:
-    """Return whether this process reaches some actors through Ray Client (`ray://`), whose calls may block."""
-    others = [other for other in (_state.inherited, *_state.others.values()) if other is not None]
-    own = not inherits_ray() and ray_internals.uses_client()
-    return own or any(other.place.address.startswith("ray://") for other in others)
+    """Return whether this very process is connected through Ray Client (`ray://`), whose calls may block."""
+    return "ray" in sys.modules and not inherits_ray() and not has_stand_in() and ray_internals.uses_client()
 
 
 def is_connected() -> bool:

@@ -1,112 +1,112 @@
-"""Access to a Ray that this process can't use itself, through a helper process that makes its actor calls.
+"""Access to a Ray through a helper process (`relay_process.py`), which makes this one's actor calls.
 
-A process can use one Ray at a time, and none after a fork: Ray's threads are gone then, its sockets are shared with the
-parent, and it can't be started a second time. So a helper process (`relay_process.py`) connects to that Ray. Its calls
-are few: items are sent over this process's own sockets, unless the cluster is accessed through `ray://`.
+That keeps Ray out of an application that has no use for it. It also serves where Ray can't be used: a process can join
+one Ray at a time, and none after a fork. The calls are few: items are sent over this process's own sockets, unless the
+cluster is accessed through `ray://`.
 
-The two exchange frames through pipes, each a length and a pickle. The helper ends with the process that it serves.
+A call has a channel of its own, with one frame each way: a length and a pickle, which has no class of Ray.
 """
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import os
 import pickle
+import socket
 import struct
-import subprocess
-import sys
-import threading
-from collections.abc import Mapping
-from concurrent.futures import Future
-from typing import IO, Any
+from collections.abc import Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
 
+from ...cluster.support import formatting
+from ...cluster.support.helper_process import HelperProcess
+
+JOIN_S = 120.0  # how long Ray may take to admit a process
+
+_LOOK_UP_S = 60.0
 _LENGTH = struct.Struct("<Q")
 _OF_ONE_RAY = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 
 
 class Relay:
-    """This process's side. Its actor handles are used like Ray's: `handle.method.remote(...).future()`."""
+    """This process's side, which its forked children can use too. Calls raise ConnectionError for failures of Ray."""
 
     def __init__(self, address: str, settings: Mapping[str, str] | None = None) -> None:
-        """Block until the helper is connected to the Ray at `address`. Raises the errors of `connect_ray`.
+        """Block until the helper is connected to the Ray at `address`. Raises OSError, and the errors of `connect_ray`.
 
         `settings`: environment variables for authentication; None = those of this process.
         """
-        self.address = address
         environment = None
         if settings is not None:
             environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_RAY} | {**settings}
-        self._lock = threading.Lock()
-        self._waiting: dict[int, Future[Any]] = {}
-        self._last = 0
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", f"{__package__}.relay_process", address],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env=environment,
-            start_new_session=True,  # Ctrl-C must reach only the process that it serves, with which it ends
-        )
-        connected = self._expect(0)
-        threading.Thread(target=self._receive, name="timetier-relay", daemon=True).start()
-        connected.result()
+        self._helper = HelperProcess(f"{__package__}.relay_process", address, environment=environment)
+        try:
+            self.address: str = self._ask(JOIN_S, "address")  # as Ray has it, also for "auto"
+        except BaseException:
+            self.close()
+            raise
 
     @property
     def works(self) -> bool:
         """Whether the helper is still running."""
-        return self._process.poll() is None
+        return self._helper.is_running
 
     def close(self) -> None:
-        """End the helper."""
-        assert self._process.stdin is not None, "it is a pipe"
-        with self._lock, contextlib.suppress(OSError):
-            self._process.stdin.close()
+        """End the helper, unless a forked process uses it too."""
+        self._helper.close()
 
     def get_actor(self, name: str, namespace: str) -> Any:
         """Look up an actor, like `ray_session.get_actor`."""
-        self.call(name, namespace, "", ()).result()
+        self._ask(_LOOK_UP_S, "look_up", name, namespace)
         return _Actor(self, name, namespace)
 
-    def call(self, name: str, namespace: str, method: str, arguments: tuple[Any, ...]) -> Future[Any]:
-        """Call a method of an actor that was looked up before, and return a future of its result."""
-        with self._lock:
-            self._last += 1
-            answer = self._expect(self._last)
-            assert self._process.stdin is not None, "it is a pipe"
+    def named_actors(self) -> list[dict[str, str]]:
+        """Return the `name` and `namespace` of each named actor. Blocks."""
+        return list(self._ask(_LOOK_UP_S, "named_actors"))
+
+    async def call(self, name: str, namespace: str, method: str, arguments: tuple[Any, ...]) -> Any:
+        """Call a method of an actor that was looked up before. The caller limits the time."""
+        with self._channel() as channel:
+            channel.setblocking(False)
+            await asyncio.get_running_loop().sock_sendall(channel, frame(("call", name, namespace, method, arguments)))
+            response = await read_frame(channel)
+        return _result(*response)
+
+    def _ask(self, timeout_s: float, *request: str) -> Any:
+        with self._channel() as channel, channel.makefile("rb") as responses:
+            channel.settimeout(timeout_s)
+            channel.sendall(frame(request))
             try:
-                write_frame(self._process.stdin, (self._last, name, namespace, method, arguments))
-            except (OSError, ValueError):  # it has ended, or was closed
-                self._waiting.pop(self._last, None)
-                raise _gone() from None
-        return answer
+                responses.read(_LENGTH.size)
+                response = pickle.load(responses)
+            except TimeoutError:
+                response = None, ConnectionError(f"no response within {formatting.seconds(timeout_s)}")
+        return _result(*response)
 
-    def _expect(self, number: int) -> Future[Any]:
-        answer: Future[Any] = Future()
-        self._waiting[number] = answer
-        return answer
-
-    def _receive(self) -> None:
-        assert self._process.stdout is not None, "it is a pipe"
-        while (frame := read_frame(self._process.stdout)) is not None:
-            number, result, error = frame
-            answer = self._waiting.pop(number)
-            if error is None:
-                answer.set_result(result)
-            else:
-                answer.set_exception(error)
-        self._process.kill()
-        self._process.wait()
-        with self._lock:
-            left, self._waiting = list(self._waiting.values()), {}
-        for answer in left:
-            answer.set_exception(_gone())
+    @contextmanager
+    def _channel(self) -> Iterator[socket.socket]:
+        try:
+            with self._helper.open_channel() as channel:
+                opener = os.getpid()
+                try:
+                    yield channel
+                finally:
+                    if os.getpid() == opener:
+                        with suppress(OSError):
+                            channel.shutdown(socket.SHUT_RDWR)  # a forked child may have it open too
+        except (OSError, EOFError, pickle.UnpicklingError) as error:
+            why = f"can't be reached: {error}" if self.works else "has ended"
+            raise ConnectionError(f"the helper process that connects this one to Ray {why}") from None
 
 
-def _gone() -> ConnectionError:
-    return ConnectionError("the helper process that connects this one to Ray has ended")
+def _result(result: Any, error: Exception | None) -> Any:
+    if error is not None:
+        raise error
+    return result
 
 
 class _Actor:
-    """Replacement for an actor handle of Ray."""
+    """Replacement for an actor handle of Ray, in calls by `ray_future`."""
 
     def __init__(self, relay: Relay, name: str, namespace: str) -> None:
         self._relay, self._name, self._namespace = relay, name, namespace
@@ -123,37 +123,24 @@ class _Method:
         """Return the same method: the helper never retries calls."""
         return self
 
-    def remote(self, *arguments: Any) -> _Reference:
+    def remote(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
         name, namespace, method = self._names
-        return _Reference(self._relay.call(name, namespace, method, arguments))
-
-
-class _Reference:
-    def __init__(self, answer: Future[Any]) -> None:
-        self._answer = answer
-
-    def future(self) -> Future[Any]:
-        return self._answer
+        return self._relay.call(name, namespace, method, arguments)
 
 
 # ---------------------------------------------------------------- frames
 
 
-def write_frame(pipe: IO[bytes], content: Any) -> None:
-    """Write a length and a pickle."""
-    if "ray" in sys.modules:  # Ray creates classes of errors at run time, which plain pickle does not support
-        from ray import cloudpickle
-
-        dumps: Any = cloudpickle.dumps
-        data = dumps(content)
-    else:
-        data = pickle.dumps(content)
-    pipe.write(_LENGTH.pack(len(data)) + data)
-    pipe.flush()
+def frame(content: object) -> bytes:
+    data = pickle.dumps(content)
+    return _LENGTH.pack(len(data)) + data
 
 
-def read_frame(pipe: IO[bytes]) -> Any:
-    """Read the content of the next frame; return None at the end."""
-    head = pipe.read(_LENGTH.size)
-    data = pipe.read(_LENGTH.unpack(head)[0]) if len(head) == _LENGTH.size else b""
-    return pickle.loads(data) if data else None
+async def read_frame(channel: socket.socket) -> Any:
+    """Return the content of a channel's only frame. Raises EOFError, OSError."""
+    data = bytearray()
+    while len(data) < _LENGTH.size or len(data) < _LENGTH.size + _LENGTH.unpack_from(data)[0]:
+        if not (piece := await asyncio.get_running_loop().sock_recv(channel, 1 << 18)):
+            raise EOFError("it has closed the channel")
+        data += piece
+    return pickle.loads(memoryview(data)[_LENGTH.size :])

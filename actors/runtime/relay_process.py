@@ -1,83 +1,91 @@
-"""The helper process of `relay.py`, which makes Ray calls for a process that can't. Its argument is Ray's address."""
+"""The helper process of `relay.py`, which makes Ray calls for other processes. Its argument is Ray's address."""
 
 from __future__ import annotations
 
+import asyncio
+import faulthandler
 import os
+import socket
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from typing import IO, Any
+from contextlib import suppress
+from typing import Any
 
-from ...cluster.errors import Unavailable
-from .ray_session import connect_ray, get_actor, has_lost_ray
-from .relay import read_frame, write_frame
+from ...cluster.errors import TimeTierError
+from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.helper_process import serve_channels
+from .blocking_calls import in_thread, ray_future
+from .ray_session import address_of_ray, connect_ray, has_lost_ray, is_ray_client, own_actor
+from .relay import frame, read_frame
 
-_PARENT_POLL_S = 1.0
-_THREADS = 8  # threads that start calls: Ray Client waits for its server in each
+_POLL_S = 1.0
+_LEAVE_S = 10.0  # Ray's exit handlers may wait for a head that does not respond
 
 
-class _Caller:
-    """Makes the calls that it receives, and sends back their results as they complete."""
+class _Requests:
+    """Its public coroutines, but for `serve`, are what a `Relay` may ask for."""
 
-    def __init__(self, answers: IO[bytes]) -> None:
-        self._answers = answers
-        self._lock = threading.Lock()
+    def __init__(self, address: str) -> None:
+        self._address = address
         self._handles: dict[tuple[str, str], Any] = {}
 
-    def answer(self, number: int, result: Any, error: BaseException | None) -> None:
-        with self._lock:
+    async def address(self) -> str:
+        await in_thread(connect_ray, self._address)
+        threading.Thread(target=_end_with_ray, daemon=True).start()
+        return address_of_ray()
+
+    async def look_up(self, name: str, namespace: str) -> None:
+        self._handles[name, namespace] = await in_thread(own_actor, name, namespace)
+
+    async def named_actors(self) -> Any:
+        from ray.util import list_named_actors
+
+        return await in_thread(lambda: list_named_actors(all_namespaces=True))
+
+    async def call(self, name: str, namespace: str, method: str, arguments: tuple[Any, ...]) -> Any:
+        bound = getattr(self._handles[name, namespace], method)
+        return await ray_future(lambda: bound.options(max_task_retries=0).remote(*arguments), blocks=is_ray_client())
+
+    async def serve(self, channel: socket.socket, _descriptors: list[int]) -> None:
+        """Respond to a channel's request, unless the caller stops waiting."""
+        loop = asyncio.get_running_loop()
+        with channel, suppress(OSError, EOFError):
+            channel.setblocking(False)
+            responding = loop.create_task(self._response(*await read_frame(channel)))
+            loop.add_reader(channel, responding.cancel)
             try:
-                write_frame(self._answers, (number, result, error))
-            except BrokenPipeError:
-                pass  # the process that it serves has ended, and so does this one
-            except Exception as unfit:  # the result can't be pickled
-                write_frame(self._answers, (number, None, Unavailable(f"{unfit}: {error or result!r}")))
+                response = await responding
+            finally:
+                loop.remove_reader(channel)
+            await loop.sock_sendall(channel, response)
 
-    def call(self, number: int, name: str, namespace: str, method: str, arguments: tuple[Any, ...]) -> None:
-        """Start a call or, without `method`, look up the actor, which must be done first."""
-
-        def take(done: Any) -> None:
-            error = done.exception()
-            self.answer(number, None if error else done.result(), error)
-
+    async def _response(self, request: str, *arguments: Any) -> bytes:
         try:
-            if method:
-                bound = getattr(self._handles[name, namespace], method)
-                bound.options(max_task_retries=0).remote(*arguments).future().add_done_callback(take)
-            else:
-                self._handles[name, namespace] = get_actor(name, namespace)
-                self.answer(number, None, None)
+            return frame((await getattr(self, request)(*arguments), None))
         except Exception as error:
-            self.answer(number, None, error)
+            return frame((None, _without_ray(error)))
+
+
+def _without_ray(error: Exception) -> Exception:
+    """Return an error that can be unpickled without importing Ray."""
+    raised = getattr(error, "cause", None) or error  # what the actor has raised
+    if isinstance(raised, TimeTierError):
+        return raised
+    return error if type(error).__module__ == "builtins" else ConnectionError(root_cause(error))
+
+
+def _end_with_ray() -> None:
+    """A process can't join another Ray, so its callers start a new helper."""
+    while not has_lost_ray():
+        time.sleep(_POLL_S)
+    os._exit(0)
 
 
 def main(address: str) -> None:
-    """Connect to Ray, and make calls until the process that it serves has ended."""
-    answers = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Ray prints there
-    caller = _Caller(answers)
-    try:
-        connect_ray(address)
-    except Exception as error:
-        caller.answer(0, None, error)
-        return
-    caller.answer(0, None, None)
-    threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
-    with ThreadPoolExecutor(_THREADS) as threads:
-        while (frame := read_frame(sys.stdin.buffer)) is not None:
-            threads.submit(caller.call, *frame)
-
-
-def _end_with(parent: int) -> None:
-    """Exit when the parent or Ray has ended.
-
-    The input may stay open, because processes that the parent forked later inherit it. With Ray gone, the parent starts
-    another helper.
-    """
-    while os.getppid() == parent and not has_lost_ray():
-        time.sleep(_PARENT_POLL_S)
-    os._exit(0)
+    os.dup2(1, 2)  # what Ray prints is not for the application's users
+    asyncio.run(serve_channels(_Requests(address).serve))
+    faulthandler.dump_traceback_later(_LEAVE_S, exit=True)
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from ...cluster.connection.local_stores import (
     is_local_folder,
 )
 from ...cluster.errors import Unavailable
-from .ray_session import default_data_dir, is_connected
+from .ray_session import default_data_dir, has_stand_in, is_connected
 
 _POLL_S = 0.02
 
@@ -46,4 +46,5 @@ async def await_local_store(address: str | None, namespace: str) -> RunningStore
 
 
 def _may_be_local(address: str | None, namespace: str) -> bool:
-    return address is None and namespace == NAMESPACE and not os.environ.get("RAY_ADDRESS") and not is_connected()
+    uses_ray = bool(os.environ.get("RAY_ADDRESS")) or has_stand_in() or is_connected()
+    return address is None and namespace == NAMESPACE and not uses_ray

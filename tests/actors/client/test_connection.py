@@ -216,18 +216,11 @@ def in_child(work):
     sys.stdout.flush()
     pid = os.fork()
     if pid == 0:
-        status = 1
-        try:
-            status = 0 if work() else 2
-        finally:
-            os._exit(status)
+        sys.exit(0 if work() else 2)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 def child(depth):
-    try:
-        store.table("moments").get("parent", 1)
-    except timetier.InvalidRequest as error:
-        assert "connect again" in str(error)
+    assert use(store, f"inherited {depth}") and store.sink_outlook().reason == ""
     with timetier.connect(namespace=sys.argv[2]) as again, timetier.connect(namespace=sys.argv[2]) as twice:
         good = use(again, f"child {depth}") and use(twice, f"child {depth}") and again.sink_outlook().reason == ""
     return good and (depth == int(sys.argv[3]) or in_child(lambda: child(depth + 1)))
@@ -237,13 +230,18 @@ print(use(store, "parent"), in_child(lambda: child(1)), use(store, "parent"))
 """
 
 
-def test_a_forked_process_connects_again_and_so_does_its_child(store: Store, local_ray: LocalRay) -> None:
-    assert run(FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
+WITH_AND_WITHOUT_RAY = pytest.mark.parametrize("imports", ["", "import ray"])
 
 
-def test_a_forked_process_connects_again_over_ray_client(store: Store, local_ray: LocalRay) -> None:
+@WITH_AND_WITHOUT_RAY
+def test_a_forked_process_connects_again_and_so_does_its_child(imports, store: Store, local_ray: LocalRay) -> None:
+    assert run(imports + FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
+
+
+@WITH_AND_WITHOUT_RAY
+def test_a_forked_process_connects_again_over_ray_client(imports, store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
-    assert run_over_ray_client(FORKS, local_ray, NAMESPACE, "1", quiet=False) == "True True True\n"
+    assert run_over_ray_client(imports + FORKS, local_ray, NAMESPACE, "1", quiet=not imports) == "True True True\n"
 
 
 # ---------------------------------------------------------------- the program around the store
@@ -258,11 +256,16 @@ def bare(ray_folder: Path) -> dict[str, str | None]:
 
 UNCHANGED = """
 import faulthandler, os, signal, sys, time, timetier
+from timetier.actors.runtime.ray_session import has_stand_in
 
 def state():
     handled = int(next(line for line in open("/proc/self/status") if line.startswith("SigCgt")).split()[1], 16)
     usual = handled & (2**31 - 1)  # the others belong to the C library
     return dict(os.environ), sys.excepthook, faulthandler.is_enabled(), usual, signal.getsignal(signal.SIGTERM)
+
+def is_in_ray():
+    assert ("ray" in sys.modules) == ("ray" in globals()), "only the program imports it"
+    return ray.is_initialized() if "ray" in globals() else has_stand_in()
 
 told = []
 signal.signal(signal.SIGTERM, lambda *_: told.append("term"))
@@ -272,26 +275,29 @@ for _ in range(2):
     assert state() == before, (state(), before)
     signal.raise_signal(signal.SIGTERM)
     first.close()
-    assert sys.modules["ray"].is_initialized()
+    assert is_in_ray()
     second.table("moments").put("host", 1_700_000_000_000_000, b"x")
     assert second.sink_outlook().reason == ""
     second.close()
-    assert not sys.modules["ray"].is_initialized()
+    assert not is_in_ray()
     assert state() == before, (state(), before)
 try:
     timetier.connect(sys.argv[1] or None, namespace="nowhere")
 except timetier.Unavailable:
-    print(told, sys.modules["ray"].is_initialized(), state() == before)
+    print(told, is_in_ray(), state() == before)
 """
 
 
-@pytest.mark.parametrize("over_ray_client", [False, True])
+@pytest.mark.parametrize(("imports", "over_ray_client"), [("", False), ("import ray", False), ("import ray", True)])
 def test_connecting_leaves_the_program_as_it_is_and_the_last_close_leaves_ray(
-    over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
+    imports: str, over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
 ) -> None:
     address = local_ray.client_address if over_ray_client else ""
     with recording() as proxy:
-        assert run(UNCHANGED, address, NAMESPACE, settings=bare | proxy.as_proxy) == "['term', 'term'] False True\n"
+        assert (
+            run(imports + UNCHANGED, address, NAMESPACE, settings=bare | proxy.as_proxy)
+            == "['term', 'term'] False True\n"
+        )
     assert proxy.requests == []
 
 
@@ -326,8 +332,48 @@ def test_a_program_that_uses_ray_itself_stays_in_it(store: Store, local_ray: Loc
     assert run(USES_RAY, NAMESPACE, local_ray.address, settings=settings) == "b'x'\nTrue\n"
 
 
+IMPORTS_RAY_LATER = """
+import importlib.util, signal, sys, timetier
+with timetier.connect(sys.argv[1] or None, namespace=sys.argv[2]) as store:
+    table = store.table("moments")
+    table.put("later", 1_700_000_000_000_000, b"x")
+    assert importlib.util.find_spec("ray") and "ray" not in sys.modules
+    import ray.util
+    assert ray.is_initialized() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    print(ray.get(ray.remote(num_cpus=0)(lambda: table.count("later")).remote()), repr(store.sink_outlook().reason))
+"""
+
+
+@pytest.mark.parametrize("over_ray_client", [False, True])
+def test_a_program_that_imports_ray_after_connecting_has_joined_it(over_ray_client, store, local_ray, bare) -> None:
+    address = local_ray.client_address if over_ray_client else ""
+    assert run(IMPORTS_RAY_LATER, address, NAMESPACE, settings=bare) == "1 ''\n"
+
+
+HELPER_ENDS = """
+import os, signal, sys, timetier
+from timetier.actors.runtime import ray_session, relay
+with timetier.connect(namespace=sys.argv[1]) as store:
+    os.kill(ray_session._state().stand_in.relay()._helper.pid, signal.SIGKILL)
+    while store.sink_outlook().reason:
+        pass
+    os.kill(helper := ray_session._state().stand_in.relay()._helper.pid, signal.SIGSTOP)
+    relay._LOOK_UP_S = 0.1
+    try:
+        timetier.connect(namespace=sys.argv[1])
+    except timetier.Unavailable as error:
+        print(error)
+    finally:
+        os.kill(helper, signal.SIGCONT)
+"""
+
+
+def test_a_killed_helper_is_replaced_and_a_stuck_one_does_not_hang_connect(store, bare) -> None:
+    assert run(HELPER_ENDS, NAMESPACE, settings=bare).startswith("can't connect to Ray: no response within")
+
+
 WARNED = """
-import sys, threading, timetier
+import sys, threading, ray, timetier
 with timetier.connect(namespace=sys.argv[1]) as store:
     print([thread.name for thread in threading.enumerate() if thread.name.startswith(("ray_listen", "ray_print"))])
 """
@@ -338,7 +384,7 @@ def test_nothing_prints_the_warnings_of_rays_cluster(store: Store, bare: dict[st
 
 
 FORKS_LATER = """
-import os, sys, timetier
+import os, sys, ray, timetier
 
 def child_works():
     if os.fork() == 0:

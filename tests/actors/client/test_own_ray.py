@@ -17,6 +17,7 @@ from timetier.actors.runtime import ray_session as connecting
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, start_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family, wait_for_exit
 from timetier.actors.runtime.ray_session import RayLocation, get_actor, locate_ray, ray_location
+from timetier.cluster.support.per_process import PerProcess
 
 PROGRAM_S = 600
 
@@ -49,7 +50,7 @@ def other(ray_session: None, monkeypatch: pytest.MonkeyPatch) -> OtherRay:
     found = OtherRay()
     monkeypatch.setattr(connecting, "Relay", found)
     monkeypatch.setattr(connecting, "_check_listening", lambda address: None)
-    monkeypatch.setattr(connecting, "_state", connecting._ConnectionState())
+    monkeypatch.setattr(connecting, "_state", PerProcess(connecting._ConnectionState))
     return found
 
 
@@ -108,21 +109,25 @@ router = ray.remote(Router).options(name="router", namespace="shop", lifetime="d
 print(ray.get(router.pid.remote()))
 """
 USE = """
-import sys, time
+import asyncio, sys
+from timetier.actors.runtime.blocking_calls import ray_future
 from timetier.actors.runtime import ray_session as connecting
 from timetier.actors.client.cluster_search import find_cluster
 from timetier.actors.runtime.ray_session import get_actor
 from timetier.cluster.errors import Unavailable
 
+async def pid():
+    return await ray_future(get_actor("router", "shop").pid.remote, blocks=False)
+
 reference = connecting.refcount().acquire()  # as a store does
 find_cluster(None, "shop")
-print(get_actor("router", "shop").pid.remote().future().result(), flush=True)
+print(asyncio.run(pid()), flush=True)
 for line in sys.stdin:
     try:
-        print(get_actor("router", "shop").pid.remote().future().result(), flush=True)
+        print(asyncio.run(pid()), flush=True)
     except Unavailable:
         print("unavailable", flush=True)
-connecting._state.borrowed.program_use.is_seen = False  # the calls above stand for those of a store
+connecting._state().borrowed.program_use.is_seen = False  # the calls above stand for those of a store
 assert connecting.refcount().release(reference, leave=True)
 connecting.refcount().disconnect_if_unused()
 assert not connecting.is_connected()
