@@ -46,6 +46,7 @@ nav:
   - Guide:
       - Writing applications: guide/applications.md
       - Developing and testing: guide/testing.md
+      - Web servers and task queues: guide/web-servers.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
       - Getting data in and out: guide/data.md

@@ -27,7 +27,7 @@ GATE: Plan = [
     [  # real processes on Ray, one cluster at a time
         _PROGRAMS,
         Step("shared-ray", _pytest("shared_ray and not soak"), _INSTALLED),
-        Step("own-ray", _pytest("own_ray and not soak"), _INSTALLED),
+        Step("own-ray", _pytest("own_ray and not soak"), (*_INSTALLED, "apps")),
         # It would starve tests that run in real time.
         Step("chaos", _pytest("chaos"), _INSTALLED, after=("without-c",)),
     ],

@@ -14,10 +14,12 @@ export PATH=$work/tests/bin:$PATH:$work/unpacked/usr/bin:$work/unpacked/usr/sbin
 # its package starts a service; so are etcd, beside which the gateway is measured, and nginx, behind which it is tested.
 install_from_debian() {
   local pair packages=()
-  if hash chromium-headless-shell prometheus systemd-analyze curl git npm wrk etcd nginx ip strace 2>/dev/null; then return; fi
+  if hash chromium-headless-shell prometheus systemd-analyze curl git npm wrk etcd nginx ip strace bindfs 2>/dev/null; then
+    return
+  fi
   apt-get -qq update
   # Each pair is PROGRAM:PACKAGE.
-  for pair in curl:curl git:git npm:npm wrk:wrk ip:iproute2 strace:strace systemd-analyze:systemd \
+  for pair in curl:curl git:git npm:npm wrk:wrk ip:iproute2 strace:strace systemd-analyze:systemd bindfs:bindfs \
     chromium-headless-shell:chromium-headless-shell; do
     command -v "${pair%:*}" >/dev/null || packages+=("${pair#*:}")
   done

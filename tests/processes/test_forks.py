@@ -1,0 +1,200 @@
+"""What was opened before a fork, in the child and in its parent."""
+
+from __future__ import annotations
+
+import pytest
+
+pytestmark = pytest.mark.long
+LOCAL_ONLY = pytest.mark.parametrize("opening", ["local"], indirect=True)
+
+IN_CHILD = """
+def in_child(work, fork=os.fork):
+    if (pid := fork()) == 0:
+        work()
+        sys.exit(7)
+    assert (status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])) == 7, status
+"""
+
+HANDLES = """
+from concurrent.futures import ThreadPoolExecutor
+table = store.table("handles", values="json")
+os.chdir("/")
+
+def is_refused(call):
+    try:
+        call()
+    except timetier.InvalidRequest as error:
+        return error.message
+
+def child():
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda number: table.append("a", {"n": number}), range(4)))
+    assert sum(thread.name == "timetier-client" for thread in threading.enumerate()) == 1
+    for call in (lambda: next(watch), lambda: watch.marks, lambda: next(consumer), work.done):
+        assert f"belongs to process {os.getppid()}" in is_refused(call)
+    in_child(lambda: table.append("a", "grandchild"))
+    store.close()
+    in_child(lambda: print(is_refused(lambda: table.count("a"))))
+
+with store, table.watch("a") as watch, table.consume("group") as consumer:
+    table.append("a", "parent")
+    with next(consumer) as work:
+        in_child(lambda: None)
+        in_child(child)
+    print(table.count("a"), [next(watch).value for _ in range(6)][-1], next(consumer).changes[0].version)
+print("ray" in sys.modules, "rocksdict" in sys.modules)
+"""
+
+
+def test_stores_and_tables_work_in_a_child_and_watches_and_consumers_stay_the_parents(program):
+    assert program(IN_CHILD + HANDLES) == "the store is closed: connect again\n6 grandchild 2\nFalse False"
+
+
+STRESS = """
+import itertools
+table, is_over = store.table(f"stress-{os.getpid()}"), False
+
+def call():
+    for number in itertools.takewhile(lambda _: not is_over, itertools.count(1)):
+        assert table.append("busy", b"x").version == number
+
+def connect():
+    while not is_over:
+        with open_store() as other:
+            other.table(table.name).timeline("busy")
+
+with open_store() as other:
+    other.table(table.name).timeline("busy")
+threads = [threading.Thread(target=work, daemon=True) for work in (call, connect)]
+[thread.start() for thread in threads]
+for _ in range(FORKS):
+    in_child(lambda: table.append("children", b"x"))
+is_over = True
+[thread.join() for thread in threads]
+print(table.count("children"))
+"""
+
+
+@pytest.mark.parametrize("forks", [15, pytest.param(1_000, marks=pytest.mark.soak)])
+def test_forks_beside_threads_that_call_connect_and_close(program, forks):
+    assert program(f"FORKS = {forks}{IN_CHILD}{STRESS}", timeout_s=300 + 2 * forks) == str(forks)
+
+
+HELD_LOCK = """
+import asyncio, ctypes
+table, lock, is_held = store.table("t"), threading.Lock(), threading.Event()
+
+def hold():
+    with lock:
+        is_held.set()
+        time.sleep(0.1)
+
+async def hold_on_loop():
+    hold()
+
+for fork in (os.fork, ctypes.PyDLL(None).fork, ctypes.CDLL(None).fork):  # in C, with and without the GIL
+    for work in (hold_on_loop, lambda: asyncio.to_thread(hold)):
+        is_held.clear()
+        store.begin(work())
+        is_held.wait()
+        in_child(lambda: print(lock.locked(), table.append("a", b"x").version), fork)
+"""
+
+
+@pytest.mark.parametrize("opening", ["local", "https"], indirect=True)
+def test_a_child_inherits_no_lock_of_the_stores_threads_even_without_hooks(program):
+    printed = program(IN_CHILD + HELD_LOCK, before="import sys; sys.orig_argv = []  # as where Python is embedded")
+    assert printed.splitlines() == [f"False {version}" for version in range(1, 7)]
+
+
+SLOW_DESTRUCTOR = """
+import ctypes
+libc, key = ctypes.CDLL(None), ctypes.c_uint()
+libc.pthread_key_create(ctypes.byref(key), libc.usleep)  # runs after Python is done with a thread, as OpenSSL's does
+
+async def delay_end():
+    libc.pthread_setspecific(key, ctypes.c_void_p(500_000))
+    return threading.get_native_id()
+
+task = f"/proc/{os.getpid()}/task/{store.run(delay_end())}"
+store.close()
+in_child(lambda: print(os.path.exists(task)))
+"""
+
+
+@LOCAL_ONLY
+def test_a_fork_waits_for_the_destructors_of_a_joined_thread(program):
+    assert program(IN_CHILD + SLOW_DESTRUCTOR) == "False"
+
+
+DAEMON = """
+table = store.table("daemon")
+table.append("a", b"x")
+if os.fork():
+    sys.exit()
+os.closerange(3, 1024)
+others = [open(os.devnull) for _ in range(50)]
+print(table.append("a", b"y").version, all(other.read() == "" for other in others))
+"""
+
+
+def test_a_daemon_closes_all_it_has_inherited_and_outlives_its_parent(program):
+    assert program(DAEMON) == "2 True"
+
+
+TEMPORARY = """
+temporary = timetier.local()
+reader, writer = os.pipe()
+if os.fork() == 0:
+    os.read(reader, 1)
+    try:
+        temporary.tables()
+    except timetier.Unavailable as error:
+        sys.exit(print("has ended" in error.message, temporary.folder.exists()))
+temporary.close()
+os.write(writer, b"x")
+os.wait()
+"""
+
+
+@LOCAL_ONLY
+def test_a_child_does_not_create_anew_a_temporary_store_that_has_ended(program):
+    assert program(TEMPORARY) == "True False"
+
+
+ADAPTERS = """
+from langgraph.checkpoint.base import empty_checkpoint
+from timetier.integrations.langgraph import TimeTierSaver
+saver, thread = TimeTierSaver(store.table("t")), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+saver.put(thread, empty_checkpoint(), {}, {})
+dataset = store.table("t").dataset()
+
+def child():
+    saver.put(thread, empty_checkpoint(), {}, {})
+    try:
+        dataset.to_table()
+    except timetier.InvalidRequest as error:
+        print("before a fork" in error.message, store.table("t").dataset().to_table().num_rows > 0)
+
+in_child(child)
+print(len(list(saver.list(thread))))
+"""
+
+
+@LOCAL_ONLY
+def test_an_adapter_works_in_a_child_and_a_dataset_has_to_be_made_there(program):
+    assert program(IN_CHILD + ADAPTERS) == "True True\n2"
+
+
+GREENLETS = """
+table = store.table("greenlets")
+for _ in range(3):
+    table.append("a", b"x")
+    in_child(lambda: table.append("a", b"x"))
+print(table.count("a"))
+"""
+
+
+@pytest.mark.parametrize("opening", ["https", pytest.param("ray", marks=pytest.mark.own_ray)], indirect=True)
+def test_under_gevent_a_child_leaves_its_parents_loop_alone(program):
+    assert program(IN_CHILD + GREENLETS, before="from gevent import monkey; monkey.patch_all()") == "6"

@@ -1,0 +1,119 @@
+"""Signal handlers that raise, call or close in the middle of a call, and exits without `close()`."""
+
+from __future__ import annotations
+
+import pytest
+
+pytestmark = pytest.mark.long
+WITHOUT_RAY = pytest.mark.parametrize("opening", ["local", "https"], indirect=True)
+
+# Python runs handlers when a function begins, and when a built-in returns. A profile hook does so at each in turn.
+AT_EACH_STEP = """
+import itertools
+
+def at_each_step(prepare):
+    for place in itertools.count():
+        call, handler, expected = prepare()
+        steps = itertools.count()
+        try:
+            sys.setprofile(lambda _, event, __: event in ("call", "c_return") and next(steps) == place and handler())
+            call()
+        except expected:
+            continue
+        finally:
+            sys.setprofile(None)
+        if next(steps) <= place:
+            return print(place > 5)
+        assert expected not in (KeyboardInterrupt, TimeoutError, RuntimeError), f"swallowed at step {place}"
+
+table = store.table("t")
+append = lambda: table.append("a", b"x")
+
+for error in (KeyboardInterrupt, TimeoutError, RuntimeError):
+    def interrupt():
+        raise error
+    at_each_step(lambda: append() and (append, interrupt, error))
+at_each_step(lambda: (append, append, ()))
+
+def closing():
+    other = open_store()
+    return lambda: other.table("t").count("a"), other.close, timetier.TimeTierError
+at_each_step(closing)
+
+def watching():
+    watch = table.watch("a")
+    table.append_many([("a", b"1"), ("a", b"2")])
+    next(watch)
+    return lambda: next(watch), lambda: (watch.marks, watch.close()), StopIteration
+at_each_step(watching)
+"""
+
+
+@WITHOUT_RAY
+def test_a_handler_may_raise_call_or_close_at_each_step_of_a_call(program):
+    assert program(AT_EACH_STEP).split() == ["True"] * 6
+
+
+RANDOM = """
+import gc, itertools, random
+table, is_over = store.table(f"interrupts-{os.getpid()}", values="text"), False
+
+def call(owner):
+    for number in itertools.takewhile(lambda _: not is_over, itertools.count(1)):
+        assert table.append(owner, "x").version == number
+        number % 100 or gc.collect(0)
+
+gc.disable()  # Python drops an exception that a handler raises within a finalizer, so the main thread must run none
+threads = [threading.Thread(target=call, args=(owner,), daemon=True) for owner in "bc"]
+[thread.start() for thread in threads]
+signal.signal(signal.SIGALRM, signal.default_int_handler)
+for number in map(str, range(INTERRUPTS)):
+    try:
+        signal.setitimer(signal.ITIMER_REAL, random.uniform(0.000_01, 0.004))
+        while True:
+            table.append("a", number, idempotency_key=number)
+            table.timeline("a")
+    except KeyboardInterrupt:
+        table.append("a", number, idempotency_key=number)
+is_over = True
+[thread.join() for thread in threads]
+print([int(item.value) for item in table.iterate("a", oldest_first=True)] == list(range(INTERRUPTS)))
+"""
+
+
+@pytest.mark.parametrize("interrupts", [100, pytest.param(5_000, marks=pytest.mark.soak)])
+def test_random_interrupts_beside_busy_threads_lose_and_double_nothing(program, interrupts):
+    assert program(f"INTERRUPTS = {interrupts}{RANDOM}", timeout_s=300 + interrupts / 5) == "True"
+
+
+JOB = """
+def job(store):
+    table = store.table("t")
+    table.append_many([(str(owner), b"x") for owner in range(10)])
+    consumer = table.consume("group")
+    for _ in range(10):
+        next(consumer).done(wait=False)
+    return consumer
+
+async def async_job():
+    table = (await store._store._connect_in_child()).table("t")  # the same way in, on this loop
+    await table.append_many([(str(owner), b"x") for owner in range(10)])
+    consumer = table.consume("group")
+    for _ in range(10):
+        await (await anext(consumer)).done(wait=False)
+"""
+ENDS = {
+    "kept": "consumer = job(store)",
+    "dropped": "store.close(); job(open_store())",
+    "under asyncio": "import asyncio; asyncio.run(async_job())",
+    "in a child": "os.wait() if os.fork() else sys.exit(not job(store))",
+    "in multiprocessing": "import multiprocessing as m; (p := m.get_context('fork').Process(target=job, args=[store]))"
+    "; p.start(); p.join()",
+}
+
+
+@WITHOUT_RAY
+@pytest.mark.parametrize("end", ENDS)
+def test_an_exit_without_close_saves_what_was_noted_as_done(program, end):
+    program(JOB + ENDS[end])
+    assert program("print(next(store.table('t').consume('group', drain=True), None))") == "None"
