@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ...cluster.node_names import tier_of
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.nodes import is_node_status
-from ...cluster.status.storage import STALLED
+from ...cluster.status.storage import STALLED, percent_of
 from .availability import Group, works
 
 FOR_SLOW_NODE = "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again."
@@ -32,7 +32,7 @@ _BY_STATE = {
     "absent": '"timetier up" starts what does not run.',
     "refused": 'When the cause is gone, run "timetier up".',
     "away": "Start Ray on its machine; the node follows by itself.",
-    "learning": "Nothing to do: it works again when everything is copied.",
+    "learning": "Keep the other two replicas of its group running: until everything is copied, each write needs both.",
     "starting": "Nothing to do, unless it lasts for minutes.",
     "joining": "Nothing to do, unless it lasts for minutes.",
 }
@@ -50,6 +50,8 @@ def actor_advice(actor: ActorStatus) -> str:
         return FOR_HUNG_DISK + _TO_REPLACE.get(tier_of(actor["node"]), "")
     if is_node_status(actor) and any(disk["state"] == "failed" for disk in actor.get("disks", ())):
         return _FOR_FAILED_DISKS
+    if is_node_status(actor) and (rejoin := actor.get("rejoin")):
+        return f"It has done {percent_of(rejoin)} % of the phase {rejoin['phase']}. {_BY_STATE['learning']}"
     return _BY_STATE.get(actor["state"], "")
 
 

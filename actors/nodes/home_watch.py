@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any
 
 import ray
 
+from ...cluster.identity.folder_identity import IDENTITY_FILE
 from ...cluster.identity.homes import MARKS, Folders, Home
 from ...cluster.logs.writer import flush_log
 from ..runtime.actor_classes import CONCURRENT_CALLS, LASTING, remote_class
@@ -50,7 +52,9 @@ class HomeWatch:
         """Return where the node belongs now. `labels`: of its place."""
         search = self._search = self._search or FolderSearch(self._folder.parent, _ANSWER_S)
         node = self._folder.name
-        search.renew([node], self._cluster_id)
+        # A rejoin takes hours, in which each look would keep Ray's autoscaler from ending the user's idle machines.
+        has_begun = os.path.lexists(self._folder / IDENTITY_FILE)
+        search.renew([node], self._cluster_id, search.bystanders(labels) if has_begun else ())
         if not search.home(node, self._cluster_id, labels).has_data:
             search.look(search.machines)
         return search.home(node, self._cluster_id, labels)

@@ -127,9 +127,15 @@ class FolderSearch:
         """Return where a node may run. `labels`: of its place; none without zones."""
         allowed = self.allowed(labels)
         self.look(allowed)
-        spares = [name for name in allowed if labels or self.machines[name].is_head]
         addresses = {name: machine.address for name, machine in self.machines.items()}
-        return Folders(node, cluster_id, self.disks).home(allowed, spares, addresses)
+        return Folders(node, cluster_id, self.disks).home(allowed, self._spares(labels), addresses)
+
+    def bystanders(self, labels: Labels) -> set[str]:
+        """Return the machines that had nothing of the cluster, and that a node with these labels would not take."""
+        return {name for name, disk in self.disks.items() if not disk}.difference(self._spares(labels))
+
+    def _spares(self, labels: Labels) -> list[str]:
+        return [name for name in self.allowed(labels) if labels or self.machines[name].is_head]
 
     def look(self, machines: Iterable[str], marks: Mapping[str, Marks] | None = None) -> None:
         """Put these machines into `disks`, as far as they answer. `marks`: to write first, by machine."""
@@ -144,8 +150,11 @@ class FolderSearch:
                 with self._reading(machine):
                     self.disks[machine] = _disk(ray.get(task))
 
-    def renew(self, nodes: Iterable[str], cluster_id: str) -> None:
-        """List the machines again, and have the next `look` repeat what may have changed for these nodes."""
+    def renew(self, nodes: Iterable[str], cluster_id: str, spared: Iterable[str] = ()) -> None:
+        """List the machines again, and have the next `look` repeat what may have changed for these nodes.
+
+        `spared`: machines that are not looked at again for a missing folder.
+        """
         before, self.machines = self.machines, live_machines()
         self.disks = {name: disk for name, disk in self.disks.items() if name in self.machines}
         self._tasks = {name: task for name, task in self._tasks.items() if name in self.machines}
@@ -155,7 +164,7 @@ class FolderSearch:
             self._asked &= self.disks.keys()
             folders = [Folders(node, cluster_id, self.disks) for node in nodes]
             if not all(one.newest(list(self.disks)) for one in folders):
-                self._asked.clear()
+                self._asked &= set(spared)
             elif has_changed or any(one.outdated() for one in folders):
                 self._asked -= set(self._with_folders(list(self.disks)))
 

@@ -15,6 +15,7 @@ from clusters.storage_cluster import StorageCluster
 from support.statuses import actor_status, advice_on, alarm_about, said
 from support.topologies import small_topology
 from support.waiting import wait_for
+from timetier.actors.monitoring.advice import actor_advice
 from timetier.actors.monitoring.alarms import RULES, alarms_of, count_by_kind, state_of
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
@@ -328,3 +329,9 @@ def test_the_manual_and_the_alerts_name_the_kinds_that_there_are() -> None:
     assert {by_text or by_name for by_text, by_name in listed} == kinds
     alerted = re.findall(r'timetier_alarms[^}]*kind="([^"]+)"', (root / "configs/alerts.yaml").read_text())
     assert alerted and set(alerted) <= kinds
+
+
+def test_the_advice_for_a_learner_has_its_progress_and_asks_to_keep_its_peers_running() -> None:
+    rejoin = {"phase": "files", "percent": 42, "buckets_done": 0, "buckets": 0}
+    advice = actor_advice(healthy()["storage-0-1"] | LEARNS | {"tier": "storage", "rejoin": rejoin})
+    assert advice.startswith("It has done 42 % of the phase files. Keep the other two replicas of its group running")
