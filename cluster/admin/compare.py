@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ..keys import is_parts_table, main_table, split_timeline
-from ..timelines.digest_parts import comparable
+from ..timelines.digest_parts import NO_WIPED, comparable
 
 EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
 UNKNOWN_VERSION = -1
@@ -24,13 +24,14 @@ class DigestReport:
     """One replica's report on a timeline.
 
     `version`: the version that it is about, -1 if unknown. `system`: the version of the bucket's cold links. `digest`:
-    16 bytes. `donor`: the peer of which the replica is an unchecked copy, or -1.
+    16 bytes. `donor`: the peer of which the replica is an unchecked copy, or -1. `wiped`: see `Digests`.
     """
 
     version: int
     system: int
     digest: bytes
     donor: int = -1
+    wiped: int = NO_WIPED
 
     @property
     def known(self) -> bool:

@@ -30,6 +30,7 @@ from ..placement.routing import Routing
 from ..scripting.bucket_ownership import served_between
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..support.backoff import Backoff
+from ..timelines.digest_parts import NO_WIPED, wiped_to_ask_with
 from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, trusting, verdict
 
 DIGEST_BYTES = 16
@@ -163,6 +164,7 @@ class _Comparison:
         self.served = self.left  # buckets that all live replicas have served since the comparison of the group began
         self.growth = routing.topology.growth  # the latest state that any replica has reported
         self.first: dict[int, Rebalancing | None] = {}  # states of the replicas when the comparison of the group began
+        self.wiped: dict[bytes, int] = {}  # for timelines of the current page: see `AskDigests`
         self.given_up: set[int] = set()  # groups with too few live replicas
 
     def run(self) -> Script[VerifyReport]:
@@ -302,6 +304,8 @@ class _Comparison:
             names, answers = chunk, dict[int, Digests]()
             while not answers and self.live and (names := self._still_here(names)):
                 query = AskDigests(bucket_of(names[0]), b"", names, pack_i64([at[name] for name in names]))
+                if self.wiped:
+                    query.wiped = pack_i64([self.wiped.get(name, NO_WIPED) for name in names])
                 answers = yield from self._ask_all(query)
             for replica, answer in answers.items():
                 for name, reported in _rows(answer):
@@ -329,6 +333,7 @@ class _Comparison:
 
     def _compare(self, reports: dict[bytes, Reports]) -> Script[None]:
         """Compare the timelines of a page, repair if requested, and count."""
+        self.wiped = {}
         differences = yield from self._judge(reports)
         for replica in self.live:
             if self._node(replica) == self.settings.trusted:
@@ -387,13 +392,20 @@ class _Comparison:
             found = verdict(answers, len(self.live))
             if found == EQUAL and next(iter(answers.values())).version >= target[name]:
                 continue
-            if found == DIFFERS:
+            if found == DIFFERS and not self._raise_wiped(name, answers):
                 replicas = self.routing.topology.storage_replicas
                 differences[name] = conclusion(self.group, name, answers, 0, replicas)
                 continue
             last[name] = {r: a for r, a in {**last.get(name, {}), **answers}.items() if r in self.live}
             undecided.append(name)
         return undecided
+
+    def _raise_wiped(self, name: bytes, reports: Reports) -> bool:
+        """Return True if dropped tombstones may explain a difference; the next requests leave them out."""
+        asked = self.wiped.get(name, NO_WIPED)
+        if (wiped := wiped_to_ask_with([report.wiped for report in reports.values()], asked)) > asked:
+            self.wiped[name] = wiped
+        return wiped > asked
 
     # ---- repairing
 
@@ -435,9 +447,10 @@ def _is_gone(past: Reports, before: Reports, target: int) -> bool:
 
 def _rows(page: Digests) -> Iterator[tuple[bytes, DigestReport]]:
     versions, systems = unpack_i64(page.versions), unpack_i64(page.systems)
+    wiped = dict(zip(page.timelines, unpack_i64(page.wiped), strict=False))
     for at, name in enumerate(page.timelines):
         digest = page.digests[at * DIGEST_BYTES : (at + 1) * DIGEST_BYTES]
-        yield name, DigestReport(versions[at], systems[at], digest, page.donor)
+        yield name, DigestReport(versions[at], systems[at], digest, page.donor, wiped.get(name, NO_WIPED))
 
 
 def _end_of(page: Digests) -> bytes:

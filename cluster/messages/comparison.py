@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
@@ -46,6 +46,24 @@ class ChangedList(Message):
     reached: Position
     more: bool
     whole: bool
+
+
+JOURNAL_POSITIONS = Gate(5)
+
+
+class AskJournals(Message):
+    """Rejoin: request for how far a voting replica has caught up with its peers."""
+
+    gate: ClassVar[Gate] = JOURNAL_POSITIONS
+
+
+class Journals(Message):
+    """Response to `AskJournals`. `end`: of its journal. `compared`: by peer, up to where it durably has all of its."""
+
+    gate: ClassVar[Gate] = JOURNAL_POSITIONS
+
+    end: Position
+    compared: dict[int, Position]
 
 
 class AskLives(Message):
@@ -93,11 +111,15 @@ class AcceptedList(Message):
     life: Life = NO_LIFE  # life of the responding replica
 
 
+WIPED_IN_DIGESTS = Gate(5)
+
+
 class AskDigests(Message):
     """Request for digests of the timelines of `bucket` from `cursor` on; or of `timelines`, if given.
 
     `at`: int64, parallel to `timelines`: the version at which to compute each digest; -1 for the current one. `table`:
-    only timelines of this one; b"" for all.
+    only timelines of this one; b"" for all. `wiped`: empty, or int64 like `at`: leave out the tombstones that a replica
+    with this `Digests.wiped` may have dropped; -1 for none.
     """
 
     bucket: int
@@ -105,6 +127,7 @@ class AskDigests(Message):
     timelines: list[bytes] = []
     at: bytes = b""
     table: bytes = b""
+    wiped: Annotated[bytes, WIPED_IN_DIGESTS] = b""
 
 
 class Digests(Message):
@@ -114,6 +137,7 @@ class Digests(Message):
     longer has all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its links are not
     included. `digests`: 16 bytes each. `next_bucket`, `next_cursor`: as in `ChosenList`; a response for one table may
     have no timelines although there are more. `donor`: the peer of which the replica is an unchecked copy, or -1.
+    `wiped`: empty, or int64: the version up to which this replica hides all items; see `timelines/digest_parts.py`.
     """
 
     timelines: list[bytes]
@@ -124,6 +148,7 @@ class Digests(Message):
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
     donor: Annotated[int, FILE_REJOIN] = -1
+    wiped: Annotated[bytes, WIPED_IN_DIGESTS] = b""
 
 
 class RepairTimelines(Message):

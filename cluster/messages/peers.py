@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from ..gates import Gate
 from ..timelines.erasures import Erasures
 from .base import Ballot, Life, Message, Part, SplitCall
 
@@ -180,6 +183,12 @@ SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | 
 PeerMessage = SingleMessage | Accepts | AcceptedAll | ChosenAll | Unheard
 
 
+FLUSH_MARKS = Gate(5)
+FlushMark = tuple[int, int, int]
+"""(incarnation, boot, number): in that life, a replica's database had flushed its writes up to that number."""
+NO_MARK: FlushMark = (0, 0, 0)
+
+
 class PeerBatch(Message):
     """All messages of one replica to another after one step, in order."""
 
@@ -194,3 +203,5 @@ class PeerBatch(Message):
     clock_us: int = 0  # the clock of the sender's machine, and the time that it expects (`storage/group_clock.py`)
     expected_us: int = 0  # negative if the sender is not sure of it; earlier releases take that for a time long past
     critical: bool = False  # the sender's disk has no space even for deletions
+    flushed: Annotated[int, FLUSH_MARKS] = 0  # the sender's last durable write; see `storage/flush_marks.py`
+    flushed_seen: Annotated[FlushMark, FLUSH_MARKS] = NO_MARK  # the receiver's, as far as the sender has heard

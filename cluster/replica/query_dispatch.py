@@ -35,6 +35,7 @@ from ..messages import (
     AskDigests,
     AskEntries,
     AskItems,
+    AskJournals,
     AskLaterRows,
     AskMoving,
     AskOverlay,
@@ -286,6 +287,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskAccepted: QueryHandler(
         lambda replica, message, _: replica.accepted_list(message), in_restore=True, priority=Priority.BACKGROUND
     ),
+    AskJournals: QueryHandler(lambda r, *_: (r.core.journal.positions(), 0), in_restore=True),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
     # the sink, and datasets

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
+from typing import NamedTuple
 
 from ..errors import Unavailable
 from ..keys import bucket_of
@@ -20,7 +21,7 @@ from ..replica.state.copy_record import CopyRecord
 from ..scripting.effects import Call, CallFailed, Script, reason_of
 from ..status.storage import CopyCheckStatus
 from ..support.formatting import count
-from ..timelines.digest_parts import comparable
+from ..timelines.digest_parts import NO_WIPED, comparable, wiped_to_ask_with
 from .context import NodeContext
 from .life_cycle import LifeCycle
 from .rejoin import CALL_S, TimeLeft
@@ -45,6 +46,7 @@ class CopyCheck:
         self._is_running = False
         self._patience_s = CALL_S
         self._again_at = 0.0
+        self._wiped: dict[bytes, int] = {}  # of unproven timelines: see `AskDigests`
         self._time_left = TimeLeft()
 
     def resume(self) -> None:
@@ -115,7 +117,7 @@ class CopyCheck:
         for first, second in (nodes, nodes[::-1]):
             record.unproven = {key: one for key, one in record.unproven.items() if bucket_of(key) in replica.owned_set}
             if keys := list(record.unproven):
-                found = yield from self._ask(first, AskDigests(0, b"", keys, pack_i64([-1] * len(keys))))
+                found = yield from self._ask(first, self._query(keys, [-1] * len(keys)))
                 yield from self._compare(replica, record, found, second)
 
     def _compare(self, replica: Replica, record: CopyRecord, found: Digests, other: str) -> Script[None]:
@@ -123,15 +125,24 @@ class CopyCheck:
         ones = {key: one for key, one in _by_timeline(found).items() if bucket_of(key) in replica.owned_set}
         if not ones:
             return
-        query = AskDigests(0, b"", list(ones), pack_i64([version for version, _, _ in ones.values()]))
+        query = self._query(list(ones), [report.version for report in ones.values()])
         others = _by_timeline((yield from self._ask(other, query)))
-        for key, (version, system, digest) in ones.items():
-            if version < 0 or others[key][:2] != (version, system):
+        for key, first in ones.items():
+            second, asked = others[key], self._wiped.get(key, NO_WIPED)
+            if first.version < 0 or (first.version, first.system) != (second.version, second.system):
                 record.unproven.setdefault(key, False)
-            elif len(set(comparable([digest, others[key][2]]))) > 1:
-                record.unproven[key] = True
-            else:
+            elif len(set(comparable([first.digest, second.digest]))) == 1:
                 record.unproven.pop(key, None)
+            elif (wiped := wiped_to_ask_with([first.wiped, second.wiped], asked)) > asked:
+                self._wiped[key] = wiped
+                record.unproven.setdefault(key, False)
+            else:
+                record.unproven[key] = True
+        self._wiped = {key: wiped for key, wiped in self._wiped.items() if key in record.unproven}
+
+    def _query(self, keys: list[bytes], versions: list[int]) -> AskDigests:
+        wiped = pack_i64([self._wiped.get(key, NO_WIPED) for key in keys]) if self._wiped else b""
+        return AskDigests(0, b"", keys, pack_i64(versions), wiped=wiped)
 
     def _ask(self, node: str, query: AskDigests) -> Script[Digests]:
         (answer,) = yield [Call(node, query, self._patience_s, CALL_S / 2, CALL_S / 2)]
@@ -142,8 +153,17 @@ class CopyCheck:
         raise Unavailable(f"{node}: {reason_of(answer)}")
 
 
-def _by_timeline(found: Digests) -> dict[bytes, tuple[int, int, bytes]]:
-    """Return version, system version and digest of each timeline."""
+class _Report(NamedTuple):
+    """The columns of `Digests` for one timeline."""
+
+    version: int
+    system: int
+    digest: bytes
+    wiped: int
+
+
+def _by_timeline(found: Digests) -> dict[bytes, _Report]:
     digests = [found.digests[at : at + DIGEST_BYTES] for at in range(0, len(found.digests), DIGEST_BYTES)]
-    columns = zip(unpack_i64(found.versions), unpack_i64(found.systems), digests, strict=True)
-    return dict(zip(found.timelines, columns, strict=True))
+    wiped = unpack_i64(found.wiped) or [NO_WIPED] * len(digests)
+    reports = map(_Report, unpack_i64(found.versions), unpack_i64(found.systems), digests, wiped)
+    return dict(zip(found.timelines, reports, strict=True))

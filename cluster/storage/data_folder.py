@@ -1,10 +1,11 @@
 """The data folder of a storage node, with a separate engine for each incarnation.
 
-The engine of an old incarnation is removed only after its successor votes.
+The engine of an old incarnation is removed when its successor votes, or needs the room (`life_cycle.py`).
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing, nullcontext
@@ -122,6 +123,9 @@ class DataFolder:
         """Remove the engine of an incarnation, if there is one. Raises OSError."""
         with self._identity.entered() as anchor:
             self._remove(anchor / self.folder_of(incarnation).name)
+
+    def has_engines_before(self, incarnation: int) -> bool:
+        return any(os.path.lexists(self.folder_of(earlier)) for earlier in range(1, incarnation))
 
     def folder_of(self, incarnation: int) -> Path:
         return self.folder / (ENGINE_FOLDER if incarnation <= 1 else f"{ENGINE_FOLDER}-{incarnation}")

@@ -5,6 +5,7 @@ keeps a reserve for the work that frees space. Each step of that work stops whil
 
 | free share of the reserve | below it, the replica stops |
 |---|---|
+| 5/4 | copying lost data, so that other replicas on the same disk keep taking writes |
 | 1 (`full`) | taking new values of applications; RocksDB's own compactions, which don't look for room |
 | 3/4 | catching up with such values, for later deletions of their timelines; completing those in flight |
 | 1/2 (`critical`) | taking deletions and the store's own records; settling open entries |
@@ -51,6 +52,7 @@ REPORT_VALID_S = 10.0  # of a peer's report of a full disk; it is repeated every
 SILENT_S = 5.0  # after which a peer is not counted on to take what a full one does not
 
 _CATCH_UP_SHARE, _MAINTENANCE_SHARE, _COMPACTION_SHARE = 3 / 4, 3 / 8, 1 / 8
+_REJOIN_SHARE = 5 / 4
 _COMPACTION_TAKES = 3 / 4  # of what is left of the reserve: its need is only an estimate
 _RECORD_BYTES = 4 << 10  # in a timeline of parts, smaller rows may be tombstones or notes
 
@@ -168,6 +170,11 @@ class DiskSpace:
         needed = math.ceil(self.reserve_bytes * _MAINTENANCE_SHARE) if self.stops_maintenance else 0
         return max(0, max(needed, self.compaction_needs * to_compact) - max(0, self.free_bytes))
 
+    def lacks_for_rejoin(self, size: int = 0) -> int:
+        """Return how much more must be free to copy `size` further bytes of lost data."""
+        needed = size + math.ceil(self.reserve_bytes * _REJOIN_SHARE)
+        return max(0, needed - self.free_bytes) if self.free_bytes >= 0 else 0
+
     @property
     def warning(self) -> str:
         """That writes will soon be rejected, as text for users; "" if there is room, or they are rejected already."""
@@ -187,8 +194,10 @@ class DiskSpace:
             text += f"What is deleted so far can only be freed with {needed_mib} MiB free. "
         return text + (_LAST_WAY_OUT if self.critical else _WAY_OUT)
 
-    def allowed(self, batch: PeerBatch, replicas: int, now: float) -> PeerBatch:
+    def allowed(self, batch: PeerBatch, replicas: int, now: float, *, is_learner: bool = False) -> PeerBatch:
         """Return a peer's batch without the messages that must not be written at the current free space."""
+        if is_learner and self.lacks_for_rejoin():
+            return msgspec.structs.replace(batch, messages=[])
         if not self.full:
             return batch
         is_needed = self._blocks_new_values(replicas, now)

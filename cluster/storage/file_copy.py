@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from typing import TypeVar, cast
 
@@ -64,11 +65,16 @@ class FileCopy:
         self._disk = disk
         self._wall_us = wall_us
         self._progress = RejoinProgress()
+        self._make_room: Callable[[], Awaitable[None]]
         self.is_donor_busy = False  # whether it had clients at the last piece
         self._table_bytes = 0  # of all whole tables that have come from the present donor
 
-    async def run(self, progress: RejoinProgress) -> CopyRecord | None:
-        """Prepare a learner's database, for `files.install`. None if no peer gives one. Raises OSError."""
+    async def run(self, progress: RejoinProgress, make_room: Callable[[], Awaitable[None]]) -> CopyRecord | None:
+        """Prepare a learner's database, for `files.install`. None if no peer gives one. Raises OSError.
+
+        `make_room`: removes the replica's former databases, if it has any.
+        """
+        self._make_room = make_room
         node, self._progress = self._node, progress
         least_mb = node.config.rejoin_files_from_mb
         if least_mb is not None and FILE_REJOIN.is_open(node.topology.cluster_version):
@@ -122,14 +128,20 @@ class FileCopy:
         progress.files_bytes, progress.bytes = sum(listed.files.values()), sum(listed.files[name] for name in kept)
         # The oldest tables first: they are the likeliest to be part of a later checkpoint too.
         for name in sorted(listed.files.keys() - kept, key=lambda name: (not name.endswith(".sst"), len(name), name)):
-            self._disk.measure()
-            if self._disk.free_bytes - self._disk.reserve_bytes < progress.files_bytes - progress.bytes:
-                raise Unavailable("they don't fit on its own disk beside storage.disk_reserve_mb")
+            await self._require_room(progress.files_bytes - progress.bytes)
             if not await self._copy_file(listed, name):
                 return False
             self._table_bytes += listed.files[name] * name.endswith(".sst")
             self._release(listed, [name])
         return True
+
+    async def _require_room(self, size: int) -> None:
+        self._disk.measure()
+        if self._disk.lacks_for_rejoin(size):
+            await self._make_room()
+        if lacking := self._disk.lacks_for_rejoin(size):
+            mib = math.ceil(lacking / (1 << 20))
+            raise Unavailable(f"they don't fit on its own disk beside storage.disk_reserve_mb, by {mib:,} MiB")
 
     async def _copy_file(self, listed: CheckpointFiles, name: str) -> bool:
         node, progress = self._node, self._progress

@@ -16,9 +16,10 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from ..errors import Corrupt
-from ..messages import Lives
+from ..messages import JOURNAL_POSITIONS, Lives
 from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
@@ -26,7 +27,9 @@ from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
 from .context import NodeContext
 from .data_folder import DataFolder
+from .disk_space import DiskSpace
 from .file_copy import FileCopy
+from .peer_agreement import until_peers_agree
 from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
 from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
@@ -54,6 +57,7 @@ class LifeCycle:
         make_replica: Callable[[DurableEngine], Replica],
         began: Callable[[], None],
         file_copy: FileCopy | None,
+        disk: DiskSpace,
     ) -> None:
         """`make_replica`: creates the replica over an open engine. `began`: called when a further life has begun.
 
@@ -75,6 +79,8 @@ class LifeCycle:
         self._make_replica = make_replica
         self._began = began
         self._file_copy = file_copy
+        self._disk = disk
+        self._makes_room = False
         self._lost_at = node.now()
         self._begins_incarnation = False
 
@@ -282,7 +288,10 @@ class LifeCycle:
         """Return the number of the next incarnation. Its engine is then missing, or made of a peer's files."""
         while True:
             incarnation, _ = await self._free_incarnation(progress)
-            if self._file_copy is None or (copy := await self._file_copy.run(progress)) is None:
+            make_room = partial(self._make_room, incarnation)
+            if self._disk.lacks_for_rejoin():
+                await make_room()
+            if self._file_copy is None or (copy := await self._file_copy.run(progress, make_room)) is None:
                 return incarnation
             incarnation, lives = await self._free_incarnation(progress)  # hours may have passed
             states = [answer.growth for answer in lives if answer.growth is not None]
@@ -339,10 +348,50 @@ class LifeCycle:
         logger.warning("%s has copied its data in %.1f s, and votes again (by %s)", self._node.name, took_s, how)
         await self.remove_old_engines()
 
+    # ------------------------------------------------------------ former databases
+
+    def check_room(self) -> None:
+        """Begin to make room for a learner that copies rows and lacks it. Call it after each measurement."""
+        is_learner = self.rejoining is not None and self.replica is not None
+        if is_learner and self._disk.lacks_for_rejoin() and not self._makes_room:
+            incarnation = self._identity.incarnation
+            if self._can_make_room(incarnation):
+                self._node.tasks.spawn("old-databases", self._make_room(incarnation))
+
+    def why_short_of_room(self) -> str:
+        """Return what a rejoin waits for, if it is short of disk space."""
+        if self._makes_room:
+            return "it needs the room of its old database, and waits until its peers have caught up with each other"
+        if not (lacking := self._disk.lacks_for_rejoin()):
+            return ""
+        return (
+            f"its copy has stopped above storage.disk_reserve_mb: free {math.ceil(lacking / (1 << 20)):,} MiB on its "
+            "disk, and as much as it has yet to copy"
+        )
+
+    def _can_make_room(self, incarnation: int) -> bool:
+        is_allowed = JOURNAL_POSITIONS.is_open(self._node.topology.cluster_version) and not self.keeps_old_engines
+        return is_allowed and self._data_folder.has_engines_before(incarnation)
+
+    async def _make_room(self, incarnation: int) -> None:
+        """Remove the engines before an incarnation that does not vote yet, once the peers have all that they had."""
+        if self._can_make_room(incarnation):
+            self._makes_room = True
+            try:
+                await drive(until_peers_agree(self._node.peers()), self._node.carrier)
+                logger.warning("%s removes its old database to make room for the copy", self._node.name)
+                await self._remove_engines_before(incarnation)
+                self._disk.measure()
+            finally:
+                self._makes_room = False
+
     async def remove_old_engines(self) -> None:
         """Remove the engines of earlier incarnations. The current one must have all data and vote."""
+        await self._remove_engines_before(self._identity.incarnation)
+
+    async def _remove_engines_before(self, first_kept: int) -> None:
         has_failed = False
-        for incarnation in range(1, self._identity.incarnation):
+        for incarnation in range(1, first_kept):
             try:
                 await asyncio.to_thread(self._data_folder.remove, incarnation)
             except OSError as error:

@@ -5,7 +5,7 @@ States:
 * `joining`: answers nothing until its peers confirm that they have recorded this life. One confirmation is enough if
   the other peer does not answer for a while. This detects a data folder restored from an old copy.
 * `voting`: takes part in quorums.
-* `fenced`: a peer has seen another life of this replica that this folder does not know. It must not vote again.
+* `fenced`: a peer has seen a life or a write of this replica that this folder does not know. It must not vote again.
 * `learning`: its data was lost. It accepts entries and states, and is in no quorum.
 """
 
@@ -68,6 +68,12 @@ class Member:
             if life[0] in self.core.peers and life > self.core.lives.get(life[0], NO_LIFE):
                 self._note_life(life)
 
+    def fence(self, now: float, reason: str) -> None:
+        """Stop voting for good, since this folder lacks something that the replica had stored."""
+        self.state, self.reason = FENCED, reason
+        self._close_step(now)
+        self.core.messages.clear()  # votes too
+
     def _take_lives(self, now: float, sender: int, batch: PeerBatch) -> bool:
         """Check and record the lives that a batch names. Return whether its messages count."""
         if sender not in self.core.peers or batch.life[0] != sender or min(batch.life) < 0:
@@ -75,13 +81,11 @@ class Member:
         self._heard_at[sender] = now
         mine = self.core.life
         if self._is_foreign(batch.incarnation_seen, batch.boot_seen):
-            self.state = FENCED
-            self._close_step(now)
-            self.core.messages.clear()  # votes too
-            self.reason = (
+            self.fence(
+                now,
                 f"replica {sender} knows a boot of this replica that is missing in its data folder (incarnation "
                 f"{batch.incarnation_seen}, boot {batch.boot_seen}; this one is {mine[1]}, {mine[2]}): the folder is "
-                "an old copy"
+                "an old copy",
             )
             return False
         known = self.core.lives.get(sender)

@@ -28,7 +28,7 @@ from ...keys import (
     timeline_hash,
 )
 from ...messages import DELETE, AskDigests, Digests, pack_i64, unpack_i64
-from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, ROWS_BYTES
+from ...timelines.digest_parts import COUNT_BYTES, IDS_BYTES, NO_WIPED, ROWS_BYTES
 from ..state.copy_record import donor_of
 from ..state.core import Core
 from ..state.held_tails import QUERY
@@ -62,12 +62,15 @@ class DigestIndex:
     def __init__(self, core: Core, links: LinkIndex) -> None:
         self.core = core
         self.links = links
+        self.tells_wiped = False  # set by its node, from cluster version 5 on
 
     def slices(self, message: AskDigests, owned: Set[int]) -> Slices[tuple[Digests, int]]:
         """Return the answer, and the engine batch that must be durable before it is sent. Sliced, as rows are many."""
         answer = Digests([], b"", b"", b"", -1, b"", self.core.life, donor_of(self.core))
         versions: list[int] = []
         systems: list[int] = []
+        wiped: list[int] = []
+        asked_wiped = dict(zip(message.timelines, unpack_i64(message.wiped), strict=False))
         digests = bytearray()
         size = after = 0
         asked, rest = yield from self._asked(message, owned)
@@ -78,12 +81,13 @@ class DigestIndex:
                 break
             yield from self.core.upcoming.before_rows(keys, index)
             self.core.set_subject(key)
-            found = yield from self._read(key, at)
+            found = yield from self._read(key, at, asked_wiped.get(key, NO_WIPED))
             self._update_hold(key, at, is_found=found.digest is not None)
             self.core.subject = b""
             answer.timelines.append(key)
             versions.append(-1 if found.digest is None else found.version)
             systems.append(found.system_version)
+            wiped.append(found.wiped)
             digests += found.digest or _NONE
             size += found.nbytes
             after = max(after, found.dirty)
@@ -92,6 +96,8 @@ class DigestIndex:
         if rest:
             answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
         answer.versions, answer.systems, answer.digests = pack_i64(versions), pack_i64(systems), bytes(digests)
+        if self.tells_wiped:
+            answer.wiped = pack_i64(wiped)
         self.core.counters.add("digests", len(versions))
         return answer, after
 
@@ -147,8 +153,8 @@ class DigestIndex:
         elif key in held or (not is_found and at < self.core.read_only(key).chosen):
             held.hold(self.core.read_only(key))
 
-    def _read(self, key: bytes, at: int) -> Slices[_Found]:
-        found = yield from read_pinned(_Digest(self, key, at).read)
+    def _read(self, key: bytes, at: int, wiped: int = NO_WIPED) -> Slices[_Found]:
+        found = yield from read_pinned(_Digest(self, key, at, wiped).read)
         self.core.tails.release(key, QUERY, found.version)
         return found
 
@@ -176,12 +182,15 @@ class _Found(NamedTuple):
     digest: bytes | None
     dirty: int
     nbytes: int
+    wiped: int = 0
 
 
 class _Digest:
     """Computation of one timeline's digest as of a version, -1 for the current one."""
 
-    def __init__(self, index: DigestIndex, key: bytes, at: int) -> None:
+    def __init__(self, index: DigestIndex, key: bytes, at: int, wiped: int = NO_WIPED) -> None:
+        """`wiped`: see `AskDigests`."""
+        self._dropped_to = 0 if wiped == NO_WIPED else wiped + 1  # a tombstone hides only earlier versions
         self._core = index.core
         self._links = index.links
         self._key = key
@@ -221,7 +230,7 @@ class _Digest:
                 nbytes += len(name) + len(row)
         count = ((at + 1 - low) % (1 << 8 * COUNT_BYTES)).to_bytes(COUNT_BYTES, "big")
         of_ids = count + hashlib.blake2b(ids, digest_size=IDS_BYTES).digest()
-        return _Found(at, pinned.system_version, digest.digest() + of_ids, pinned.dirty, nbytes)
+        return _Found(at, pinned.system_version, digest.digest() + of_ids, pinned.dirty, nbytes, pinned.wiped)
 
     def _request_ids(self, low: int, at: int) -> bytes:
         ids = bytearray()
@@ -249,6 +258,8 @@ class _Digest:
             if timestamp < links.horizon:
                 return True
             written, kind = row_head_of(row)
+            if kind == DELETE and version_of(name) <= self._dropped_to:
+                return True
             linked = links.overlapping(timestamp, timestamp)
             rules = [rule for link in linked for rule in link.rules_of(owner_hash) if timestamp < rule.event_before]
             if kind == DELETE and not (rules and any(link.blocks_of(owner) for link in linked)):

@@ -37,7 +37,7 @@ import msgspec
 
 from ...errors import InvalidRequest
 from ...keys import bucket_of
-from ...messages import AskChanged, ChangedList, Position, pack_i64
+from ...messages import AskChanged, ChangedList, Journals, Position, pack_i64
 from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS, has_timeline
 from .replica_state import ReplicaState
 from .row_kinds import FACT, JOURNAL, end_of
@@ -290,6 +290,11 @@ class Journal:
             self._safe[peer] = position
             del self._unsafe[peer]
         return AskChanged(self._core.replica, self._compared[peer], self._safe[peer])
+
+    def positions(self) -> Journals:
+        """Return its end, and how far it has durably compared itself. With a quarantine it vouches for nothing."""
+        compared = dict.fromkeys(self._safe, NOWHERE) if self._core.quarantine.keys else dict(self._safe)
+        return Journals(self.end(), compared)
 
     def compared(self, peer: int, position: Position) -> None:
         """Record that this replica has all that `peer` had at a position of its journal."""

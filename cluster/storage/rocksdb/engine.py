@@ -139,6 +139,8 @@ class RocksEngine:
         except Exception:
             self._db.close()
             raise
+        self.opened_at: int = self._db.latest_sequence_number()  # RocksDB's number of the last write that it has found
+        self.flushed = 0  # the same of the last write that `sync` has made durable
         self._large_bytes = 0  # of large batches since the memtables were last flushed for them
         self._unsynced = WriteOptions()
         self._unsynced.sync = False
@@ -228,6 +230,7 @@ class RocksEngine:
                 sync_folder(self._own.anchor)
         except Exception as error:
             raise self._refusal(f"RocksDB failed to flush its log: {error}", str(error)) from None
+        self.flushed = max(self.flushed, reached)
         self._watermark.note(reached)
 
     def _refusal(self, text: str, message: str) -> EngineFailed:
