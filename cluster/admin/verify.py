@@ -24,7 +24,20 @@ import numpy as np
 
 from ..errors import InvalidRequest
 from ..keys import bucket_of, bucket_prefix, main_table, split_timeline
-from ..messages import AskDigests, AskLives, Digests, Lives, Message, Pong, RepairTimelines, pack_i64, unpack_i64
+from ..messages import (
+    REPAIRS_IN_CACHES,
+    AskDigests,
+    AskLives,
+    BarTimelines,
+    Digests,
+    Lives,
+    Message,
+    Pong,
+    RepairTimelines,
+    pack_i64,
+    unpack_i64,
+)
+from ..node_names import in_tiers
 from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
 from ..scripting.bucket_ownership import served_between
@@ -81,7 +94,8 @@ class VerifyReport:
 
     `timelines`: compared, `equal`: on all replicas that were compared. `differing`, `behind`, `undecided`: see
     `compare.Difference`; those that were repaired count as `mended` and `equal`. `differences`: the first of them, with
-    details, including repaired ones. `buckets_done`: compared on at least two replicas, of `buckets`.
+    details, including repaired ones. `buckets_done`: compared on at least two replicas, of `buckets`. `stale_caches`:
+    cache nodes that may still serve what was repaired, with the reason.
     """
 
     groups: int = 0
@@ -96,6 +110,7 @@ class VerifyReport:
     seconds: float = 0.0
     differences: list[Difference] = field(default_factory=list)
     not_compared: list[NotCompared] = field(default_factory=list)
+    stale_caches: dict[str, str] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:
@@ -412,6 +427,8 @@ class _Comparison:
     def _repair(self, differences: Sequence[Difference]) -> Script[None]:
         """Have the outliers replace their state, and record which timelines are equal afterwards."""
         repairable = {d.timeline: d for d in differences if d.outliers}
+        if wrong := [name for name, difference in repairable.items() if difference.kind == DIFFERS]:
+            yield from self._bar_from_caches(wrong)
         ends_s = (yield Sleep(0)) + self.settings.mend_patience_s
         now_s, backoff = 0.0, Backoff(self.settings.pause_s, self.settings.pause_max_s)
         while now_s < ends_s and len(self.live) >= 2:
@@ -425,6 +442,18 @@ class _Comparison:
             unequal = {difference.timeline for difference in (yield from self._judge(reports))}
             for difference in waiting:
                 difference.mended = difference.timeline not in unequal and bool(self._still_here([difference.timeline]))
+
+    def _bar_from_caches(self, timelines: list[bytes]) -> Script[None]:
+        """See `cache/repaired_timelines.py`. All groups are told, since pages stay when their bucket moves."""
+        topology, stale = self.routing.topology, self.report.stale_caches
+        nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
+        if not REPAIRS_IN_CACHES.is_open(topology.cluster_version):
+            stale |= dict.fromkeys(nodes, "the upgrade is not finished")
+        elif nodes:
+            answers = yield [Call(node, BarTimelines(timelines), self.settings.call_timeout_s) for node in nodes]
+            for node, answer in zip(nodes, answers, strict=True):
+                if not isinstance(answer, Pong):
+                    stale[node] = reason_of(answer)
 
     def _request_repairs(self, differences: Sequence[Difference]) -> Script[None]:
         orders: dict[tuple[int, int], list[bytes]] = {}

@@ -161,6 +161,17 @@ class RepairTimelines(Message):
     source: int
 
 
+REPAIRS_IN_CACHES = Gate(5)
+
+
+class BarTimelines(Message):
+    """Request to a cache node to drop the pages of timelines that are being repaired. Response: `Pong`."""
+
+    gate: ClassVar[Gate] = REPAIRS_IN_CACHES
+
+    timelines: list[bytes]
+
+
 PAST_TABLES = Gate(4)
 
 

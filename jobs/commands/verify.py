@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...cluster.errors import Unavailable
 from ...cluster.support.formatting import count, text_fields
 from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from ...cluster.admin.stored_files import StoredFiles
     from ...cluster.admin.verify import VerifyProgress, VerifyReport, VerifySettings
     from ...cluster.client.store import AsyncStore
+    from ..differing_items import DifferingItem, ItemCopy
 
 
 _DIGEST_CHARS = 12  # shown of a digest in a table; JSON has all of it
@@ -42,11 +44,19 @@ named_option = click.option(
 
 
 @click.command()
+@click.option(
+    "--items",
+    metavar="N",
+    type=click.IntRange(min=0, max=100),
+    default=0,
+    help="Also show up to N differing items of each listed timeline, with their values on each replica.",
+)
 @only_table
 @rate_option
 @named_option
 @cluster_options
 def verify(
+    items: int,
     table: str | None,
     timelines_per_s: float,
     named: int,
@@ -59,7 +69,7 @@ def verify(
 
     The exit status is 0 if all replicas were compared and are equal, and no file is missing.
     """
-    return _run("comparing", table, timelines_per_s, named, False, cluster)
+    return _run("comparing", table, timelines_per_s, named, False, cluster, items=items)
 
 
 @click.command()
@@ -124,6 +134,7 @@ def _run(
     mend: bool,
     cluster: ClusterOptions,
     trusted: str | None = None,
+    items: int = 0,
 ) -> int:
     cluster.enter()
     from ...cluster.admin.verify import VerifySettings
@@ -139,9 +150,14 @@ def _run(
                 progress=lambda p: advance(p.buckets_done, p.buckets),
             )
         )
-    found, text = _report_json(report), _differences(report) + _summary_text(report)
+    found, text = _report_json(report), _differences(report)
+    if items:
+        for at, listed in run_async(_find_items(cluster.namespace, report, items)).items():
+            found["differences"][at] |= _items_json(listed)
+            text += _items_text(report.differences[at], listed)
+    text += _summary_text(report)
     if files is not None:
-        found |= {"ok": report.ok and files.ok, "object_store": asdict(files)}
+        found |= {"ok": found["ok"] and files.ok, "object_store": asdict(files)}
         text += "\n" + files_text(files)
     show(found, text, as_json=cluster.as_json)
     return 0 if found["ok"] else 1
@@ -173,6 +189,24 @@ async def _compare(
         return await drive(script, store.carrier), await check_files(store, encoded)
 
 
+async def _find_items(namespace: str, report: VerifyReport, limit: int) -> dict[int, list[DifferingItem] | str]:
+    """Return the differing items, or why they are unknown, by the index of their difference."""
+    from ...actors.client.connection import connect_async
+    from ...cluster.scripting.drive import drive
+    from ..differing_items import differing_items
+
+    found: dict[int, list[DifferingItem] | str] = {}
+    async with await connect_async(namespace=namespace) as store:
+        for at, difference in enumerate(report.differences):
+            if difference.kind == "differs" and difference.table:
+                script = differing_items(store.view.routing.topology, difference, limit)
+                try:
+                    found[at] = await drive(script, store.carrier)
+                except Unavailable as error:
+                    found[at] = error.message
+    return found
+
+
 async def check_files(store: AsyncStore, table: bytes | None = None) -> StoredFiles | None:
     """Look for the linked files in the cluster's object stores; None if it has none."""
     from ...cluster.admin.stored_files import check_stored_files
@@ -193,7 +227,8 @@ def _report_json(report: VerifyReport) -> dict[str, Any]:
     """Return the report as one JSON object."""
     listed = report.differing + report.behind + report.undecided + report.mended
     return {
-        "ok": report.ok,
+        "ok": report.ok and not report.stale_caches,
+        "stale_caches": report.stale_caches,
         "groups": report.groups,
         "buckets": report.buckets,
         "buckets_compared": report.buckets_done,
@@ -236,6 +271,39 @@ def _difference_json(difference: Difference) -> dict[str, Any]:
     }
 
 
+def _items_json(items: list[DifferingItem] | str) -> dict[str, Any]:
+    def of_copy(copy: ItemCopy) -> dict[str, Any]:
+        fields = copy._asdict()
+        excerpt = text_fields("excerpt", fields.pop("excerpt"))
+        return fields | excerpt
+
+    def of_item(item: DifferingItem) -> dict[str, Any]:
+        rows = [{"replica": replica, "row": copy and of_copy(copy)} for replica, copy in item.copies.items()]
+        return {"timestamp": item.timestamp, **text_fields("id", item.id), "offset": item.offset, "replicas": rows}
+
+    return {"items_problem": items} if isinstance(items, str) else {"items": list(map(of_item, items))}
+
+
+def _items_text(difference: Difference, items: list[DifferingItem] | str) -> str:
+    title = one_line(f"owner {bytes_text(difference.owner)} in table {bytes_text(difference.table)}")
+    if isinstance(items, str) or not items:
+        return f"{title}: {one_line(str(items or 'the items are equal; the ids of their requests differ'))}\n\n"
+    lines = [f"{title}:"]
+    for item in items:
+        lines.append(
+            f"  timestamp {item.timestamp}, id {item.id!r}" + f", from byte {item.offset:,}" * bool(item.offset)
+        )
+        lines += [f"    replica {replica}: {_copy_text(copy)}" for replica, copy in item.copies.items()]
+    return "\n".join(lines) + "\n\n"
+
+
+def _copy_text(copy: ItemCopy | None) -> str:
+    if copy is None:
+        return "no row"
+    value = "deleted" if copy.is_deleted else f"{count(copy.size, 'byte')}: {copy.excerpt!r}"
+    return f"version {copy.version}, written at {copy.written_us}, {value}"
+
+
 def _summary_text(report: VerifyReport) -> str:
     """Format the result in one line, followed by a line for each thing left to do."""
     lines = [
@@ -255,10 +323,16 @@ def _summary_text(report: VerifyReport) -> str:
         lines.append("`timetier repair` overwrites the data of a differing replica with that of the majority")
     if any(difference.kind == "differs" and not difference.outliers for difference in left):
         lines.append("where no majority agrees, nothing is repaired: compare such a timeline with a backup")
+        lines.append("`timetier verify --items 10` shows which items differ")
         lines.append("`timetier repair --trust NODE` then takes the side of one replica")
     if report.undecided:
         lines.append("undecided: run this again when there are fewer writes, or after the sink has ended")
-    lines.append("all replicas are equal" if report.ok else "the replicas are NOT all equal, or not all were compared")
+    for node, reason in report.stale_caches.items():
+        lines.append(f"{node} may still serve what was repaired ({one_line(reason)}): run `timetier restart {node}`")
+    if not report.ok:
+        lines.append("the replicas are NOT all equal, or not all were compared")
+    elif not report.stale_caches:
+        lines.append("all replicas are equal")
     return "\n".join(lines)
 
 

@@ -16,6 +16,7 @@ from timetier.cluster.keys import bucket_prefix, split_timeline, timeline_key
 from timetier.cluster.messages import (
     AskDigests,
     AskLives,
+    BarTimelines,
     Digests,
     Failure,
     Lives,
@@ -107,6 +108,8 @@ class Group:
         return [self._answer(call) for call in effect]
 
     def _answer(self, call: Call) -> Message | CallFailed:
+        if isinstance(call.message, BarTimelines):
+            return Pong()
         if isinstance(call.message, RepairTimelines):
             self.mended.append(call.message)
         return self.nodes[int(call.node[-1])].answer(self.nodes, call.message)

@@ -499,8 +499,11 @@ def test_a_replica_that_was_changed_is_named_by_verify_and_mended_by_repair(shel
     change_a_row(shell.folder / "data" / "storage-0-1")
     assert shell.json("up")["state"] == "serving"
 
-    found = shell.quick("verify", status=1)
+    found = shell.quick("verify", "--items=5", status=1)
     (difference,) = found["differences"]
+    (item,) = difference["items"]
+    rows = [replica["row"] for replica in item["replicas"]]
+    assert rows[0] == rows[2] != rows[1] and rows[0]["excerpt"] == f"v{item['timestamp']}"
     assert (difference["table"], difference["owner"], difference["outliers"]) == ("moments", "verified", [1])
     assert {replica["version"] for replica in difference["replicas"]} == {3}
     digests = [replica["digest"] for replica in difference["replicas"]]
