@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import socket
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -111,4 +112,7 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    # The application may remove or unmount its working folder.
+    sys.path[:] = [str(Path(entry).absolute()) for entry in sys.path]
+    os.chdir("/")
     asyncio.run(main())

@@ -162,3 +162,10 @@ def test_a_frozen_program_runs_the_nodes_itself(tmp_path):
         frozen.run(f"sys.frozen = True; {OPEN}")
         assert (frozen(APPEND), host_of(tmp_path)) == (1, frozen.process.pid)
     assert frozen.process.returncode == 0
+
+
+def test_the_helper_does_not_depend_on_the_working_folder_that_it_was_started_in(tmp_path):
+    with python_prompt(FOLDER=tmp_path / "data", FIRST=tmp_path / "first") as service:
+        service.run(f"first = os.environ['FIRST']; os.mkdir(first); os.chdir(first); {OPEN}")
+        service.run("os.chdir('/'); os.rmdir(first); timetier.local().close()")
+        assert service(APPEND) == 1
