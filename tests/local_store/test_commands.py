@@ -124,7 +124,7 @@ def test_after_a_weekend_only_expiry_waits_for_a_confirmed_clock(by_command: boo
 
 def back_up_two_tables() -> dict[str, Any]:
     """Return the policy of `own`. The table `plain` follows a default in seconds."""
-    with local_in_this_process("data", config=SMALL | {"default_table": {"timestamp_unit": "s"}}) as store:
+    with timetier.local("data", config=SMALL | {"default_table": {"timestamp_unit": "s"}}) as store:
         store.set_policy("own", timestamp_unit="ms", retention="90d", keep_last=9, idle_after="1y", max_ahead="1h")
         for name in ("own", "plain"):
             store.table(name).append("a", b"x")

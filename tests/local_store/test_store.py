@@ -299,7 +299,7 @@ def allocated_mb() -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize("open_store", [timetier.local, local_in_this_process])
-def test_a_hundred_stores_leave_no_thread_file_or_memory(open_store) -> None:
+def test_a_hundred_stores_leave_no_thread_file_or_memory(open_store):
     def use(times: int) -> tuple[int, int, int]:
         for number in range(times):
             with open_store(config=FEW_BUCKETS) as store:

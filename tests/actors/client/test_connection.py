@@ -234,12 +234,12 @@ WITH_AND_WITHOUT_RAY = pytest.mark.parametrize("imports", ["", "import ray"])
 
 
 @WITH_AND_WITHOUT_RAY
-def test_a_forked_process_connects_again_and_so_does_its_child(imports, store: Store, local_ray: LocalRay) -> None:
+def test_a_forked_process_connects_again_and_so_does_its_child(imports: str, store: Store, local_ray: LocalRay) -> None:
     assert run(imports + FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
 
 
 @WITH_AND_WITHOUT_RAY
-def test_a_forked_process_connects_again_over_ray_client(imports, store: Store, local_ray: LocalRay) -> None:
+def test_a_forked_process_connects_again_over_ray_client(imports: str, store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
     assert run_over_ray_client(imports + FORKS, local_ray, NAMESPACE, "1", quiet=not imports) == "True True True\n"
 
@@ -345,7 +345,7 @@ with timetier.connect(sys.argv[1] or None, namespace=sys.argv[2]) as store:
 
 
 @pytest.mark.parametrize("over_ray_client", [False, True])
-def test_a_program_that_imports_ray_after_connecting_has_joined_it(over_ray_client, store, local_ray, bare) -> None:
+def test_a_program_that_imports_ray_after_connecting_has_joined_it(over_ray_client, store, local_ray, bare):
     address = local_ray.client_address if over_ray_client else ""
     assert run(IMPORTS_RAY_LATER, address, NAMESPACE, settings=bare) == "1 ''\n"
 
@@ -368,7 +368,7 @@ with timetier.connect(namespace=sys.argv[1]) as store:
 """
 
 
-def test_a_killed_helper_is_replaced_and_a_stuck_one_does_not_hang_connect(store, bare) -> None:
+def test_a_killed_helper_is_replaced_and_a_stuck_one_does_not_hang_connect(store, bare):
     assert run(HELPER_ENDS, NAMESPACE, settings=bare).startswith("can't connect to Ray: no response within")
 
 

@@ -11,7 +11,7 @@ from timetier.cluster.connection.local_stores import find_local_store
 from timetier.local_store import server_process
 
 
-def local_in_this_process(folder: Path | None = None, config: dict[str, Any] | None = None) -> LocalStore:
+def local_in_this_process(folder: Path | str | None = None, config: dict[str, Any] | None = None) -> LocalStore:
     """Open a store as `timetier dev` does, so that a test can patch and measure its nodes."""
     return LocalStore.open(lambda: AsyncLocalStore.open(folder, config, never_forks=True))
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 import timetier
+from support.local_stores import local_in_this_process
 from timetier import BadValue, Batch, Change, Forbidden, InvalidRequest, Unauthorized
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
@@ -43,7 +44,7 @@ DAY_US = 86_400_000_000
 @pytest.fixture
 def local(monkeypatch: pytest.MonkeyPatch) -> Iterator[timetier.LocalStore]:
     monkeypatch.setattr(group_calls, "FIRST_RETRY_S", 0.02)
-    with timetier.local(config=CONFIG) as store:
+    with local_in_this_process(config=CONFIG) as store:  # tests patch its nodes and its gateway
         yield store
 
 
