@@ -9,7 +9,6 @@ A call has a channel of its own, with one frame each way: a length and a pickle,
 
 from __future__ import annotations
 
-import asyncio
 import os
 import pickle
 import socket
@@ -66,6 +65,8 @@ class Relay:
 
     async def call(self, name: str, namespace: str, method: str, arguments: tuple[Any, ...]) -> Any:
         """Call a method of an actor that was looked up before. The caller limits the time."""
+        import asyncio  # commands that need no store should start sooner
+
         with self._channel() as channel:
             channel.setblocking(False)
             await asyncio.get_running_loop().sock_sendall(channel, frame(("call", name, namespace, method, arguments)))
@@ -138,6 +139,8 @@ def frame(content: object) -> bytes:
 
 async def read_frame(channel: socket.socket) -> Any:
     """Return the content of a channel's only frame. Raises EOFError, OSError."""
+    import asyncio
+
     data = bytearray()
     while len(data) < _LENGTH.size or len(data) < _LENGTH.size + _LENGTH.unpack_from(data)[0]:
         if not (piece := await asyncio.get_running_loop().sock_recv(channel, 1 << 18)):

@@ -8,7 +8,6 @@ since the application may still have to write.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
@@ -117,6 +116,8 @@ async def serve_channels(
 
     `idle_s`: also end after this time without a channel.
     """
+    import asyncio  # commands that need no store should start sooner
+
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     serving: set[asyncio.Task[None]] = set()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the application may have ignored it
