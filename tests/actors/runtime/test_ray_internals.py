@@ -65,7 +65,7 @@ PUBLIC = re.compile(
 """What other files may name. Add to it only what is part of Ray's public API."""
 
 PRIVATE_TEXT = re.compile(r"\bray\.(_[a-z]|core\b|dashboard|experimental|scripts|util\.client)|__internal_|^_+ray_")
-OF_PYTHON = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace"}
+OF_PYTHON = {"_initializing", "_asdict", "_exit", "_fields", "_getframe", "_make", "_replace"}
 
 
 def sources(*folders: str) -> dict[str, ast.Module]:
