@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hmac
+import _hashlib
 import os
 import signal
 import threading
@@ -16,7 +16,7 @@ FORKS = 5
 @pytest.mark.long
 def test_a_forked_process_can_open_connections_whatever_its_parent_did(monkeypatch: pytest.MonkeyPatch) -> None:
     inside, ended = threading.Lock(), threading.Event()  # like a lock of OpenSSL: a fork copies it as it is
-    real = hmac.digest
+    real = _hashlib.hmac_digest  # OpenSSL's own HMAC
 
     def digest(*arguments: object) -> bytes:
         with inside:
@@ -30,7 +30,9 @@ def test_a_forked_process_can_open_connections_whatever_its_parent_did(monkeypat
         while not ended.is_set():
             prove()
 
-    monkeypatch.setattr(hmac, "digest", digest)
+    expected = real(b"secret", b"client" + bytes([handshake.VERSION]), "sha256")
+    assert handshake._proof(b"secret", b"client", b"", b"", b"") == expected
+    monkeypatch.setattr(_hashlib, "hmac_digest", digest)
     thread = threading.Thread(target=work)
     thread.start()
     try:
