@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import warnings
+import weakref
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
 from ..cluster.client.catalog.table_listing import written_tables
+from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.sync_store import Store, documented_by
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.fields import parse_duration
@@ -181,6 +183,8 @@ class AsyncLocalStore(LocalClient):
 
 class LocalStore(Store):
     """A handle of a local store, from `timetier.local()`. It has all calls of `Store`."""
+
+    _not_closed: ClassVar[weakref.WeakValueDictionary[LoopThread, Store]]  # released as an attribute of this class
 
     def close(self) -> None:
         """Close this handle, as exit does. The last one stops the store, and removes a temporary one."""

@@ -15,7 +15,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, overload
 from uuid import UUID
 
 from ..errors import BadValue, InvalidRequest, OutcomeUnknown, TimeTierError
@@ -114,6 +114,12 @@ class Store:
     _connection: _Connection | None = None  # of this process or of an ancestor; None until an unpickled store is used
     _place: Callable[[], Store] | None = None  # of an unpickled store
     _is_closed = False
+    _not_closed: ClassVar[weakref.WeakValueDictionary[LoopThread, Store]] = weakref.WeakValueDictionary()  # nor dropped
+
+    if not TYPE_CHECKING:  # released as attributes; to a type checker these would redefine the members below
+        _store: TableStore
+        _thread: LoopThread | _BorrowedThread
+        _end: Callable[[], None]
 
     def __init__(self, store: TableStore, thread: LoopThread) -> None:
         """`store` runs on the loop of `thread`; both end with this object."""
@@ -138,6 +144,10 @@ class Store:
     def _store(self) -> TableStore:
         return self._connected().store
 
+    @property
+    def _thread(self) -> LoopThread | _BorrowedThread:
+        return self._connected().thread
+
     def _connected(self) -> _Connection:
         """Return this process's connection. The first use after a fork or after unpickling makes it."""
         while (connection := self._connection) is None or connection.process != this_process():
@@ -161,12 +171,13 @@ class Store:
 
     def _own(self, store: TableStore, thread: LoopThread) -> None:
         thread.resident = store
-        finalizer = finalize(self, _abandon, weakref.ref(self), store, thread)
+        self._not_closed[thread] = self
+        finalizer = finalize(self, _abandon, store, thread)
         self._connection = _Connection(store, thread, this_process(), finalizer)
 
     def _runner(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
         """Return `run` for an object that stays with this connection, even after a fork. It keeps the store open."""
-        thread = self._connected().thread
+        thread = self._thread
 
         def run(coroutine: Coroutine[Any, Any, T], _kept: Store = self) -> T:
             return thread.run(coroutine)
@@ -288,6 +299,10 @@ class Store:
     @documented_by(TableStore.close)
     def close(self) -> None:
         self._is_closed = True
+        self._end()
+
+    def _end(self) -> None:
+        """End the connection, if it is this process's."""
         connection = self._connection
         if connection is None or connection.process != this_process():
             return
@@ -295,15 +310,16 @@ class Store:
             connection.thread.stop()
         elif connection.finalizer.detach():
             assert isinstance(connection.thread, LoopThread), "it has a finalizer"
+            self._not_closed.pop(connection.thread, None)
             _close_with_thread(connection.store, connection.thread)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a `coroutine` on the store's own event loop and wait for its result."""
-        return self._connected().thread.run(coroutine)
+        return self._thread.run(coroutine)
 
     def begin(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start a `coroutine` on the store's own event loop, without waiting for it."""
-        return self._connected().thread.submit(coroutine)
+        return self._thread.submit(coroutine)
 
     def __enter__(self) -> Self:
         return self
@@ -337,6 +353,9 @@ class Table(Generic[V]):
     store: Store
     _opened: AsyncTable[V]
     _opened_in: int | None = None  # the process of `_opened`; None until an unpickled table is used
+
+    if not TYPE_CHECKING:  # as in `Store`
+        _table: AsyncTable[V]
 
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store
@@ -756,10 +775,10 @@ def _open_in_thread(connect: Callable[[], Coroutine[Any, Any, TableStore]]) -> t
         raise
 
 
-def _abandon(handle: weakref.ref[Store], store: TableStore, thread: LoopThread) -> None:
+def _abandon(store: TableStore, thread: LoopThread) -> None:
     """Close a store at the exit of its process, or for the garbage collector."""
     store._abandon()
-    if handle() is not None or has_green_threads():  # at exit; or the only loop must make way for the next
+    if thread in Store._not_closed or has_green_threads():  # at exit; or the only loop must make way for the next
         _close_with_thread(store, thread)
     else:  # the garbage collector may run in a thread that closing would have to wait for
         thread.stop_after(store.close)
