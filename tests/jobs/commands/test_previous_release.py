@@ -79,7 +79,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         with new.begin("upgrade") as command:
             wait_for_line(command, "restarting storage-0-1")
         assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
-        assert wipe(new, "storage-0-0") == "rows"  # the old release will open this folder
+        wipe(new, "storage-0-0")  # by rows or by files, as both releases can; the old one will open this folder
         rest = set(new.run("upgrade")["restarted"])
         assert {"storage-0-2", "gateway-0"} <= rest
         assert not rest & {"router", "cold-0-0", "storage-0-0"}

@@ -117,10 +117,7 @@ url, token = sys.argv[1:]
 table = timetier.connect(url, token=token).table("t")
 table.append("program", b"parent")
 if not (child := os.fork()):
-    try:
-        table.count("program")
-    except timetier.InvalidRequest:
-        timetier.connect(url, token=token).table("t").append("program", b"child")
+    table.append("program", b"child")
     sys.exit()
 os.waitpid(child, 0)
 async def main():
