@@ -229,7 +229,7 @@ def test_a_disk_that_fills_up_gets_the_space_of_the_copy_back(tmp_path: Path) ->
         assert group.donors == [A, B]
 
         goes_on = await group.wipe_until(is_last_file)
-        group.free[C] = reserve
+        group.free[C] = reserve * 5 // 4  # no further file fits, but a copy of rows does not stop yet
         goes_on.set()
         await group.finish()
         assert group.count("rejoin_file_bytes") and not group.count("rejoins_by_files")
