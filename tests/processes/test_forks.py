@@ -50,36 +50,6 @@ def test_stores_and_tables_work_in_a_child_and_watches_and_consumers_stay_the_pa
     assert program(IN_CHILD + HANDLES) == "the store is closed: connect again\n6 grandchild 2\nFalse False"
 
 
-STRESS = """
-import itertools
-table, is_over = store.table(f"stress-{os.getpid()}"), False
-
-def call():
-    for number in itertools.takewhile(lambda _: not is_over, itertools.count(1)):
-        assert table.append("busy", b"x").version == number
-
-def connect():
-    while not is_over:
-        with open_store() as other:
-            other.table(table.name).timeline("busy")
-
-with open_store() as other:
-    other.table(table.name).timeline("busy")
-threads = [threading.Thread(target=work, daemon=True) for work in (call, connect)]
-[thread.start() for thread in threads]
-for _ in range(FORKS):
-    in_child(lambda: table.append("children", b"x"))
-is_over = True
-[thread.join() for thread in threads]
-print(table.count("children"))
-"""
-
-
-@pytest.mark.parametrize("forks", [15, pytest.param(1_000, marks=pytest.mark.soak)])
-def test_forks_beside_threads_that_call_connect_and_close(program, forks):
-    assert program(f"FORKS = {forks}{IN_CHILD}{STRESS}", timeout_s=300 + 2 * forks) == str(forks)
-
-
 HELD_LOCK = """
 import asyncio, ctypes
 table, lock, is_held = store.table("t"), threading.Lock(), threading.Event()

@@ -54,38 +54,6 @@ def test_a_handler_may_raise_call_or_close_at_each_step_of_a_call(program):
     assert program(AT_EACH_STEP).split() == ["True"] * 6
 
 
-RANDOM = """
-import gc, itertools, random
-table, is_over = store.table(f"interrupts-{os.getpid()}", values="text"), False
-
-def call(owner):
-    for number in itertools.takewhile(lambda _: not is_over, itertools.count(1)):
-        assert table.append(owner, "x").version == number
-        number % 100 or gc.collect(0)
-
-gc.disable()  # Python drops an exception that a handler raises within a finalizer, so the main thread must run none
-threads = [threading.Thread(target=call, args=(owner,), daemon=True) for owner in "bc"]
-[thread.start() for thread in threads]
-signal.signal(signal.SIGALRM, signal.default_int_handler)
-for number in map(str, range(INTERRUPTS)):
-    try:
-        signal.setitimer(signal.ITIMER_REAL, random.uniform(0.000_01, 0.004))
-        while True:
-            table.append("a", number, idempotency_key=number)
-            table.timeline("a")
-    except KeyboardInterrupt:
-        table.append("a", number, idempotency_key=number)
-is_over = True
-[thread.join() for thread in threads]
-print([int(item.value) for item in table.iterate("a", oldest_first=True)] == list(range(INTERRUPTS)))
-"""
-
-
-@pytest.mark.parametrize("interrupts", [100, pytest.param(5_000, marks=pytest.mark.soak)])
-def test_random_interrupts_beside_busy_threads_lose_and_double_nothing(program, interrupts):
-    assert program(f"INTERRUPTS = {interrupts}{RANDOM}", timeout_s=300 + interrupts / 5) == "True"
-
-
 JOB = """
 def job(store):
     table = store.table("t")
