@@ -8,6 +8,7 @@ since the application may still have to write.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import socket
@@ -22,15 +23,18 @@ from typing import Any
 
 _LAUNCH_S = 60.0
 _MOST_DESCRIPTORS = 8
+# The garbage collector would scan the imported modules over and over, and again at the exit.
 _LAUNCH = """\
-import os, runpy, signal, sys
+import gc, os, runpy, signal, sys
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
     signal.signal(number, signal.SIG_IGN)
 if pid := os.fork():
     os.write(0, b"%d" % pid)
     os._exit(0)
 sys.path[:] = os.environ.pop("TIMETIER_HELPER_PATH").split(os.pathsep)
+gc.disable()
 runpy.run_module(sys.argv.pop(1), run_name="__main__")
+gc.freeze()
 """
 
 
@@ -118,6 +122,8 @@ async def serve_channels(
     """
     import asyncio  # commands that need no store should start sooner
 
+    gc.freeze()
+    gc.enable()  # see `_LAUNCH`
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     serving: set[asyncio.Task[None]] = set()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the application may have ignored it
