@@ -26,6 +26,7 @@ from on_ray.worker_starts import with_forked_workers
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
+from support.cpu_savings import collect_rarely
 from support.run_report import CpuMeter, RunReport
 from support.stacks import show_stacks_of_children
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
@@ -42,6 +43,7 @@ _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
 os.environ.update(with_forked_workers(os.environ))
 show_stacks_of_children(_FOLDER / "stacks.txt")
+collect_rarely()
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin after each import of NumPy
 
 # Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
@@ -136,7 +138,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         order[item] = next((at for at, name in enumerate(_FIRST) if group.startswith(name)), len(_FIRST))
         if item.config.pluginmanager.hasplugin("xdist"):
             item.add_marker(pytest.mark.xdist_group(group))
-    items.sort(key=order.__getitem__)
+    # The cluster that some tests share runs until the end, and uses CPU meanwhile.
+    items.sort(key=lambda item: (order[item], "own_ray" in item.keywords and item.path.parent.name == "processes"))
 
 
 def pytest_unconfigure() -> None:

@@ -7,7 +7,7 @@ therefore has their namespaces, limits and standard streams. It ends with the ra
 The workers of a server share their hash seed, and the code as it was at the server's start. A test that changes the
 code of an environment touches that environment's folder, and gets a new server.
 
-All other Python programs get ready to show their stacks: see `support/stack_dumps.py`.
+All other Python programs get ready to show their stacks (`support/stack_dumps.py`), and save CPU (`cpu_savings.py`).
 """
 
 import os
@@ -54,7 +54,9 @@ if _IS_WORKER and sys.platform == "linux" and "RAY_RAYLET_PID" in os.environ:
     _fork_worker()
 else:
     sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
+    import cpu_savings  # type: ignore[import-not-found]
     import stack_dumps  # type: ignore[import-not-found]
 
     del sys.path[0]
+    cpu_savings.apply()
     stack_dumps.prepare()

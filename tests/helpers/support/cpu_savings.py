@@ -1,0 +1,40 @@
+"""Settings that make the processes of the tests cheaper. Most of their CPU time goes into imports and an idle Ray.
+
+Each Python that a test starts imports this through `sitecustomize.py`, so it imports next to nothing itself.
+"""
+
+import atexit
+import gc
+import os
+import sys
+
+_YOUNG_OBJECTS = 50_000  # as in the process of a node
+
+# Ray's statistics of itself, and polls that no test waits for. How it notices a failure stays as it is.
+_QUIET_RAY = {
+    "REPORTER_UPDATE_INTERVAL_MS": "60000",
+    "NODE_STATS_UPDATE_INTERVAL_SECONDS": "600",
+    "METRICS_RECORD_INTERVAL_S": "600",
+    "SCAN_EVENT_DIR_INTERVAL_SECONDS": "60",
+    "EVENT_AGENT_REPORT_INTERVAL_SECONDS": "5",
+    "LOG_NAME_UPDATE_INTERVAL_S": "1",
+    "RAY_DASHBOARD_STATS_UPDATING_INTERVAL": "600",
+    "RAY_debug_dump_period_milliseconds": "60000",
+    "RAY_local_fs_monitor_interval_ms": "10000",
+    "RAY_raylet_check_gc_period_milliseconds": "2000",
+    "RAY_task_events_report_interval_ms": "0",
+}
+
+
+def collect_rarely() -> None:
+    """With Python's thresholds, the garbage collector takes a tenth of the time of imports."""
+    gc.set_threshold(_YOUNG_OBJECTS)
+
+
+def apply() -> None:
+    """Call it at the start of a process."""
+    collect_rarely()
+    if "timetier.actors.ray_head" in sys.orig_argv:  # of any release; all of Ray inherits its variables
+        os.environ.update(_QUIET_RAY | dict(os.environ))
+    if "ray.util.client.server" in sys.orig_argv:
+        atexit.register(gc.freeze)  # not in other programs: how they exit is under test
