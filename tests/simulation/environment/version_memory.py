@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import numpy as np
-from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, Ints, VersionCache
+from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
 
 from .disk import SimDisk
 from .loop import Life
@@ -76,19 +76,23 @@ class _Crashing(VersionCache):
         self._point("marked versions dirty")
 
     def _put_first(self, row: int, *entry: Any) -> None:
-        self._tear(np.array([row]))
+        self._tear(row)
         super()._put_first(row, *entry)
 
-    def _tear(self, rows: Ints) -> None:
+    def _tear(self, row: int) -> None:
         """Simulate a crash in the middle of a move: digests have been moved, versions have not."""
-        self._sequence[rows] += np.uint64(1)
-        low, high = self._low[rows], self._high[rows]
-        self._low[rows] = np.roll(low, 1, axis=1)
-        if self._random.random() < 0.5:  # else the crash is between the two halves
-            self._high[rows] = np.roll(high, 1, axis=1)
-        self._point("move versions")
-        self._low[rows], self._high[rows] = low, high
-        self._sequence[rows] -= np.uint64(1)
+        moves_both = self._random.random() < 0.5  # else the crash is between the two halves
+        if self._random.random() >= POINTS:
+            return
+        self._sequence[row] += np.uint64(1)
+        low, high = self._low[row].copy(), self._high[row].copy()
+        rotated = np.arange(-1, len(low) - 1)
+        self._low[row] = low[rotated]
+        if moves_both:
+            self._high[row] = high[rotated]
+        self._disk.point(self._life, "move versions")
+        self._low[row], self._high[row] = low, high
+        self._sequence[row] -= np.uint64(1)
 
 
 def clean_entries(cache: VersionCache) -> list[tuple[bytes, int]]:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pyarrow as pa
 
 from ..biased_plans import PLANS
 from .bugs import BUGS
@@ -204,6 +205,7 @@ def _one_line(text: str) -> str:
 def _in_processes(search: Callable[[Bug], Finding], bugs: Sequence[Bug], jobs: int) -> Iterator[Finding]:
     """Yield the findings as they finish; each bug runs in its own process, up to `jobs` at a time."""
     context = multiprocessing.get_context("fork")
+    pa.array([0])  # imports pandas, which else each process does that reads a dataset
     waiting = list(bugs)
     running: dict[Connection, tuple[Bug, Any]] = {}
 
