@@ -33,6 +33,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
+import pyarrow.parquet as pq
 import rocksdict
 from timetier.actors.runtime.processes import send_signal, start_time, wait_for_exit
 from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity
@@ -56,6 +57,7 @@ _START = "Start a cluster"
 _ON_THE_HEAD, _TAKE_OVER = "Keep the data on the head", "Where nodes run"
 _TRIAL = "--namespace trial --data-dir ~/trial"
 _INSTALLS = re.compile(r"^(sudo install|python3 -m venv|\S*pip install) ")
+_SAMPLE, _EVERY = "jobs/commits.parquet", 8  # only each eighth row is loaded; the demo loads all
 _COMMAND_S = 300.0
 _STOP_S = 5.0  # between SIGTERM and SIGKILL
 _ATTEMPTS = 5  # to start Ray, which gives up by itself on a busy machine
@@ -227,6 +229,7 @@ class Machines:
             "RAY_USAGE_STATS_REPORT_URL": "file:///dev/null",
             "AWS_EC2_METADATA_DISABLED": "true",
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
+            "OPENBLAS_NUM_THREADS": "1",  # its threads spin after each import of NumPy
             **_PATIENCE,
             **_HEALTH_CHECKS,
         }
@@ -333,7 +336,9 @@ class Trial:
 
     def __init__(self, machines: Machines, folder: Path) -> None:
         self._machines, self._folder = machines, folder
-        self._steps = [step for page in PAGES for step in steps(page.read_text())]
+        rows, sample = pq.read_table(ROOT / _SAMPLE), str(folder / "commits.parquet")
+        pq.write_table(rows[::_EVERY], sample)
+        self._steps = [step for page in PAGES for step in steps(page.read_text().replace(_SAMPLE, sample))]
         self._started_at = time.monotonic()
         self._client: Client
         self._clients: list[Client] = []

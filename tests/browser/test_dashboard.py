@@ -80,7 +80,7 @@ def config(tmp_path_factory: pytest.TempPathFactory) -> Config:
     found = Config(
         namespace=NAMESPACE, data_dir=tmp_path_factory.mktemp("browser"), buckets=64, default_table=TableConfig()
     )
-    slow = {"storage_reads_per_s": 4}  # so that a run can be looked at
+    slow = {"storage_reads_per_s": 8}  # so that a run can be looked at
     update = {"sink": found.sink.model_copy(update=slow), "dashboard": found.dashboard.model_copy(update={"port": 0})}
     return found.model_copy(update=update)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import timetier
 
 pytestmark = pytest.mark.long
 WITHOUT_RAY = pytest.mark.parametrize("opening", ["local", "https"], indirect=True)
@@ -82,6 +83,8 @@ ENDS = {
 
 @WITHOUT_RAY
 @pytest.mark.parametrize("end", ENDS)
-def test_an_exit_without_close_saves_what_was_noted_as_done(program, end):
+def test_an_exit_without_close_saves_what_was_noted_as_done(program, opening, end):
     program(JOB + ENDS[end])
-    assert program("print(next(store.table('t').consume('group', drain=True), None))") == "None"
+    with eval(opening, {"timetier": timetier}) as store:
+        assert store.table("t").count("9") == 1
+        assert next(store.table("t").consume("group", drain=True), None) is None

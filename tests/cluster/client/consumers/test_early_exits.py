@@ -3,7 +3,6 @@
 import asyncio
 import dis
 import doctest
-import os
 import re
 import sys
 import textwrap
@@ -23,7 +22,7 @@ from .test_consume import PATIENCE_S, consume, eventually, lag_of, local
 from .test_progress import drained, program
 
 __all__ = ["local"]
-pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
 
 # ------------------------------------------------------------ the guide's loop
 
@@ -221,7 +220,6 @@ serve()
 """
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_consumer_and_its_work_stay_with_the_parent_of_a_fork(local):
     local.table("t").append_many([("ann", b""), ("bob", b"")])
     with program(local, FORKING) as parent:
