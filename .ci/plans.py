@@ -23,15 +23,23 @@ _MKDOCS = Step("mkdocs", "install_into tests -r pyproject.toml --extra docs", _P
 _APPS = Step("apps", "add_the_apps", _PYTHON)
 INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MKDOCS, _APPS]
 
+# A cluster on Ray uses CPU for as long as it runs, so it costs least if it never has to wait for a processor. Hence
+# only two lanes have full priority, and the steps with clusters come first.
 GATE: Plan = [
-    [  # real processes on Ray, one cluster at a time
+    [
         _PROGRAMS,
+        # It would starve tests that run in real time.
+        Step("chaos", _pytest("chaos"), _INSTALLED, after=("quick",)),
         Step("shared-ray", _pytest("shared_ray and not soak"), _INSTALLED),
         Step("own-ray", _pytest("own_ray and not soak"), (*_INSTALLED, "apps")),
-        # It would starve tests that run in real time.
-        Step("chaos", _pytest("chaos"), _INSTALLED, after=("without-c",)),
+        Step(
+            "without-c",
+            "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
+            _PYTHON,
+        ),
+        Step("client", "bash .ci/client", _PYTHON),
     ],
-    [  # the other tests that run in real time
+    [
         _ENVIRONMENT,
         Step("lint", "ruff check .; ruff format --check .; lint-imports --no-cache", _PYTHON),
         # The README's command, which must pass without the extra docs.
@@ -39,27 +47,22 @@ GATE: Plan = [
         _MKDOCS,
         Step("manual", 'mkdocs build --strict -d "$work/site"', (*_PYTHON, "mkdocs")),
         _APPS,
+        Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
         Step("lowest", "test_the_lowest_versions", _PYTHON),
+        Step("demo", "run_the_demo", _PYTHON),
         Step(
             "long",
             _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"),
             (*_INSTALLED, "mkdocs", "apps"),
         ),
-        Step(
-            "without-c",
-            "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
-            _PYTHON,
-        ),
     ],
-    [  # the rest; what only computes comes last, and takes the CPU time that the others leave
-        Step("types", 'mypy --cache-dir "$work/mypy"', _PYTHON),
-        Step("machines", "python -m tests.machines", _INSTALLED),
-        Step("demo", "run_the_demo", _PYTHON),
-        Step("client", "bash .ci/client", _PYTHON),
-        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOW),
-        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, niceness=_LOWER),
+    [  # what only computes takes the CPU time that the others leave
+        Step("types", 'mypy --cache-dir "$work/mypy"', _PYTHON, niceness=_LOW),
+        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOWER),
         Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", _PYTHON, niceness=_LOW),
-        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOW),
+        # Each machine has a full share, which would starve the directed tests among these.
+        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, after=("machines",), niceness=_LOWER),
+        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOW),
     ],
 ]
 

@@ -1,6 +1,7 @@
 # What each step of plans.py begins with: the environment in the folder $work, and the steps of several commands.
 
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_COMPILE=1 RAY_USAGE_STATS_ENABLED=0
+export OPENBLAS_NUM_THREADS=1  # its threads spin after each import of NumPy
 export UV_CACHE_DIR=$work/downloads UV_PYTHON_DOWNLOADS=never
 
 # Hundreds of Python processes follow, and without bytecode each of them takes three times as long to start: keep it,
@@ -109,12 +110,12 @@ test_the_lowest_versions() {
   enter_new_environment lowest python
   python .ci/lowest_versions.py >"$work/lowest.txt"
   install_into lowest --constraint "$work/lowest.txt" -e ".[test]"
-  pytest -qx -k "not macOS" tests/test_real_cluster.py tests/jobs/loading \
-    tests/jobs/test_open_formats.py tests/test_package.py \
+  # Those on Ray by themselves: it would use CPU until all others have ended.
+  pytest -qx -k "not macOS" tests/test_real_cluster.py tests/actors/runtime/test_{ray_internals,proxies}.py \
+    tests/actors/client/test_ray_dataset.py::test_filters_skip_items_and_may_call_functions
+  pytest -qx --file-durations=5 tests/jobs/loading tests/jobs/test_open_formats.py tests/test_package.py \
     tests/cluster/{config,blocks/test_block.py,blocks/test_ipc_file.py,cold/test_cached_reads.py,test_keys.py} \
     tests/cluster/{carriers/test_direct_carrier,storage/test_engine,storage/test_service}.py \
-    tests/actors/client/test_ray_dataset.py::test_filters_skip_items_and_may_call_functions \
-    tests/actors/runtime/test_{ray_internals,proxies}.py \
     tests/cluster/{client/test_frames,client/values/test_encodings,datasets/test_repeatable_reads}.py
   # As for a user who has an old NumPy: it stays, and pip adds the newest pyarrow that it may.
   local project
