@@ -9,6 +9,7 @@ or not, in one process unless `-n` says otherwise.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import os
 import shutil
@@ -26,11 +27,12 @@ from on_ray.worker_starts import with_forked_workers
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
-from support.cpu_savings import collect_rarely
+from support.cpu_savings import LEAN_RAY, collect_rarely
 from support.run_report import CpuMeter, RunReport
 from support.stacks import show_stacks_of_children
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
 from timetier.actors.runtime.processes import process_family
+from timetier.cluster.support import huge_pages
 from timetier.cluster.support.system_calls import usable_cpus
 
 # No deadlines: a busy machine is no failure.
@@ -155,6 +157,22 @@ def _short_collections() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _in_huge_pages() -> None:
+    """Save CPU as the process of a node does, but only between files: some tests measure memory."""
+    if huge_pages.are_allowed():
+        libc = ctypes.CDLL(None, use_errno=True)
+        starts = huge_pages._in_use(libc)
+        while huge_pages._collapse_some(libc, starts):
+            continue
+
+
+@pytest.fixture
+def lean_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Ray that the test starts has no autoscaler, and forwards no logs."""
+    monkeypatch.setenv(LEAN_RAY, "1")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -8,6 +8,7 @@ import gc
 import os
 import sys
 
+LEAN_RAY = "TESTS_LEAN_RAY"  # if this variable is set, a Ray has no autoscaler and forwards no logs
 _YOUNG_OBJECTS = 50_000  # as in the process of a node
 
 # Ray's statistics of itself, and polls that no test waits for. How it notices a failure stays as it is.
@@ -34,7 +35,9 @@ def collect_rarely() -> None:
 def apply() -> None:
     """Call it at the start of a process."""
     collect_rarely()
-    if "timetier.actors.ray_head" in sys.orig_argv:  # of any release; all of Ray inherits its variables
+    if "timetier.actors.ray_head" in sys.orig_argv:  # all of Ray inherits its variables
         os.environ.update(_QUIET_RAY | dict(os.environ))
+        if LEAN_RAY in os.environ:
+            sys.argv += ["--no-monitor", "--include-log-monitor=false"]
     if "ray.util.client.server" in sys.orig_argv:
         atexit.register(gc.freeze)  # not in other programs: how they exit is under test

@@ -27,12 +27,15 @@ def until(
     state: Callable[[], object] | None = None,
 ) -> Any:
     """Return the first true result of `condition`. At the deadline, fail with `what` and the result of `state`."""
-    deadline, pause_s = time.monotonic() + timeout_s, 0.01
+    asked_at, pause_s = time.monotonic(), 0.01
+    deadline = asked_at + timeout_s
     while not (found := condition()):
         if time.monotonic() >= deadline:
             raise _failure(what, state)
+        # A slow poll, such as that of a cluster's status, takes processor time from what is waited for.
+        longest_s = min(max(0.1, 5 * (time.monotonic() - asked_at)), 0.5)
         _PAUSE.wait(pause_s)
-        pause_s = min(2 * pause_s, 0.1)  # polling a cluster of processes costs processor time
+        asked_at, pause_s = time.monotonic(), min(2 * pause_s, longest_s)
     return found
 
 

@@ -18,7 +18,7 @@ from timetier.actors.runtime.processes import process_family
 from timetier.actors.runtime.supervisor_lock import find_supervisor
 from timetier.cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
 
-pytestmark = pytest.mark.own_ray
+pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
 
 RELEASES = [  # commit, version, and keys of the configuration that earlier ones lack
     pytest.param("4277f46e3700", "0.1.0", ""),  # its data pass all migrations

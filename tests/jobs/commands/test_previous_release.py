@@ -21,7 +21,7 @@ from timetier.cluster.version import CLUSTER_VERSION
 
 from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_for_line
 
-pytestmark = pytest.mark.own_ray
+pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
 
 PREVIOUS_COMMIT, PREVIOUS_VERSION = "65ad5b34", "0.6.0"
 ENOUGH_FOR_FILES = """
