@@ -28,6 +28,8 @@ from .workload import Timing, Workload
 
 _WORKERS = 4  # each waits for its call, so an outage leaves the checker few writes of unknown outcome
 _PAUSE_S = 0.25
+_LONGEST_PAUSE_S = 0.6  # on a slow machine, where each event lasts that much longer
+_PAUSE_IN_CALLS = 50
 _STATUS_S = 10.0
 
 
@@ -76,8 +78,9 @@ class Client:
 
     async def _work(self) -> None:
         while not self._is_stopped:
+            began = time.monotonic()
             await self._load.one()
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(min(max(_PAUSE_S, _PAUSE_IN_CALLS * (time.monotonic() - began)), _LONGEST_PAUSE_S))
 
 
 async def serve(history: Path, started_at: float, results: IO[bytes]) -> None:

@@ -20,6 +20,8 @@ from timetier.actors.client.connection import connect_async
 
 WAYS = ("direct", "ray", "http", "connect")
 PAUSE_S = 0.4  # the machine also has to start nodes
+LONGEST_PAUSE_S = 1.2  # on a slow machine, where each restart lasts that much longer
+PAUSE_IN_ROUNDS = 25
 WATCH_S = 120.0
 
 
@@ -68,7 +70,7 @@ class Load:
         async with await self._connect(way) as store, store.table("moments").watch(owner, after=0) as changes:
             table = store.table("moments")
             while not self._is_ending:
-                at = self._rounds[way] + 1
+                at, began = self._rounds[way] + 1, time.monotonic()
                 try:
                     if way == "connect":
                         async with await self._call(way, self._connect(way)) as fresh:
@@ -79,7 +81,7 @@ class Load:
                 except Exception as error:
                     self._failed.append(f"{owner} {at}: {error!r}")
                 self._rounds[way] = at
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(min(max(PAUSE_S, PAUSE_IN_ROUNDS * (time.monotonic() - began)), LONGEST_PAUSE_S))
             written = range(1, self._rounds[way] + 1)
             items = await table.get_many([(owner, at) for at in written])
             if [item and item.value for item in items] != [b"%d" % at for at in written]:
