@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import gc
 import os
+import re
 import shutil
 import signal
 import sys
@@ -27,7 +29,7 @@ from on_ray.worker_starts import with_forked_workers
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
-from support.cpu_savings import LEAN_RAY, collect_rarely
+from support import cpu_savings
 from support.run_report import CpuMeter, RunReport
 from support.stacks import show_stacks_of_children
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
@@ -45,7 +47,7 @@ _FOLDER = Path(tempfile.mkdtemp(prefix="tt"))
 use_local_ray(_FOLDER)
 os.environ.update(with_forked_workers(os.environ))
 show_stacks_of_children(_FOLDER / "stacks.txt")
-collect_rarely()
+cpu_savings.apply()
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin after each import of NumPy
 
 # Every process of the tests has dummy keys: none uses those of a real cloud, or asks a metadata service for some.
@@ -63,6 +65,8 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell that runs th
 
 _LONG = ("medium", "browser", "prometheus", "minio", "native", "soak", "shared_ray", "own_ray", "chaos")
 _SIMULATED = ("tests/simulation/", "tests/api/")
+# What a file with such tests contains, or the `conftest.py` beside it.
+_SIGNS = {"chaos": r"mark\.chaos", "own_ray": r"mark\.own_ray", "shared_ray": "local_ray|ray_session"}
 # Groups of tests: what takes longest begins first.
 _FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
 
@@ -121,6 +125,24 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip the import of files that can't have a marker which `-m` requires."""
+    wanted = config.option.markexpr
+    if not collection_path.match("test_*.py") or " or " in wanted or "(" in wanted:
+        return None
+    return not all(_may_have(collection_path, marker) for marker in wanted.split(" and ")) or None
+
+
+@functools.cache
+def _may_have(path: Path, marker: str) -> bool:
+    if marker == "simulated":
+        return any(f"/{folder}" in path.as_posix() for folder in _SIMULATED)
+    if marker not in _SIGNS:
+        return True
+    files = path, path.with_name("conftest.py")
+    return any(re.search(_SIGNS[marker], file.read_text()) for file in files if file.exists())
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Say which tests are long, and which must be in one process."""
     order: dict[pytest.Item, int] = {}
@@ -134,6 +156,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if path.startswith(_SIMULATED):
             item.add_marker(pytest.mark.simulated)
         markers = {marker.name for marker in item.iter_markers()}
+        assert all(_may_have(item.path, marker) for marker in markers), f"`-m` would miss {item.nodeid}: see _SIGNS"
         if markers.intersection(_LONG):
             item.add_marker(pytest.mark.long)
         group = "ray" if with_ray else "own_ray" if markers & {"own_ray", "chaos"} else path
@@ -172,7 +195,7 @@ def _in_huge_pages() -> None:
 @pytest.fixture
 def lean_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """A Ray that the test starts has no autoscaler, and forwards no logs."""
-    monkeypatch.setenv(LEAN_RAY, "1")
+    monkeypatch.setenv(cpu_savings.LEAN_RAY, "1")
 
 
 @pytest.fixture(scope="session", autouse=True)

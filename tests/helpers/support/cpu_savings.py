@@ -3,10 +3,14 @@
 Each Python that a test starts imports this through `sitecustomize.py`, so it imports next to nothing itself.
 """
 
+import _imp
 import atexit
 import gc
+import marshal
 import os
 import sys
+from importlib.machinery import SourceFileLoader
+from types import CodeType
 
 LEAN_RAY = "TESTS_LEAN_RAY"  # if this variable is set, a Ray has no autoscaler and forwards no logs
 _YOUNG_OBJECTS = 50_000  # as in the process of a node
@@ -27,17 +31,28 @@ _QUIET_RAY = {
 }
 
 
-def collect_rarely() -> None:
-    """With Python's thresholds, the garbage collector takes a tenth of the time of imports."""
-    gc.set_threshold(_YOUNG_OBJECTS)
-
-
 def apply() -> None:
     """Call it at the start of a process."""
-    collect_rarely()
+    gc.set_threshold(_YOUNG_OBJECTS)  # with Python's own, the collector takes a tenth of the time of imports
+    if sys.pycache_prefix and not sys.dont_write_bytecode:
+        SourceFileLoader.source_to_code = _compile_once  # type: ignore[method-assign,assignment]
     if "timetier.actors.ray_head" in sys.orig_argv:  # all of Ray inherits its variables
         os.environ.update(_QUIET_RAY | dict(os.environ))
         if LEAN_RAY in os.environ:
             sys.argv += ["--no-monitor", "--include-log-monitor=false"]
     if "ray.util.client.server" in sys.orig_argv:
         atexit.register(gc.freeze)  # not in other programs: how they exit is under test
+
+
+def _compile_once(loader: SourceFileLoader, source: bytes, path: str, *_: object, _optimize: int = -1) -> CodeType:
+    """Find bytecode by its source. Python goes by the path, and the tests make dozens of copies of the package."""
+    level = sys.flags.optimize if _optimize < 0 else _optimize
+    digest = _imp.source_hash(level, os.fsencode(source)).hex()
+    kept = f"{sys.pycache_prefix}/by-source/{digest}.{sys.implementation.cache_tag}"
+    try:
+        code: CodeType = marshal.loads(loader.get_data(kept))
+    except OSError:
+        code = compile(source, path, "exec", dont_inherit=True, optimize=level)
+        loader.set_data(kept, marshal.dumps(code))
+    _imp._fix_co_filename(code, os.fspath(path))
+    return code

@@ -7,7 +7,8 @@ therefore has their namespaces, limits and standard streams. It ends with the ra
 The workers of a server share their hash seed, and the code as it was at the server's start. A test that changes the
 code of an environment touches that environment's folder, and gets a new server.
 
-All other Python programs get ready to show their stacks (`support/stack_dumps.py`), and save CPU (`cpu_savings.py`).
+All other Python programs get ready to show their stacks (`support/stack_dumps.py`).
+`support/cpu_savings.py` applies to both kinds.
 """
 
 import os
@@ -49,14 +50,14 @@ def _fork_worker() -> None:
         os._exit(0)
 
 
+sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
+import cpu_savings  # type: ignore[import-not-found]  # noqa: E402
+import stack_dumps  # type: ignore[import-not-found]  # noqa: E402
+
+del sys.path[0]
+cpu_savings.apply()
 _IS_WORKER = sys.argv[0].endswith(("/workers/default_worker.py", "/workers/setup_worker.py"))
 if _IS_WORKER and sys.platform == "linux" and "RAY_RAYLET_PID" in os.environ:
     _fork_worker()
 else:
-    sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
-    import cpu_savings  # type: ignore[import-not-found]
-    import stack_dumps  # type: ignore[import-not-found]
-
-    del sys.path[0]
-    cpu_savings.apply()
     stack_dumps.prepare()
