@@ -194,7 +194,7 @@ def _in_huge_pages() -> None:
 
 @pytest.fixture
 def lean_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Ray that the test starts has no autoscaler, and forwards no logs."""
+    """A Ray that the test starts has no autoscaler, and forwards neither logs nor metrics."""
     monkeypatch.setenv(cpu_savings.LEAN_RAY, "1")
 
 

@@ -229,6 +229,7 @@ class Machines:
             "RAY_USAGE_STATS_REPORT_URL": "file:///dev/null",
             "AWS_EC2_METADATA_DISABLED": "true",
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
+            "RAY_enable_metrics_collection": "0",  # nothing reads them
             "OPENBLAS_NUM_THREADS": "1",  # its threads spin after each import of NumPy
             **_PATIENCE,
             **_HEALTH_CHECKS,

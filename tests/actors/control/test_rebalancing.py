@@ -92,13 +92,15 @@ class Load(BackgroundLoad):
         owners = list(self.items)[number::WORKERS]
         at = 0
         while not self.ended.is_set():
+            began = time.monotonic()
             try:
                 await self._round(store, owners[at % len(owners)], PER_OWNER + at)
             except Exception as error:
                 self.failed.append(error)
             at += 1
             self.rounds += 1
-            await asyncio.sleep(0.05)  # else the nodes throttle the move to a tenth
+            # Else the nodes throttle the move to a tenth. A slow machine needs longer pauses for that.
+            await asyncio.sleep(min(max(0.05, 5 * (time.monotonic() - began)), 0.3))
 
     async def _round(self, store: ClusterStore, owner: str, at: int) -> None:
         """Write an item, replace it on condition, fail to do so again, and read all of the timeline."""

@@ -279,6 +279,7 @@ class RayZones:
             **{name: value for name, value in self.environment.items() if name != "RAY_ADDRESS"},
             "TMPDIR": str(self._tmp_of(machine)),
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
+            "RAY_enable_metrics_collection": "0",  # nothing reads them
             "SPT_NOENV": "1",  # else Ray overwrites the environment that identifies its processes
             "RAY_health_check_period_ms": str(int(self._health_check_s * 1_000)),
         }

@@ -12,7 +12,7 @@ import sys
 from importlib.machinery import SourceFileLoader
 from types import CodeType
 
-LEAN_RAY = "TESTS_LEAN_RAY"  # if this variable is set, a Ray has no autoscaler and forwards no logs
+LEAN_RAY = "TESTS_LEAN_RAY"  # if this variable is set, a Ray has no autoscaler, log monitor or metrics
 _YOUNG_OBJECTS = 50_000  # as in the process of a node
 
 # Ray's statistics of itself, and polls that no test waits for. How it notices a failure stays as it is.
@@ -27,6 +27,7 @@ _QUIET_RAY = {
     "RAY_debug_dump_period_milliseconds": "60000",
     "RAY_local_fs_monitor_interval_ms": "10000",
     "RAY_raylet_check_gc_period_milliseconds": "2000",
+    "RAY_report_worker_backlog_interval_ms": "10000",
     "RAY_task_events_report_interval_ms": "0",
 }
 
@@ -40,6 +41,7 @@ def apply() -> None:
         os.environ.update(_QUIET_RAY | dict(os.environ))
         if LEAN_RAY in os.environ:
             sys.argv += ["--no-monitor", "--include-log-monitor=false"]
+            os.environ["RAY_enable_metrics_collection"] = "0"  # noqa: SIM112
     if "ray.util.client.server" in sys.orig_argv:
         atexit.register(gc.freeze)  # not in other programs: how they exit is under test
 
