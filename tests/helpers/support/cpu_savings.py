@@ -14,6 +14,7 @@ from types import CodeType
 
 LEAN_RAY = "TESTS_LEAN_RAY"  # if this variable is set, a Ray has no autoscaler, log monitor or metrics
 _YOUNG_OBJECTS = 50_000  # as in the process of a node
+_MAY_BE_GATEWAYS = ("lone_gateway", "gateway_process", "default_worker")  # the bound on their memory is under test
 
 # Ray's statistics of itself, and polls that no test waits for. How it notices a failure stays as it is.
 _QUIET_RAY = {
@@ -34,7 +35,8 @@ _QUIET_RAY = {
 
 def apply() -> None:
     """Call it at the start of a process."""
-    gc.set_threshold(_YOUNG_OBJECTS)  # with Python's own, the collector takes a tenth of the time of imports
+    if not any(part.removesuffix(".py").endswith(_MAY_BE_GATEWAYS) for part in sys.orig_argv):
+        gc.set_threshold(_YOUNG_OBJECTS)  # with Python's own, the collector takes a tenth of the time of imports
     if sys.pycache_prefix and not sys.dont_write_bytecode:
         SourceFileLoader.source_to_code = _compile_once  # type: ignore[method-assign,assignment]
     if "timetier.actors.ray_head" in sys.orig_argv:  # all of Ray inherits its variables
