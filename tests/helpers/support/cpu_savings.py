@@ -58,5 +58,5 @@ def _compile_once(loader: SourceFileLoader, source: bytes, path: str, *_: object
     except OSError:
         code = compile(source, path, "exec", dont_inherit=True, optimize=level)
         loader.set_data(kept, marshal.dumps(code))
-    _imp._fix_co_filename(code, os.fspath(path))
+    _imp._fix_co_filename(code, os.fspath(path))  # type: ignore[attr-defined]
     return code
