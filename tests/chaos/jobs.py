@@ -61,11 +61,11 @@ class Jobs:
         self._backups: list[tuple[float, float, dict[str, tuple[Seen, ...]]]] = []
 
     def repeat(self, ended: threading.Event, pause_s: float) -> None:
-        """Run one job after the other until the run has `ended`. Under overload they ease off as the clients do."""
+        """Run one job after the other until the run has `ended`."""
         for kind in itertools.cycle(KINDS):
             if self.is_finishing and self.unfinished and kind not in self.unfinished:
                 continue
-            if ended.wait(pause_s if self.is_finishing else pause_s / self._notices.pace()):
+            if ended.wait(pause_s):
                 return
             self.may_begin.wait()
             self.run(kind)

@@ -29,7 +29,6 @@ from .settings import SECTIONS, SINK_BEFORE
 
 COLD_URL = f"s3://{BUCKET}/cold"
 _POLL_S = 0.25
-_LONGEST_POLL_S = 0.75  # on a busy machine, polls take the processor from the nodes that heal
 _COMMAND_S = 180.0
 _TELL_S = 8.0
 _WAIT = threading.Event()  # never set: its `wait` is the pause between two polls
@@ -135,7 +134,7 @@ class System:
 
         Raises TimeoutError, with those that do not.
         """
-        began = told_at = asked_at = time.monotonic()
+        began = told_at = time.monotonic()
         while troubles := self.troubles():
             now = time.monotonic()
             told = "; ".join(f"{name} {why}" for name, why in troubles.items())
@@ -144,8 +143,7 @@ class System:
             if now - told_at > _TELL_S:
                 told_at = now
                 tell(f"not yet: {told}")
-            _WAIT.wait(min(max(_POLL_S, 3 * (now - asked_at)), _LONGEST_POLL_S))
-            asked_at = time.monotonic()
+            _WAIT.wait(_POLL_S)
         return time.monotonic() - began
 
     def process(self, node: str) -> tuple[int, str]:
