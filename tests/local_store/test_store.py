@@ -298,8 +298,8 @@ def allocated_mb() -> int:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("open_store", "stores"), [(timetier.local, 20), (local_in_this_process, 100)])
-def test_many_stores_leave_no_thread_file_or_memory(open_store, stores):
+@pytest.mark.parametrize("open_store", [timetier.local, local_in_this_process])
+def test_a_hundred_stores_leave_no_thread_file_or_memory(open_store):
     def use(times: int) -> tuple[int, int, int]:
         for number in range(times):
             with open_store(config=FEW_BUCKETS) as store:
@@ -313,6 +313,6 @@ def test_many_stores_leave_no_thread_file_or_memory(open_store, stores):
     threads = set(threading.enumerate())
     files, objects, memory_mb = use(10)
     allocated = allocated_mb()
-    now_files, now_objects, now_memory_mb = use(stores)
-    assert now_files <= files and now_objects < objects + 10 * stores
+    now_files, now_objects, now_memory_mb = use(100)
+    assert now_files <= files and now_objects < objects + 1_000
     assert allocated_mb() < allocated + 10 and now_memory_mb < memory_mb + 100

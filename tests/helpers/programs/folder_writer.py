@@ -29,7 +29,6 @@ def write_forever(folder: str, log: Path) -> None:
                 record("written", value, table.append("a", value).version)
                 page = table.timeline("a", limit=1)
                 record("read", page.items[0].value, page.version)
-        time.sleep(random.uniform(0, 0.1))  # the machine also has to start the successors of those that were killed
 
 
 if __name__ == "__main__":

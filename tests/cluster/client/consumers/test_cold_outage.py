@@ -3,7 +3,6 @@
 import asyncio
 import time
 from contextlib import asynccontextmanager
-from itertools import product
 
 import pytest
 from clusters.clocked_cluster import play
@@ -16,7 +15,7 @@ from timetier.cluster.http.gateway.server import Gateway
 from timetier.cluster.http.gateway.tokens import create_token
 from timetier.cluster.messages import Ping
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.medium
 WAYS = pytest.mark.parametrize("way", ["direct", "http"])
 
 
@@ -91,14 +90,9 @@ async def check_new_items_come(cluster, consumer, first_within_s):
         assert await served(consumer, 1, within_s) == ["live"]
 
 
-@pytest.mark.parametrize(
-    ("way", "fault", "count"),
-    [
-        *product(["direct", "http"], ["refuses", "hangs"], [1, 200]),
-        ("direct", "refuses", 4_000),
-        ("http", "hangs", 4_000),
-    ],
-)
+@WAYS
+@pytest.mark.parametrize("fault", ["refuses", "hangs"])
+@pytest.mark.parametrize("count", [1, 200, pytest.param(4_000, marks=pytest.mark.long)])
 def test_owners_that_have_sunk_hold_up_no_new_item_and_come_after_the_outage(tmp_path, way, fault, count):
     async def main(cluster):
         owners = await sunk_owners(cluster, count)

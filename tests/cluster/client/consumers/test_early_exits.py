@@ -22,7 +22,7 @@ from .test_consume import PATIENCE_S, consume, eventually, lag_of, local
 from .test_progress import drained, program
 
 __all__ = ["local"]
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
+pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
 
 # ------------------------------------------------------------ the guide's loop
 
