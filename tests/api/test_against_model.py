@@ -11,6 +11,7 @@ from random import Random
 import pytest
 from hypothesis import HealthCheck, Phase, note, settings
 from hypothesis import strategies as st
+from hypothesis.control import current_build_context
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store, Table
@@ -48,7 +49,8 @@ class Machine(RuleBasedStateMachine):
         if not any(seed):
             return
         step = self._steps.choose(Random(self._salt + seed))
-        note(f"    {step}")
+        if current_build_context().is_final:  # the replay of a failure: the text of a large value takes long
+            note(f"    {step}")
         with self._stack.pop_all() as stack:  # a failure ends the cluster without further checks
             with self._api.watching_logs():
                 getattr(self._api, step.method)(*step.arguments, **step.options)

@@ -203,7 +203,7 @@ class _Run:
         world, workload = self.world, self.workload
         world.start_all()
         if not world.loop.run(lambda: not world.unready(), START_S):
-            self.report("everything completes", f"after {START_S:g} s: {world.unready()}")
+            self.report("everything completes", f"after {START_S:g} s: {world.unready()}{world.reasons()}")
             return
         world.trace.note("world", "all nodes serve")
         if self.plan.shape.cold_url:
@@ -242,7 +242,8 @@ class _Run:
         """Check that, without faults, everything comes to rest, is readable and is equal on all replicas."""
         world = self.world
         if not world.loop.run(lambda: self._given_up() or (self.workload.done and not world.unready()), SETTLE_S):
-            self.report("everything completes", f"{SETTLE_S:g} s after the last fault: {world.unready()}")
+            left = world.unready() + world.reasons()
+            self.report("everything completes", f"{SETTLE_S:g} s after the last fault: {left}")
             return
         if self.plan.shape.grows:
             workload = self.workload
@@ -267,7 +268,8 @@ class _Run:
             self.report("everything completes", f"writes or reads fail although all faults are over ({why})")
             return
         if not world.loop.run(lambda: not world.unsettled(), SETTLE_S):
-            self.report("everything completes", f"{SETTLE_S:g} s after the last write: {world.unsettled()}")
+            left = world.unsettled() + world.reasons()
+            self.report("everything completes", f"{SETTLE_S:g} s after the last write: {left}")
             return
         world.checks.early_pages()
         world.checks.all_links()

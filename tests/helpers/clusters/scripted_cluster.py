@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from random import Random
@@ -46,6 +47,8 @@ Items = dict[bytes, bytes]
 Pages = dict[bytes, tuple[int, list[tuple[bytes, bytes, int, int]]]]
 """Per timeline: its version, and its items newest first, as (key, value, version, written)."""
 
+_default_config = functools.cache(lambda: load_config(None))  # some tests make a hundred clusters
+
 
 class ScriptedCluster(InProcessCluster):
     """A cluster, used as an async context manager. `restoring` persists in the Router's state, as in production."""
@@ -73,7 +76,7 @@ class ScriptedCluster(InProcessCluster):
         )
         super().__init__(folder, first, erase_within_s=erase_within_s)
         folder.mkdir(parents=True, exist_ok=True)
-        self.router = RouterState.open(folder, "n", load_config(None, data_dir=folder))
+        self.router = RouterState.open(folder, "n", _default_config().model_copy(update={"data_dir": folder}))
         self.view: View
 
     async def __aenter__(self) -> Self:

@@ -100,10 +100,6 @@ class Handle:
         """Return the virtual time at which it is due."""
         return self._when
 
-    def run(self) -> None:
-        """Run the callback in its context."""
-        self._context.run(self._callback, *self._args)
-
 
 class SimLoop(asyncio.AbstractEventLoop):
     """The loop. `on_error(life, error)` is called with uncaught exceptions of callbacks."""
@@ -220,7 +216,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             self.now += STEP_S
             self.steps += 1
             try:
-                handle.run()
+                handle._context.run(handle._callback, *handle._args)
             except Crashed:
                 continue  # its life is over; its scheduled callbacks are dropped
             except (SystemExit, KeyboardInterrupt):

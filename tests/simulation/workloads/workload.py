@@ -77,7 +77,7 @@ class Workload:
     @property
     def done(self) -> bool:
         """Whether all clients and all jobs have ended."""
-        return all(client.done for client in self._clients) and not self.jobs.running
+        return not self.jobs.running and all(client.done for client in self._clients)
 
     # ------------------------------------------------------------ clients
 
