@@ -90,7 +90,10 @@ def run(options: Options) -> dict[str, Any]:
     """The report of a run, ready for JSON; `ok` says whether all is well. Raises ValueError for wrong options."""
     plan(options.seed, options.seconds, only=options.only, objects=options.objects)  # refuses bad names early
     tell(f"seed {options.seed}: starting Ray and the cluster")
-    with ZonedSystem(options.folder, objects=options.objects) as system:
+    system = ZonedSystem(options.folder, objects=options.objects)
+    if max(options.groups, default=1) <= 2:
+        system.buckets //= 2
+    with system:
         if system.no_network:
             tell(f"zones are not cut off: {system.no_network}")
         observed = observe(system, options)

@@ -46,7 +46,7 @@ class System:
     network: ZoneNetwork | None = None
     no_network = "there are no zones"
     object_store: S3Server | None = None
-    buckets = 256  # enough for three groups
+    buckets = 256  # enough for three groups; each job and each move visits all
 
     def __init__(self, folder: Path, namespace: str, environment: Mapping[str, str]) -> None:
         self.folder = folder
