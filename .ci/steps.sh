@@ -81,9 +81,9 @@ add_the_apps() {
 }
 
 # In a copy of the checkout, since a build writes into its folder.
-enter_new_environment() {  # NAME PYTHON
+enter_new_environment() {  # NAME
   rm -rf "${work:?}/$1" "$work/$1-source"
-  "$2" -m venv --without-pip "$work/$1"
+  python -m venv --without-pip "$work/$1"
   mkdir "$work/$1-source"
   git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - |
     tar -x -C "$work/$1-source"
@@ -93,7 +93,7 @@ enter_new_environment() {  # NAME PYTHON
 
 # The README's first command.
 run_the_demo() {
-  enter_new_environment demo "$machines_python"
+  enter_new_environment demo
   pip --python "$work/demo/bin/python" install --quiet .
   cd "$work"
   timetier demo --json | tee demo.json
@@ -107,7 +107,7 @@ PY
 
 # A cluster runs, cold files are written and read, and quick tests of each part pass.
 test_the_lowest_versions() {
-  enter_new_environment lowest python
+  enter_new_environment lowest
   python .ci/lowest_versions.py >"$work/lowest.txt"
   install_into lowest --constraint "$work/lowest.txt" -e ".[test]"
   # Those on Ray by themselves: it would use CPU until all others have ended.
