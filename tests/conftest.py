@@ -30,6 +30,7 @@ from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.garage_server import Garage, serve_garage
 from servers.minio_server import ENVIRONMENT, Minio, S3Server, serve_minio
 from support import cpu_savings
+from support.ray_savings import LEAN_RAY
 from support.run_report import CpuMeter, RunReport
 from support.stacks import show_stacks_of_children
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray, use_local_ray
@@ -68,7 +69,10 @@ _SIMULATED = ("tests/simulation/", "tests/api/")
 # What a file with such tests contains, or the `conftest.py` beside it.
 _SIGNS = {"chaos": r"mark\.chaos", "own_ray": r"mark\.own_ray", "shared_ray": "local_ray|ray_session"}
 # Groups of tests: what takes longest begins first.
-_FIRST = ("tests/test_real_cluster.py", "ray", "own_ray", "tests/actors/", "tests/simulation/", "tests/cluster/")
+_FIRST = (
+    *("tests/test_real_cluster.py", "ray", "own_ray", "tests/test_typescript_client.py"),
+    *("tests/actors/", "tests/simulation/", "tests/cluster/"),
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -194,8 +198,8 @@ def _in_huge_pages() -> None:
 
 @pytest.fixture
 def lean_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Ray that the test starts has no autoscaler, and forwards neither logs nor metrics."""
-    monkeypatch.setenv(cpu_savings.LEAN_RAY, "1")
+    """A Ray that the test starts only runs actors and jobs: it has no autoscaler, `ray://`, log monitor or metrics."""
+    monkeypatch.setenv(LEAN_RAY, "1")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -43,6 +43,7 @@ from .chaos.network import ZoneNetwork
 from .chaos.report import missing_writes
 from .chaos.workload import WRITE, Timing, has_gaps
 from .helpers.on_ray.worker_starts import with_forked_workers
+from .helpers.support.ray_savings import LEAN_RAY
 from .simulation.histories.history import load_history
 from .simulation.histories.linearizability import check_history
 
@@ -229,7 +230,7 @@ class Machines:
             "RAY_USAGE_STATS_REPORT_URL": "file:///dev/null",
             "AWS_EC2_METADATA_DISABLED": "true",
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
-            "RAY_enable_metrics_collection": "0",  # nothing reads them
+            LEAN_RAY: "1",
             "OPENBLAS_NUM_THREADS": "1",  # its threads spin after each import of NumPy
             **_PATIENCE,
             **_HEALTH_CHECKS,

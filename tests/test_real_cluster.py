@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 from on_ray.worker_starts import without_forked_workers
 from servers.recording_proxy import recording
+from support import cpu_savings
+from support.ray_savings import LEAN_RAY
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 
@@ -23,6 +25,11 @@ LIKE_MACOS = """
 import os, select, socket
 del os.fdatasync, os.posix_fadvise, os.POSIX_FADV_DONTNEED, os.posix_fallocate, os.waitid, os.sched_getaffinity
 del select.epoll, socket.SO_PEERCRED
+import sys
+sys.path.append(os.environ["TESTS_SUPPORT"])
+import cpu_savings
+cpu_savings.apply()
+sys.path.pop()
 """
 
 
@@ -42,7 +49,8 @@ def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_n
     if prelude:
         (tmp_path / "site").mkdir()
         (tmp_path / "site/sitecustomize.py").write_text(prelude)
-        bare["PYTHONPATH"] = str(tmp_path / "site")
+        support = Path(cpu_savings.__file__).parent
+        bare |= {"PYTHONPATH": str(tmp_path / "site"), "TESTS_SUPPORT": str(support), LEAN_RAY: "1"}
     with recording() as proxy:
         environment = (
             bare | proxy.as_proxy | {"HOME": str(home), "TIMETIER_DATA": str(data), "TIMETIER_TABLE": "moments"}

@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from on_ray.worker_starts import without_forked_workers
 
 ROOT = Path(__file__).parent.parent
 SESSION = """
@@ -28,7 +27,6 @@ def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.Cap
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT / "tests/helpers"), os.environ.get("PYTHONPATH")])),
     }
-    environment = without_forked_workers(environment)
     folder = tmp_path / "timetier-tutorial"
     reader = [sys.executable, "-m", "programs.tutorial_reader", str(ROOT / "docs/tutorial.md")]
     isolated = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else []), "bash", "-ec", SESSION, "bash"]

@@ -92,7 +92,7 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[Machine]:
+def machine(tmp_path: Path, lean_ray: None) -> Iterator[Machine]:
     made = Machine(tmp_path)
     yield made
     stop_local_ray(made.data)

@@ -10,6 +10,7 @@ import sys
 import pytest
 import timetier
 from servers.tls_files import TLS_PEM
+from support.ray_savings import LEAN_RAY
 from support.waiting import TIMEOUT_S
 
 SMALL = {"buckets": 64, "client": {"timeout_s": 120}}
@@ -21,6 +22,7 @@ def cluster_folder(tmp_path_factory):
     tiers = {"storage": {"replicas": 1}, "cold": {"replicas": 1}, "gateway": {"count": 0}, "dashboard": {"port": 0}}
     (folder / "small.yaml").write_text(json.dumps(SMALL | tiers | {"default_table": {}}))
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_AUTH", "RAY_ADDR"))}
+    environment[LEAN_RAY] = "1"
 
     def command(*words):
         line = [sys.executable, "-m", "timetier.jobs.command_line", *words, "--data-dir", folder / "data"]

@@ -49,7 +49,7 @@ _START_S = 600.0  # it takes seconds on an idle machine
 _END_S = 120.0
 _WAIT = threading.Event()  # never set: its `wait` is the pause between two polls
 _AGENT_PORTS = ("dashboard-agent-listen", "dashboard-agent-grpc", "runtime-env-agent", "metrics-export")
-_REPORTED_PORTS = ("metrics_agent", "metrics_export", "runtime_env_agent")  # the agents write a file for each
+_REPORTED_PORTS = ("metrics_agent", "dashboard_agent_listen", "runtime_env_agent")  # the agents write a file for each
 
 Wrap = Callable[[str, list[str]], list[str]]
 """Returns the command that runs a given one within the machine of a zone: (zone, command) -> command."""
@@ -279,7 +279,7 @@ class RayZones:
             **{name: value for name, value in self.environment.items() if name != "RAY_ADDRESS"},
             "TMPDIR": str(self._tmp_of(machine)),
             "RAY_event_stats": "0",  # as `timetier up` sets it, to save CPU
-            "RAY_enable_metrics_collection": "0",  # nothing reads them
+            "TESTS_LEAN_RAY": "1",  # see `support/ray_savings.py`
             "SPT_NOENV": "1",  # else Ray overwrites the environment that identifies its processes
             "RAY_health_check_period_ms": str(int(self._health_check_s * 1_000)),
         }

@@ -24,7 +24,7 @@ from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.cluster.backup.reader import complete_backups
 from timetier.cluster.backup.target import Target
 
-pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
+pytestmark = pytest.mark.own_ray
 
 COMMAND_S = 900
 NODES = {"cache-0-0", *(f"{tier}-0-{number}" for tier in ("cold", "storage") for number in range(3))}
@@ -123,6 +123,7 @@ def releases(tmp_path: Path) -> Iterator[tuple[Release, Release]]:
     stop_local_ray(data, kill=True)
 
 
+@pytest.mark.usefixtures("lean_ray")
 def test_what_the_next_release_adds_waits_for_the_finish_and_no_call_fails(
     releases: tuple[Release, Release], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

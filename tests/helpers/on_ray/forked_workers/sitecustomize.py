@@ -39,6 +39,7 @@ def _fork_worker() -> None:
             if not os.fork():
                 os.close(lock)
                 link.close()
+                _set_up(shows_stacks=False)
                 serve(listener, raylet)
                 return
         link.connect(path)
@@ -50,14 +51,19 @@ def _fork_worker() -> None:
         os._exit(0)
 
 
-sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
-import cpu_savings  # type: ignore[import-not-found]  # noqa: E402
-import stack_dumps  # type: ignore[import-not-found]  # noqa: E402
+def _set_up(*, shows_stacks: bool) -> None:
+    sys.path.insert(0, __file__.rsplit("/", 3)[0] + "/support")
+    import cpu_savings  # type: ignore[import-not-found]
+    import stack_dumps  # type: ignore[import-not-found]
 
-del sys.path[0]
-cpu_savings.apply()
+    cpu_savings.apply()
+    del sys.path[0]
+    if shows_stacks:
+        stack_dumps.prepare()
+
+
 _IS_WORKER = sys.argv[0].endswith(("/workers/default_worker.py", "/workers/setup_worker.py"))
 if _IS_WORKER and sys.platform == "linux" and "RAY_RAYLET_PID" in os.environ:
     _fork_worker()
 else:
-    stack_dumps.prepare()
+    _set_up(shows_stacks=True)
