@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import signal
 import sys
 import threading
 import time
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from .event_loop import monotonic
+from .monkey_patches import has_green_threads
 from .per_process import PerProcess, this_process
 
 T = TypeVar("T")
@@ -30,6 +32,7 @@ _LONGEST_PAUSE_S = 4 * _PATIENCE_S  # a signal's exception may have cut short th
 _POLL_S = 0.000_2
 _SETTLE_S = 0.02  # for the last steps of a thread, where they can't be observed
 _TASKS = Path("/proc/self/task")
+_IS_EMBEDDED = "uwsgi" in sys.modules or not sys.orig_argv  # in a server that forks and handles signals in C
 
 
 class _Pause:
@@ -62,6 +65,9 @@ class ClientThread(threading.Thread):
         self._ended_s: float | None = None
 
     def run(self) -> None:
+        if _IS_EMBEDDED and not has_green_threads():
+            # A handler in C runs in whichever thread gets the signal. uWSGI's ends Python, which here would never end.
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGBUS})
         threads = _threads()
         threads.difference_update([thread for thread in list(threads) if thread._is_gone()])
         threads.add(self)
@@ -162,5 +168,5 @@ def _register_with_glibc() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_parent=_after_fork)
-    if "uwsgi" in sys.modules or not sys.orig_argv:
+    if _IS_EMBEDDED:
         _register_with_glibc()

@@ -28,6 +28,7 @@ _LAUNCH = """\
 import gc, os, runpy, signal, sys
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
     signal.signal(number, signal.SIG_IGN)
+signal.pthread_sigmask(signal.SIG_SETMASK, ())
 if pid := os.fork():
     os.write(0, b"%d" % pid)
     os._exit(0)

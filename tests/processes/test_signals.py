@@ -88,3 +88,18 @@ def test_an_exit_without_close_saves_what_was_noted_as_done(program, opening, en
     with eval(opening, {"timetier": timetier}) as store:
         assert store.table("t").count("9") == 1
         assert next(store.table("t").consume("group", drain=True), None) is None
+
+
+# The kernel gives a signal to any thread that accepts it, whenever the main one is busy with another.
+WHILE_THE_MAIN_THREAD_CANNOT = """
+store.table("t").append("a", b"x")
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+os.kill(os.getpid(), signal.SIGHUP)
+store.table("t").append("a", b"x")
+print(signal.sigwait([signal.SIGHUP]).name)
+"""
+
+
+@WITHOUT_RAY
+def test_the_stores_threads_leave_signals_to_a_server_that_handles_them_in_c(program):
+    assert program(WHILE_THE_MAIN_THREAD_CANNOT, before="import sys; sys.modules['uwsgi'] = sys") == "SIGHUP"
