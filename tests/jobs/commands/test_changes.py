@@ -165,7 +165,9 @@ def test_an_interrupted_restart_is_finished_by_the_next_and_no_call_fails(folder
         assert f"older configuration, until `timetier restart`: {', '.join(left)}\n" in run("config", "show")[1]
         status, output = run("restart", "--config", str(file), "--json")
     assert status == 0, output
-    assert json.loads(output) == {"restarted": left, "changed": [], "older": []}
+    found = json.loads(output)
+    found["restarted"].sort()  # a node that its peers have to wait for goes before them
+    assert found == {"restarted": left, "changed": [], "older": []}
     assert traffic.failed == []
     assert traffic.config.client.timeout_s == 6
     assert "hush-hush" in str(traffic.config.backup.uri)

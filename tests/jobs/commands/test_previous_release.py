@@ -75,14 +75,16 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert_no_failure(loads)
         assert new.run("status")["alarms"] == []
 
-        # The command is killed among the storage nodes, and the next one goes on.
+        # The command is killed among the storage nodes, which go in any order, and the next one goes on.
         with new.begin("upgrade") as command:
-            wait_for_line(command, "restarting storage-0-1")
+            lines = [wait_for_line(command, "restarting storage-") for _ in range(2)]
+        first, second = (re.findall(r"storage-0-\d", line)[0] for line in lines)
+        (last,) = {"storage-0-0", "storage-0-1", "storage-0-2"} - {first, second}
         assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
-        wipe(new, "storage-0-0")  # by rows or by files, as both releases can; the old one will open this folder
+        wipe(new, first)  # by rows or by files, as both releases can; the old one will open this folder
         rest = set(new.run("upgrade")["restarted"])
-        assert {"storage-0-2", "gateway-0"} <= rest
-        assert not rest & {"router", "cold-0-0", "storage-0-0"}
+        assert {last, "gateway-0"} <= rest
+        assert not rest & {"router", "cold-0-0", first}
         assert new.runs() >= ACTORS
         assert new.run("sink", "--before", "2", "--by-event-time")["rows"]  # the old Router will read its record
 
@@ -100,7 +102,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
         assert new.run("sink", "--before", "3", "--by-event-time")["rows"]
         new.execute(ENOUGH_FOR_FILES)
-        assert wipe(new, "storage-0-2") == "files"
+        assert wipe(new, last) == "files"
         assert_no_failure(loads)
         assert new.run("status")["alarms"] == []
         reports = [json.loads(load.communicate(timeout=COMMAND_S)[0]) for load in loads]

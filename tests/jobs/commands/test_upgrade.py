@@ -92,12 +92,13 @@ def result_of(command: Any) -> Any:
     return json.loads(out)
 
 
-def wait_for_line(command: Any, text: str) -> None:
-    told = ""
-    while text not in told:
+def wait_for_line(command: Any, text: str) -> str:
+    told = line = ""
+    while text not in line:
         line = command.stderr.readline()
         assert line, told + command.stdout.read()
         told += line
+    return line
 
 
 def assert_no_failure(loads: list[Any]) -> None:
