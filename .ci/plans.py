@@ -37,7 +37,6 @@ GATE: Plan = [
             "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
             _PYTHON,
         ),
-        Step("client", "bash .ci/client", _PYTHON),
     ],
     [
         _ENVIRONMENT,
@@ -60,9 +59,11 @@ GATE: Plan = [
         Step("types", 'mypy --cache-dir "$work/mypy"', _PYTHON, niceness=_LOW),
         Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOWER),
         Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", _PYTHON, niceness=_LOW),
+        # Chaos and the machines often wait, so these two run beside them.
+        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOWER),
+        Step("client", "bash .ci/client", _PYTHON, niceness=_LOW),
         # Each machine has a full share, which would starve the directed tests among these.
         Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, after=("machines",), niceness=_LOWER),
-        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOW),
     ],
 ]
 

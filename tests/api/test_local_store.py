@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 from support.local_stores import local_in_this_process
-from support.waiting import until
+from support.waiting import TIMEOUT_S, until
 from timetier.cluster.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
@@ -26,6 +26,7 @@ from .steps import Steps
 DAILY = {"cold_after": "1d", "window": "1d"}
 CONFIG = {
     "buckets": 64,
+    "client": {"timeout_s": TIMEOUT_S},  # it runs at a low priority, and a page may have thousands of blocks
     "tables": {
         "plain": DAILY,
         "expiring": DAILY | {"timestamp_unit": "ms", "retention": "10d"},
