@@ -9,6 +9,9 @@ The secondary instance writes nothing but its own text log, and is given no writ
 No result comes from it. It is opened for the first seek, which a node with a fast disk never asks for. But to
 open it takes the GIL for a time of *tables x edits of the MANIFEST*, which grows to many seconds. So a large database
 opens it early: after a start, or before it has many tables.
+
+If the database removes a file that the secondary instance is about to open, that stops following it for good, and
+reports no error. It would keep its old files open, and so their space taken. So one that stays astray is replaced.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from .engine_folder import with_real_paths
 
 SECONDARY_FOLDER = "secondary"
 RETRY_S = 10.0  # after the secondary instance has failed
+ASTRAY_FOR_S = 2.0  # until it is replaced: a read in progress keeps old files too
 EARLY_FROM_TABLES = 128
 _FAMILY = "default"
 
@@ -46,6 +50,7 @@ class BlockLoader:
         self._secondary_options = secondary_options
         self._secondary: Rdict | None = None
         self._version: int | None = None  # of the database, when the secondary instance last caught up
+        self._astray_since: float | None = None  # from when on it has had other files than the database
         self._retry_at = 0.0
         self._refreshing = threading.Lock()
         self._idle = threading.Condition()
@@ -60,7 +65,7 @@ class BlockLoader:
     def seek_many(self, keys: list[bytes]) -> None:
         """Load the blocks that a scan reads when it begins at one of these keys."""
         with self._in_use():
-            if self._secondary is None or self.is_outdated:
+            if self._secondary is None or self._version != self._present_version():
                 self._catch_up()
             if (secondary := self._secondary) is not None:
                 try:
@@ -73,7 +78,7 @@ class BlockLoader:
         """Whether the secondary instance may lack new files, and keep removed ones from being freed."""
         if self._secondary is None:
             return self.opens_early and time.monotonic() >= self._retry_at
-        return self._version != self._present_version()
+        return self._astray_since is not None or self._version != self._present_version()
 
     def refresh(self) -> None:
         """Bring the secondary instance up to date."""
@@ -136,14 +141,27 @@ class BlockLoader:
             version = self._present_version()
             if self._secondary is None and time.monotonic() >= self._retry_at:
                 self._secondary = self._open_secondary()
-            elif self._secondary is not None and version != self._version:
+            elif self._secondary is not None and self.is_outdated:
                 self._secondary.try_catch_up_with_primary()
             self._version = version
+            self._close_if_astray()
         except Exception:
-            self._secondary, self._retry_at = None, time.monotonic() + RETRY_S
+            self._secondary, self._astray_since, self._retry_at = None, None, time.monotonic() + RETRY_S
             raise
         finally:
             self._refreshing.release()
+
+    def _close_if_astray(self) -> None:
+        """Compare the size of all files that the secondary instance keeps with that of the database's present ones."""
+        if self._secondary is None:
+            return
+        kept = self._secondary.property_int_value("rocksdb.total-sst-files-size")
+        if kept == self._db.property_int_value("rocksdb.live-sst-files-size"):
+            self._astray_since = None
+        elif self._astray_since is None:
+            self._astray_since = time.monotonic()
+        elif time.monotonic() >= self._astray_since + ASTRAY_FOR_S:
+            self._secondary = self._astray_since = None
 
     def _open_secondary(self) -> Rdict:
         own = self._folder / SECONDARY_FOLDER

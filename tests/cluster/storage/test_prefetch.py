@@ -42,8 +42,10 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.replica.state.rows import meta_key
 from timetier.cluster.storage import prefetcher, slow_reads
+from timetier.cluster.storage.rocksdb import block_loader
 from timetier.cluster.storage.rocksdb.block_loader import SECONDARY_FOLDER, BlockLoader
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
 from timetier.cluster.storage.slow_reads import SlowReads
 
 HOT, COLD, OTHER = (timeline_key(b"t", name, BUCKETS) for name in (b"hot", b"cold", b"other"))
@@ -503,21 +505,61 @@ def test_a_loaded_seek_reads_no_block_also_from_a_file_that_was_written_later(tm
     engine.close()
 
 
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files")
-def test_a_node_lets_go_of_the_files_that_its_engine_has_removed(tmp_path: Path) -> None:
-    def removed_but_open() -> list[str]:
-        targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
-        return [target for target in targets if target.startswith(str(tmp_path)) and ".sst (deleted)" in target]
+needs_open_files = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of open files")
 
+
+def removed_but_open(folder: Path) -> list[str]:
+    targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    return [target for target in targets if target.startswith(str(folder)) and ".sst (deleted)" in target]
+
+
+@needs_open_files
+def test_a_node_lets_go_of_the_files_that_its_engine_has_removed(tmp_path: Path) -> None:
     async def test(node: Node, _: Disk) -> None:
         for first in range(2):
             add_file(node.engine, first)
         await node.ask(check(COLD))
         node.engine._db.compact_range(None, None)
-        assert removed_but_open()
-        await wait_for(lambda: not removed_but_open(), "the files are closed")
+        assert removed_but_open(tmp_path)
+        await wait_for(lambda: not removed_but_open(tmp_path), "the files are closed")
 
     run(tmp_path, test)
+
+
+@needs_open_files
+def test_a_secondary_instance_that_has_lost_track_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = RocksEngine(tmp_path, create=True, cache_mb=8, write_buffer_mb=4)
+
+    def file_with(key: bytes) -> Path:
+        engine.put(key, b"")
+        engine.commit()
+        engine.space.flush()
+        return max(tmp_path.glob("*.sst"))
+
+    file_with(b"0")
+    engine.loader.seek_many([b"0"])
+    # It misses one file, and so does not open the next until both have been replaced.
+    missed, _ = file_with(b"a"), file_with(b"b")
+    aside = missed.rename(tmp_path / "aside")
+    engine.loader.refresh()
+    aside.rename(missed)
+    monkeypatch.setattr(block_loader, "ASTRAY_FOR_S", math.inf)
+    for span in (KeyRange(b"a", b"az"), KeyRange(b"b", b"bz")):
+        engine.space.compact(span)
+    engine.loader.refresh()
+    file_with(b"c")
+    engine.space.compact(KeyRange(b"", END))
+    engine.loader.refresh()
+    assert removed_but_open(tmp_path)
+    assert engine.loader.is_outdated
+    monkeypatch.setattr(block_loader, "ASTRAY_FOR_S", 0.0)
+    engine.loader.refresh()
+    assert not removed_but_open(tmp_path)
+    before = cached_bytes(engine)
+    engine.loader.seek_many([b"ax"])
+    assert cached_bytes(engine) > before
+    assert not engine.loader.is_outdated
+    engine.close()
 
 
 def test_closing_leaves_the_files_of_the_engine_and_nothing_of_the_secondary_instance(tmp_path: Path) -> None:
