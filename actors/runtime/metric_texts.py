@@ -135,6 +135,7 @@ _STORAGE = {
     "catch_up_told": "changed timelines named to peers that were away",
     "catch_up_too_old": "peers away for so long that all their timelines had to be compared",
     "timelines_read_back": "changed timelines read back from the log after a restart",
+    "storage_scrub_bytes": "bytes of rows that scrubbing has read",
     "copy_checks": "copies of a peer's files that were found equal to the third replica",
     "rejoin_file_bytes": "bytes of a peer's files that the replica has copied after a loss of data",
     "rejoins_by_files": "rejoins that began with the files of a peer",

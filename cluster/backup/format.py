@@ -30,7 +30,7 @@ import pyarrow as pa
 from ..errors import Corrupt, InvalidRequest
 from ..gates import Gate
 from ..keys import bucket_of, item_ids, item_key, item_keys_timestamps, split_timeline, timeline_key
-from ..messages import DELETE, FINGERPRINTS, LASTING_JUMPS, PUT, SURVIVORS, TimelineState
+from ..messages import DAMAGED_SURVIVORS, DELETE, FINGERPRINTS, LASTING_JUMPS, PUT, SURVIVORS, TimelineState
 from ..placement.topology import WITHOUT_CHUNKS, TablePolicy, Topology
 from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of
 from ..timelines.erasures import Erasure
@@ -127,6 +127,16 @@ class LostValue(msgspec.Struct, frozen=True):
     timestamp: int
 
 
+class DamagedTimeline(msgspec.Struct, frozen=True):
+    """A timeline that a survivor could not read whole. Without `table`: the bucket's links, or unknown timelines."""
+
+    gate: ClassVar[Gate] = DAMAGED_SURVIVORS
+
+    bucket: int
+    table: str
+    owner: str
+
+
 class Losses(msgspec.Struct, frozen=True):
     """What a backup from survivors lacks.
 
@@ -139,6 +149,7 @@ class Losses(msgspec.Struct, frozen=True):
     cold_files: list[MissingFile]
     large_values: list[LostValue]
     behind: str
+    unreadable: Annotated[list[DamagedTimeline] | msgspec.UnsetType, DAMAGED_SURVIVORS] = msgspec.UNSET
 
 
 class GroupRow(NamedTuple):

@@ -20,6 +20,7 @@ from itertools import groupby
 from typing import TypeVar
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ..blocks.block import checksum, decode_block
@@ -42,7 +43,7 @@ from ..messages import DELETE, PUT, TimelineState
 from ..replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, encode_row, written_of
 from ..support.formatting import count
 from ..timelines.heads import MANIFEST_TIMESTAMP, MARKER, Head, head_of
-from .format import BackupPart, Losses, LostValue, Manifest, MissingFile, buckets_in, read_timelines
+from .format import BackupPart, DamagedTimeline, Losses, LostValue, Manifest, MissingFile, buckets_in, read_timelines
 from .reader import ColdSource, links_of, read_part
 from .table_items import TableItems
 from .target import Target
@@ -76,8 +77,11 @@ class Salvage:
         self._broken: dict[bytes, list[bytes]] = {}  # keys of heads that are still to be deleted, by timeline
         self._rows_before = 0
 
-    def run(self, survivors: dict[int, str], earlier: Manifest | None) -> Manifest:
-        """Return the manifest to write. `earlier`: the last ordinary backup. Raises Corrupt, Unavailable."""
+    def run(self, survivors: dict[int, str], earlier: Manifest | None, unreadable: Set[bytes]) -> Manifest:
+        """Return the manifest to write. Raises Corrupt, Unavailable.
+
+        `earlier`: the last ordinary backup. `unreadable`: timelines of which a survivor has left out damaged rows.
+        """
         behind = "" if earlier is None or not self._is_behind(earlier) else earlier.name
         with closing(self._source):
             states = (state for part in self._manifest.parts for state in self._read(part))
@@ -92,7 +96,11 @@ class Salvage:
         ]
         if not (survivors or files or values):
             return self._manifest
-        return replace(self._manifest, losses=Losses(survivors, files, values, behind))
+        damaged = [
+            DamagedTimeline(bucket, main_table(table).decode(), owner_text(owner) if table else "")
+            for bucket, table, owner in map(split_timeline, sorted(unreadable))
+        ]
+        return replace(self._manifest, losses=Losses(survivors, files, values, behind, damaged or UNSET))
 
     def _read(self, part: BackupPart) -> Iterator[TimelineState]:
         return read_part(self._target, part, self._manifest.buckets)
@@ -284,4 +292,10 @@ def describe_losses(manifest: Manifest) -> list[str]:
             f"{count(len(losses.cold_files), 'cold file')} and {count(len(losses.large_values), 'large value')} are "
             f"missing in all: see `losses` in {manifest.name}/manifest.json"
         )
+    unreadable = losses.unreadable or []
+    for damaged in unreadable[:_NAMED]:
+        what = f"{damaged.owner} in table {damaged.table!r}" if damaged.table else f"bucket {damaged.bucket}"
+        lines.append(f"the survivor can't read all of {what}: items may be missing or outdated, and deleted ones back")
+    if len(unreadable) > _NAMED:
+        lines.append(f"{len(unreadable):,} timelines are damaged in all: see `losses` in {manifest.name}/manifest.json")
     return lines

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import Unavailable
-from ..messages import AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
+from ..messages import DAMAGED_SURVIVORS, AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
 from ..placement.rebalancing import moving_buckets, owners_during
 from ..placement.routing import Routing
 from ..scripting.bucket_ownership import ServedBuckets
@@ -26,6 +26,7 @@ from ..sink.storage_calls import ask_first
 from .dump import DumpPage, DumpPosition, page_of
 
 _ATTEMPTS = 3
+_DUMP_ATTEMPTS = 7  # their pauses outlast the seconds for which a replica doubts the first damage that it meets
 _PAUSE_S = 1.0  # as long as a replica that starts waits for its second peer
 
 
@@ -75,8 +76,9 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
     topology, static_map = routing.topology, routing.static_map
     groups = [routing.storage_nodes(group) for group in range(topology.storage_groups)]
     left = [[node for node in nodes if node in replicas] for nodes in groups]
-    best = [min(nodes, key=lambda node: len(replicas[node].missing), default="") for nodes in left]
-    voters = [sum(replicas[node].votes and not replicas[node].missing for node in nodes) for nodes in left]
+    lacks = {node: (len(replica.missing), replica.is_damaged) for node, replica in replicas.items()}
+    best = [min(nodes, key=lacks.__getitem__, default="") for nodes in left]
+    voters = [sum(replicas[node].votes and not any(lacks[node]) for node in nodes) for nodes in left]
     is_broken = 2 * np.array(voters) <= topology.storage_replicas
     if not is_broken.any():
         return []
@@ -108,9 +110,10 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
 
 
 class LoneDump:
-    """Reads one replica, page by page, in the place of a `GroupDump`."""
+    """Reads one replica, page by page, in the place of a `GroupDump`. `unreadable`: see `Dumped`."""
 
     def __init__(self, view: View, replica: LoneReplica, settings: SinkSettings) -> None:
+        self.unreadable: set[bytes] = set()
         self._view = view
         self._replica = replica
         self._settings = settings
@@ -121,5 +124,8 @@ class LoneDump:
     def page(self, position: DumpPosition, known: bytes | None = None) -> Script[DumpPage]:
         """Return the states from `position` on. Raises Unavailable, ProtocolError."""
         dump = Dump(position.cursor, self._settings.scan_bytes, position.version, position.row_cursor, known)
-        _, answer = yield from ask_first(self._view, [self._replica.node], DumpSurvivor(dump), Dumped, self._settings)
+        view, nodes = self._view, [self._replica.node]
+        query = DumpSurvivor(dump, skips_damage=DAMAGED_SURVIVORS.is_open(view.routing.topology.cluster_version))
+        _, answer = yield from ask_first(view, nodes, query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)
+        self.unreadable.update(answer.unreadable)
         return page_of(answer, position)._replace(served=self._replica.buckets)

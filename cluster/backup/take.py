@@ -13,12 +13,14 @@ time (`dump.py`), and only once. Those that were missed are read in further roun
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -186,9 +188,16 @@ async def take_backup(
 
     Raises InvalidRequest if that name exists already, Unavailable, Corrupt if a cold file is damaged in every copy.
     """
-    return await _BackupRun(
-        view, carrier, target, check_backup_name(name), settings or BackupSettings(), progress
-    ).run()
+    settings = settings or BackupSettings()
+    new_run = partial(_BackupRun, view, carrier, target, check_backup_name(name), settings, progress)
+    first = new_run()
+    try:
+        return await first.run()
+    except Unavailable:
+        # A replica may have counted for a majority only until this backup met its damage.
+        if not settings.from_survivors or not await first.has_more_survivors():
+            raise
+    return await new_run().run()
 
 
 class _BackupRun:
@@ -224,6 +233,7 @@ class _BackupRun:
         self.survey = Survey()
         self.lone: LoneReplica | None = None  # while one is read
         self.gone: dict[str, str] = {}  # why a cold file is not in a backup from survivors
+        self.unreadable: set[bytes] = set()  # timelines of which a survivor has left out damaged rows
 
     async def run(self) -> BackupReport:
         if self.settings.from_survivors:
@@ -242,6 +252,12 @@ class _BackupRun:
         finally:
             await asyncio.to_thread(lease.end)
         return self.report
+
+    async def has_more_survivors(self) -> bool:
+        """Return whether more groups are without a majority than when this run began."""
+        with contextlib.suppress(Unavailable):
+            return len((await drive(survey(self.view, self.settings.calls), self.carrier)).lone) > len(self.survey.lone)
+        return False
 
     async def _take(self, lease: Lease) -> None:
         began_s, began_us = self.view.now(), time.time_ns() // 1_000
@@ -322,7 +338,7 @@ class _BackupRun:
 
     def _salvage(self, draft: Manifest) -> Manifest:
         survivors, report = {one.group: one.node for one in self.survey.lone}, self.report
-        manifest = Salvage(self.target, draft, self.gone, self._store_part).run(survivors, self.last)
+        manifest = Salvage(self.target, draft, self.gone, self._store_part).run(survivors, self.last, self.unreadable)
         report.timelines, report.items = manifest.timelines, manifest.items
         report.losses = msgspec.to_builtins(manifest.losses) if manifest.is_from_survivors else None
         report.warnings += describe_losses(manifest)
@@ -464,6 +480,8 @@ class _BackupRun:
             self._report_progress()
         if bucket is not None:
             await self._drop(bucket)
+        if isinstance(dump, LoneDump):
+            self.unreadable |= dump.unreadable
 
     async def _offer(self, group: int, place: DumpPosition) -> bytes | None:
         """Return the `known` of a `Dump`."""

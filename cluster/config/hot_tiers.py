@@ -15,6 +15,7 @@ from .yaml_file import TAG
 
 _DISK_KEYS = Gate(4)
 _FILE_KEYS = Gate(4)
+_SCRUB_KEY = Gate(5)
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
 
 
@@ -151,6 +152,12 @@ class StorageConfig(Section):
         le=16_777_216,
         description="MiB of data from which a rejoining replica copies a peer's files instead of rows; null = always "
         "rows",
+    )
+    scrub_every: Duration = gated_key(
+        _SCRUB_KEY,
+        default=7 * 86_400.0,
+        ge=60,
+        description="time between the starts of scrubbing rounds, in which a replica reads all its files",
     )
     catch_up_interval_s: Seconds = Field(
         default=5.0,

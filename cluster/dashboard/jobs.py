@@ -42,6 +42,7 @@ def jobs(
             if goal is not None and move["state"] not in ("none", "done")
         ],
         "scrubs": [_scrub(node) for node in found["nodes"] if node.get("scrub")],
+        "storage_scrubs": [node for node in found["nodes"] if node.get("storage_scrub")],
         "rejoining": [node for node in found["nodes"] if node.get("rejoin")],
     }
 

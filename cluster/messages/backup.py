@@ -12,6 +12,7 @@ from .clocks import ClockReading
 
 FINGERPRINTS = Gate(4)  # a backup takes what has not changed from the one before
 SURVIVORS = Gate(4)  # not waited for: without a majority no upgrade can be finished. Earlier nodes count as absent
+DAMAGED_SURVIVORS = Gate(5)
 FINGERPRINT_BYTES: Annotated[int, FINGERPRINTS] = 16
 
 
@@ -63,6 +64,7 @@ class Dumped(Message):
     `systems`: int64, parallel to `states`: version of the bucket's system timeline when that state was read. Rows
     covered by links up to that version may be missing. `cursor`, `row_cursor`: where to continue, b"" at the end.
     `whole`: False if the timeline to be continued has changed too much, so that it starts again here.
+    `unreadable`: timelines of which damaged rows were left out; see `DumpSurvivor`.
     """
 
     states: list[TimelineState]
@@ -70,6 +72,7 @@ class Dumped(Message):
     cursor: bytes
     row_cursor: bytes = b""
     whole: bool = True
+    unreadable: Annotated[list[bytes], DAMAGED_SURVIVORS] = []
 
 
 class AskSurvivor(Message):
@@ -87,14 +90,19 @@ class Survivor(Message):
     growth: Rebalancing | None
     missing: list[int]
     clock: ClockReading
+    is_damaged: Annotated[bool, DAMAGED_SURVIVORS] = False
 
 
 class DumpSurvivor(Message):
-    """A `Dump` for such a replica, of all buckets that it has rows of. Accepted entries count as chosen."""
+    """A `Dump` for such a replica, of all buckets that it has rows of. Accepted entries count as chosen.
+
+    `skips_damage`: a replica that knows itself damaged leaves out what it can't read, instead of failing.
+    """
 
     gate: ClassVar[Gate] = SURVIVORS
 
     dump: Dump
+    skips_damage: Annotated[bool, DAMAGED_SURVIVORS] = False
 
 
 class AskRestore(Message):

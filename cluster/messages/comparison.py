@@ -134,9 +134,11 @@ class Digests(Message):
     """Response to `AskDigests`. Two replicas with the same version and system version have the same digest.
 
     `versions`: int64, of each digest; -1 if this replica can't compute it (it has not applied that version, or no
-    longer has all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its links are not
-    included. `digests`: 16 bytes each. `next_bucket`, `next_cursor`: as in `ChosenList`; a response for one table may
-    have no timelines although there are more. `donor`: the peer of which the replica is an unchecked copy, or -1.
+    longer has or can't read all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its
+    links are not included. `digests`: 16 bytes each. `next_bucket`, `next_cursor`: as in `ChosenList`; a response for
+    one table may have no timelines although there are more. `donor`: the peer of which the replica is an unchecked
+    copy, or -1.
+    A timeline that is damaged has -1 in `systems` too.
     `wiped`: empty, or int64: the version up to which this replica hides all items; see `timelines/digest_parts.py`.
     """
 

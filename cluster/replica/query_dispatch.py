@@ -178,14 +178,20 @@ def _votes(replica: Replica, timelines: list[bytes], answer: Callable[[Set[int]]
     """Return `answer(indices of the timelines without a vote)`. One in quarantine does not fail the others."""
     core = replica.core
     foreign: Set[int] = replica.foreign(timelines)
-    for _ in range(_ATTEMPTS):
+    unreadable: set[bytes] = set()  # damaged rows cost only the reads that need them
+    failures = 0
+    while failures < _ATTEMPTS:
         out: list[int] = []
-        if core.quarantine.keys:
-            out = [at for at, key in enumerate(timelines) if core.quarantine.covers(key)]
+        if core.quarantine.keys or unreadable:
+            out = [at for at, key in enumerate(timelines) if key in unreadable or core.quarantine.covers(key)]
         try:
             found, after = answer({*foreign, *out} if out else foreign)
         except Exception as error:
-            _isolate(core, error)
+            if core.quarantine.is_known_damage(error) and core.subject not in (b"", *unreadable):
+                unreadable.add(core.subject)
+            else:
+                _isolate(core, error)
+                failures += 1
             continue
         finally:
             core.subject = b""
@@ -315,7 +321,10 @@ QUERIES: dict[type[Message], QueryHandler] = {
     # backups
     Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set)),
     DumpSurvivor: QueryHandler(
-        slices=lambda r, message: r.dumps.slices(message.dump, range(r.core.buckets), is_alone=True), is_vote=False
+        slices=lambda replica, message: replica.dumps.slices(
+            message.dump, range(replica.core.buckets), is_alone=True, skips_damage=message.skips_damage
+        ),
+        is_vote=False,
     ),
     AskRestored: QueryHandler(
         slices=lambda replica, message: replica.restores.slices(message, replica.owned_set), in_restore=True

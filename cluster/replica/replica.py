@@ -84,7 +84,7 @@ from .state.core import Core
 from .state.engine import Engine
 from .state.link_index import LinkIndex
 from .state.native import fast_bucket_set
-from .state.quarantine import Quarantine, is_node_failure
+from .state.quarantine import Quarantine
 from .state.settings import ReplicaSettings
 from .state.timeline import SettleWaiter, Timeline, WaitingMessage
 from .state.version_cache import VersionCache
@@ -463,7 +463,7 @@ class Replica(Member):
             try:
                 more |= name not in core.quarantine.maintenance and run()
             except Exception as error:
-                if core.isolates_errors and not is_node_failure(error):
+                if core.isolates_errors and not core.quarantine.is_node_failure(error):
                     core.quarantine.add_task(name, error)
                 if not core.can_isolate(error):
                     raise

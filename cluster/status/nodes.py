@@ -12,6 +12,7 @@ from .storage import (
     HandoverStatus,
     RejoinStatus,
     SpaceStatus,
+    StorageScrubStatus,
     VersionCacheStatus,
 )
 from .tasks import TaskStatus
@@ -75,6 +76,7 @@ class StorageStatus(ServiceStatus, total=False):
     # Only while its database is open.
     engine_bytes: int
     capacity: CapacityStatus  # since 0.6
+    storage_scrub: StorageScrubStatus  # since 0.7
     timelines_in_memory: int
     queued_requests: int
     chores: int  # pending background work, such as deleting rows that have sunk

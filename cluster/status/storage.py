@@ -42,6 +42,14 @@ class CopyCheckStatus(TypedDict):
     remaining_s: int | None
 
 
+class StorageScrubStatus(TypedDict):
+    """How far a replica has read its own files, in search of damage."""
+
+    state: str  # "waiting", "running" or "damaged"
+    percent: int | None  # an estimate, while it runs
+    last_ended_at: float | None  # of the last round that has read all rows, in seconds since 1970
+
+
 class SpaceStatus(TypedDict):
     """How far compactions have removed deleted data from the database's files."""
 

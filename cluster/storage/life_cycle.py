@@ -7,6 +7,9 @@ data from its peers (see `file_copy.py` and `rejoin.py`).
 Data that looks damaged is not given up at once: what could not be read is read again for some seconds, and for as long
 as another replica of the group does not vote. If two replicas gave up their data at the same time, what both had could
 be lost for good.
+
+If the database opens and only some rows stay unreadable, the replica serves around them (`state/quarantine.py`) until
+its peers are known to be able to replace it (`replacement.py`). It has forgotten nothing: what needs these rows fails.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from ..messages import JOURNAL_POSITIONS, Lives
 from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
+from ..replica.state.engine import RowsUnreadable
 from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
 from .context import NodeContext
@@ -31,6 +35,8 @@ from .disk_space import DiskSpace
 from .file_copy import FileCopy
 from .peer_agreement import until_peers_agree
 from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
+from .replacement import ReplacementCheck
+from .rocksdb.condition import Damage
 from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
 Rows = tuple[bytes, bytes]
@@ -38,6 +44,7 @@ Rows = tuple[bytes, bytes]
 
 logger = logging.getLogger(__name__)
 
+TASK = "replacement"
 REOPEN_S = 1.0
 DAMAGED_FOR_S = 5.0  # until damaged data counts as lost; after that, pause between two retries
 
@@ -47,7 +54,7 @@ class LifeCycle:
 
     `replica`, `engine`: of the current life, None between two lives. `failed`: why there is no life, otherwise empty.
     `votes_allowed`: whether the replica may respond, because its folder is known as formatted. `rejoining`: progress of
-    copying lost data; None if nothing was lost.
+    copying lost data; None if nothing was lost. `damage`: what the replica serves around, None if it knows of none.
     """
 
     def __init__(
@@ -83,6 +90,9 @@ class LifeCycle:
         self._makes_room = False
         self._lost_at = node.now()
         self._begins_incarnation = False
+        self.damage: Damage | None = None
+        self._obstacle = ""  # what the replacement of a damaged database waits for
+        self._is_replaceable = False
 
     # ------------------------------------------------------------ a life
 
@@ -163,13 +173,24 @@ class LifeCycle:
         if self.replica is not None and self.replica.state == FENCED and self._may_rejoin:
             self._declare_data_lost(self.replica.reason)
 
-    def _open(self, doubtful: Rows | None = None) -> None:
-        """Open the engine and begin a life. `doubtful`: rows that must be readable, otherwise it raises."""
+    def _open(self, doubtful: Rows | None = None, *, takes_damage: bool = True) -> None:
+        """Open the engine and begin a life. `doubtful`: rows that are read again, as are those of known damage.
+
+        If they are unreadable, it serves around them if it `takes_damage`, and otherwise raises.
+        """
         engine = self._data_folder.open()
         try:
-            if doubtful is not None:
-                for reverse in (False, True):  # a reverse scan may read rows below them
-                    deque(engine.scan(*doubtful, reverse=reverse), maxlen=0)
+            known = self.damage or (engine.condition.damage if isinstance(engine, RocksEngine) else None)
+            damage = None
+            try:
+                for rows in filter(None, (doubtful, known.rows if known else None)):
+                    for reverse in (False, True):  # a reverse scan may read rows below them
+                        deque(engine.scan(*rows, reverse=reverse), maxlen=0)
+            except RowsUnreadable as error:
+                if not takes_damage or self._identity.learning:
+                    raise
+                damage = Damage(str(error), error.rows or rows)
+            self._set_damage(engine, damage)
             replica = self._make_replica(engine)
         except Exception:
             engine.abandon()  # otherwise its lock would block every later life
@@ -209,29 +230,39 @@ class LifeCycle:
         finally:
             await self._abandon(ended)
         must_begin = ended is not None
+        is_replaceable, self._is_replaceable = self._is_replaceable, False
+        takes_damage, pause_s = self.damage is not None and not is_replaceable, REOPEN_S
+        if is_replaceable:
+            damaged_at -= DAMAGED_FOR_S  # it has been damaged for longer
         while self.replica is None:
-            await asyncio.sleep(REOPEN_S if self._node.now() - damaged_at < DAMAGED_FOR_S else DAMAGED_FOR_S)
+            await asyncio.sleep(pause_s)
             try:
                 if must_begin:
                     await asyncio.to_thread(self._identity.begin_life)
                     must_begin = False
-                self._open(doubtful)
+                self._open(doubtful, takes_damage=takes_damage)
             except (Corrupt, EngineDamaged) as error:
                 damaged_at = min(damaged_at, self._node.now())
                 if isinstance(error, EngineDamaged) and error.rows is not None:
                     doubtful = error.rows
                 self.failed = str(error)
-                if self._may_rejoin:
+                has_stayed = self._node.now() - damaged_at >= DAMAGED_FOR_S
+                may_serve = has_stayed and isinstance(error, RowsUnreadable) and not takes_damage
+                if self._may_rejoin and (is_replaceable or not may_serve):
                     reason = await self._reason_to_keep_data(damaged_at)
                     if not reason:
                         self._declare_data_lost(str(error))
                         return
                     self.failed = f"{error}; {reason}"
+                if may_serve:
+                    takes_damage, is_replaceable, pause_s = True, False, 0.0
+                    continue
                 logger.warning("%s has damaged data: %s", self._node.name, self.failed)
             except Exception as error:
                 # Any error may be transient, and a node that gave up would need an operator to notice.
                 self.failed = self._folder_is_gone() if isinstance(error, FolderLost) else str(error)
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
+            pause_s = REOPEN_S if self._node.now() - damaged_at < DAMAGED_FOR_S else DAMAGED_FOR_S
         self._began()
 
     async def _reason_to_keep_data(self, since: float) -> str:
@@ -246,6 +277,47 @@ class LifeCycle:
             return f"retrying until all other replicas vote, since they would have to replace the data ({missing})"
         return ""
 
+    # ------------------------------------------------------------ damaged rows
+
+    def serve_around(self, damage: Damage) -> None:
+        """Go on with this life, although rows were found unreadable. It must not be that of a learner."""
+        assert self.engine is not None
+        assert self.replica is not None
+        self._set_damage(self.engine, damage)
+        self.replica.core.quarantine.takes_damage = True
+
+    def damage_alarm(self) -> str:
+        """Return the alarm of a replica that serves around damaged rows; "" for others."""
+        if self.damage is None:
+            return ""
+        if self._may_rejoin:
+            remedy = f"It copies its data anew when {self._obstacle or 'it has checked its peers'}"
+        else:
+            remedy = "Nothing replaces it: restore a backup, or take one with `timetier backup --from-survivors`"
+        return f"its database is damaged, and it serves what it can read. {remedy}. The error: {self.damage.text}"
+
+    def _set_damage(self, engine: DurableEngine, damage: Damage | None) -> None:
+        if isinstance(engine, RocksEngine):
+            engine.note_damage(damage)
+        is_new, self.damage = damage is not None and self.damage is None, damage
+        if is_new:
+            self._obstacle = ""
+            logger.error("%s: %s", self._node.name, self.damage_alarm())
+            if self._may_rejoin:
+                attempt = partial(self._replace, ReplacementCheck(self._node.number))
+                self._node.tasks.repeat(TASK, attempt, after_s=DAMAGED_FOR_S)
+
+    async def _replace(self, check: ReplacementCheck) -> float | None:
+        """End the life of a damaged database if the peers can replace it. `_reopen` then has the last word."""
+        if self.damage is not None:
+            self._obstacle = await self._node.drive(TASK, check.obstacle(self._node.peers()))
+        if self.damage is None:
+            return None
+        if not self._obstacle and self.replica is not None:
+            self._is_replaceable = True
+            self.end_after_error(EngineDamaged(self.damage.text, rows=self.damage.rows))
+        return DAMAGED_FOR_S + 2 * REOPEN_S * self._node.number  # so that two damaged replicas take turns
+
     # ------------------------------------------------------------ loss of data
 
     @property
@@ -257,7 +329,7 @@ class LifeCycle:
         if not self._begins_incarnation:  # a learner too may lose its data, or find that its folder is outdated
             logger.error("%s has lost its data and copies it from its peers: %s", self._node.name, reason)
             self._node.counters.add("rejoins")
-            engine = self._end(reason)
+            engine, self.damage = self._end(reason), None
             self._begins_incarnation, self._lost_at = True, self._node.now()
             self.rejoining = RejoinProgress(reason=reason)
             self._node.tasks.spawn("new-incarnation", self._begin_incarnation(self.rejoining, engine))

@@ -217,6 +217,7 @@ class Rejoin:
         life = self._step(lambda replica: replica.core.life)
         position = self._step(lambda replica: replica.learning.position(peer))
         self.progress.begin("copying", peer)
+        source = peer
         while position.bucket != DONE:
             self._note_bucket(position.bucket)
             answer = yield from self._ask(peer, AskAccepted(life, position.bucket, position.cursor))
@@ -225,8 +226,11 @@ class Rejoin:
                 continue
             before = self._received()
             self._step(lambda replica, answer=answer: replica.learning.take(answer))  # type: ignore[misc]
-            if not (yield from self._advance(peer)):
+            if not (yield from self._advance(source)):
+                # The peer may be unable to read these entries. What is chosen is the same on every replica.
+                source = self._other(source)
                 continue
+            source = peer
             position = CopyPosition(answer.next_bucket, answer.next_cursor)
             self._step(lambda replica, to=position: replica.learning.note_position(peer, to))  # type: ignore[misc]
             self.progress.timelines += len(answer.timelines)
@@ -279,13 +283,17 @@ class Rejoin:
             if (yield from self._verify(peer)):
                 return
 
-    def _verify(self, peer: int) -> Script[bool]:
-        """Compare all timelines with a peer and repair differences. Return False if the peer stops responding."""
-        self.progress.begin("verifying", peer)
+    def _verify(self, first: int) -> Script[bool]:
+        """Compare all timelines with a peer and repair differences. Return False if the peer stops responding.
+
+        Those that it can't read are compared with the other peer.
+        """
+        self.progress.begin("verifying", first)
         query = AskDigests(0, b"")
         failures = 0
         while query.bucket != DONE:
             self._note_bucket(query.bucket)
+            peer = first
             answer = yield from self._ask(peer, query)
             if not isinstance(answer, Digests) or not self._is_of_its_life(peer, answer):
                 failures += 1
@@ -301,6 +309,7 @@ class Rejoin:
             reported = dict.fromkeys(answer.timelines, 0)
             while again := (yield from self._compare(peer, answer)):
                 yield Sleep(POLL_S)
+                asked = self._other(peer) if _are_unreadable(answer, again) else peer
                 # Request digests as of the version that this replica has reached: the current version of a timeline
                 # that is written constantly is always ahead. Every other time, request them as of the current version,
                 # in case the other one is gone. The peer then keeps the next ones (`held_versions.py`).
@@ -313,9 +322,9 @@ class Rejoin:
                     entries = pack_i64([reported[key] + 1 for key in again])
                     yield from self._ask(peer, Settle(again, entries, int(1000 * ASK_S)))
                 at = (yield from self._versions_to_compare(again, reported)) if asked_before else [-1] * len(again)
-                found = yield from self._ask(peer, AskDigests(0, b"", again, pack_i64(at)))
-                if isinstance(found, Digests) and self._is_of_its_life(peer, found):
-                    answer = found
+                found = yield from self._ask(asked, AskDigests(0, b"", again, pack_i64(at)))
+                if isinstance(found, Digests) and self._is_of_its_life(asked, found):
+                    peer, answer = asked, found
                 else:
                     failures += 1
                     if failures >= VERIFY_ATTEMPTS:
@@ -404,7 +413,16 @@ class Rejoin:
         found: Message = answer
         return found
 
+    def _other(self, peer: int) -> int:
+        return next((other for other in self._nodes if other != peer), peer)
+
     def _note_bucket(self, bucket: int) -> None:
         owned = self._step(lambda replica: replica.owned)
         self.progress.buckets_done = bisect_left(owned, bucket)
         self.progress.note(self.progress.buckets_done / max(1, len(owned)), self._clock())
+
+
+def _are_unreadable(answer: Digests, keys: list[bytes]) -> bool:
+    """Return whether damage has kept a peer from the digests of all these timelines."""
+    systems = dict(zip(answer.timelines, unpack_i64(answer.systems), strict=True))
+    return all(systems[key] < 0 for key in keys)

@@ -155,7 +155,7 @@ def backup(
     if from_survivors and report.losses is None:
         note("timetier: every storage group has a majority, and no cold file is missing: this is an ordinary backup")
     show(_report_json(report), _backup_text(report), as_json=cluster.as_json)
-    return 1 if report.losses and (report.losses["cold_files"] or report.losses["large_values"]) else 0
+    return 1 if report.losses and any(map(report.losses.get, ("cold_files", "large_values", "unreadable"))) else 0
 
 
 backup.add_command(list_command)

@@ -24,6 +24,7 @@ _CALL_TIMEOUT_S = 10.0
 _POLL_S = 0.2
 _SILENT_POLLS = 50  # maximum number of consecutive polls without a response of a node
 
+STORAGE_SCRUB_HEADINGS = ["scrub of database", "state", "done", "last round ended"]
 SCRUB_HEADINGS = [
     "scrub",
     "state",
@@ -255,6 +256,13 @@ def scrub_row(node: str, scrub: ScrubStatus, repairs: RepairStatus) -> list[str]
         f"{_time(last['ended_at'])} ({last['seconds']:,.0f} s)" if last else "never",
         _time(next_at) if (next_at := scrub.get("next_at")) else "on request",
     ]
+
+
+def storage_scrub_row(node: NodeStatus) -> list[str]:
+    """Return a storage node's row of a table with `STORAGE_SCRUB_HEADINGS`."""
+    scrub = node["storage_scrub"]
+    done = "" if scrub["percent"] is None else f"{scrub['percent']} %"
+    return [node["node"], scrub["state"], done, _time(at) if (at := scrub["last_ended_at"]) else "never"]
 
 
 def _time(seconds: float) -> str:

@@ -28,7 +28,7 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, as_default, cluster_options, enter, one_line, run_async, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
-from .scrub import SCRUB_HEADINGS, has_scrubbing, scrub_row
+from .scrub import SCRUB_HEADINGS, STORAGE_SCRUB_HEADINGS, has_scrubbing, scrub_row, storage_scrub_row
 from .sink import STARTED_BY
 
 _FOLDER_S = 10.0
@@ -149,6 +149,8 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
     ]:
         lines += ["", disks_table(out)]
     lines += _store_lines(found)
+    if replicas := [actor for actor in found["nodes"] if actor.get("storage_scrub")]:
+        lines += ["", table_of(STORAGE_SCRUB_HEADINGS, list(map(storage_scrub_row, replicas)))]
     if cold := [actor for actor in found["nodes"] if has_scrubbing(actor)]:
         rows = [scrub_row(actor["node"], actor["scrub"], actor["repairs"]) for actor in cold]
         lines += ["", table_of(SCRUB_HEADINGS, rows)]

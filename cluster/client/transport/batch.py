@@ -328,7 +328,7 @@ class RequestBatch(ABC, Generic[Q, R]):
             self.retry(node, [index], "it has the timeline in quarantine")
             return
         what = describe_timeline(self.requests[index].timeline)
-        why = "is in quarantine after an error, until its storage nodes restart: see `timetier status`"
+        why = "is in quarantine after an error, or its rows are damaged: see `timetier status`"
         self.results[index] = self.timeout_error(index, f"{what} {why}", self.view.settings.back_off_max_s)
 
     def _give_up(self) -> None:

@@ -92,8 +92,11 @@ class Learning:
                 answer.accepted.append(NO_BALLOT)
                 answer.values.append(None)
                 continue
-            self.core.set_subject(key)
-            timeline = self.core.timeline(key)
+            if self.core.quarantine.takes_damage:  # damaged items must not keep its votes from a learner
+                timeline = self.core.even_in_quarantine(key)
+            else:
+                self.core.set_subject(key)
+                timeline = self.core.timeline(key)
             value = self.acceptor.accepted_value(timeline)
             chosen.append(timeline.chosen)
             answer.promised.append(timeline.promised)

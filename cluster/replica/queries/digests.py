@@ -11,11 +11,11 @@ The version of the bucket's system timeline determines which links and horizons 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
-from ...errors import InvalidRequest
+from ...errors import InvalidRequest, Unavailable
 from ...keys import (
     MIN_TIMESTAMP,
     bucket_of,
@@ -80,9 +80,14 @@ class DigestIndex:
                 rest = key
                 break
             yield from self.core.upcoming.before_rows(keys, index)
-            self.core.set_subject(key)
-            found = yield from self._read(key, at, asked_wiped.get(key, NO_WIPED))
-            self._update_hold(key, at, is_found=found.digest is not None)
+            try:
+                self.core.set_subject(key)
+                found = yield from self._read(key, at, asked_wiped.get(key, NO_WIPED))
+                self._update_hold(key, at, is_found=found.digest is not None)
+            except Unavailable as error:
+                if not self.core.quarantine.takes_damage or self.core.quarantine.is_node_failure(error):
+                    raise
+                found = _Found(-1, -1, None, 0, 0)  # the others can still be compared
             self.core.subject = b""
             answer.timelines.append(key)
             versions.append(-1 if found.digest is None else found.version)
@@ -282,7 +287,7 @@ class NewestRows:
         self._version = version
         self._known: tuple[bytes, bytes] | None = None
 
-    def of(self, rows: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    def of(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         for name, row in rows:
             short, version = name[self._start :], version_of(name)
             if version > self._version or self._hides(short[:-VERSION_BYTES], version):

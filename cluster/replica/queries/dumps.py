@@ -18,17 +18,19 @@ from itertools import islice
 
 import msgspec
 
-from ...errors import InvalidRequest
+from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_of, is_system, system_timeline
 from ...messages import FINGERPRINT_BYTES, Dump, Dumped, TimelineState, pack_i64
 from ...timelines.heads import MARKER
 from ..paxos.catch_up import CatchUp
 from ..state.core import Core
+from ..state.engine import RowsUnreadable
 from ..state.held_tails import BACKUP
 from ..state.needs import ScanNeeds
 from ..state.row_kinds import META, end_of
 from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
 from ..state.timeline import Timeline
+from .damaged_timelines import DamagedTimelines
 from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
 
@@ -47,10 +49,13 @@ class Dumps:
         self._core = core
         self._catch_up = catch_up
 
-    def slices(self, message: Dump, owned: Container[int], *, is_alone: bool = False) -> Slices[tuple[Dumped, int]]:
+    def slices(
+        self, message: Dump, owned: Container[int], *, is_alone: bool = False, skips_damage: bool = False
+    ) -> Slices[tuple[Dumped, int]]:
         """Return states from the cursor on, and the engine batch that must be durable first.
 
         `is_alone`: the peers are lost, so an entry that is only accepted counts. It may have been acknowledged.
+        `skips_damage`: see `DumpSurvivor`.
         """
         core = self._core
         if len(message.cursor) < 4 or message.limit_bytes < 1:
@@ -65,18 +70,25 @@ class Dumps:
         known = None if message.known is None else _split(message.known)
         core.save_all_meta()
         ahead = ScanNeeds(core.upcoming, core.engine, b"")
-        for key in self._names(message.cursor):
+        damaged = DamagedTimelines(core) if skips_damage and core.quarantine.takes_damage else None
+        for key in self._names(message.cursor, damaged):
             if bucket_of(key) not in owned:
                 continue
             if len(systems) >= TIMELINES_PER_ANSWER or size >= limit:
                 answer.cursor = key
                 break
-            yield from ahead.before(key)
+            if damaged is None:
+                yield from ahead.before(key)
             goes_on = key == message.cursor and message.at >= 0
             at, row_cursor = (message.at, message.row_cursor) if goes_on else (-1, b"")
             piece = _Piece(core, key, at, row_cursor, limit, known, is_alone=is_alone)
-            core.set_subject(key)
-            yield from piece.read(self._catch_up)
+            try:
+                core.set_subject(key)
+                yield from piece.read(self._catch_up)
+            except Unavailable as error:
+                if damaged is None or core.quarantine.is_node_failure(error):
+                    raise
+                piece.read_remains(damaged, self._catch_up)
             core.subject = b""
             answer.whole &= piece.is_as_asked
             if piece.state is None:
@@ -87,28 +99,33 @@ class Dumps:
             after = max(after, piece.dirty)
             if piece.state.more:
                 answer.cursor, answer.row_cursor = key, piece.next_row
-                core.tails.hold(core.read_only(key), BACKUP, piece.state.version)
+                if not core.quarantine.covers(key):  # else nothing trims it
+                    core.tails.hold(core.read_only(key), BACKUP, piece.state.version)
                 break
             if goes_on:
                 core.tails.release(key, BACKUP, piece.state.version)
             if len(systems) % _TIMELINES_PER_SLICE == 0:
                 yield
         answer.systems = pack_i64(systems)
+        answer.unreadable = [] if damaged is None else list(damaged.unreadable)
         core.counters.add("timelines_dumped", len(systems))
         return answer, after
 
-    def _names(self, cursor: bytes) -> Iterable[bytes]:
+    def _names(self, cursor: bytes, damaged: DamagedTimelines | None) -> Iterable[bytes]:
         """Yield timelines with a meta row, in order; read in small batches, because they change during the dump."""
-        at = META + cursor
         while True:
-            names = [name for name, _ in islice(self._core.engine.scan(at, end_of(META)), _NAMES_AT_ONCE)]
-            keys = [name[1:] for name in names]
+            if damaged is None:
+                rows = islice(self._core.engine.scan(META + cursor, end_of(META)), _NAMES_AT_ONCE)
+                keys = [name[1:] for name, _ in rows]
+                del rows  # a scan that stays open keeps old files
+            else:
+                keys = damaged.names(cursor, _NAMES_AT_ONCE)
             if not self._core.upcoming.is_wanted:  # else the disk may be slow, and threads read ahead
                 self._core.load(keys)
             yield from keys
-            if len(names) < _NAMES_AT_ONCE:
+            if len(keys) < _NAMES_AT_ONCE:
                 return
-            at = names[-1] + b"\x00"
+            cursor = keys[-1] + b"\x00"
 
 
 def _split(fingerprints: bytes) -> set[bytes]:
@@ -207,11 +224,7 @@ class _Piece:
         core = self._core
         stored = core.timeline(self._key)
         timeline = _with_accepted(stored) if self._is_alone else stored
-        if self._at >= 0 and not max(timeline.floor, timeline.cleared + 1) <= self._at <= timeline.chosen:
-            self._at, self._row_cursor, self.is_as_asked = -1, b"", False
-        version = timeline.chosen if self._at < 0 else self._at
-        self.state, self.size, self.next_row = None, 0, b""
-        if not version:
+        if not (version := self._begin(timeline)):
             return True
         pinned = PinnedTimeline(core, stored, core.timeline(system_timeline(bucket_of(self._key))), version)
         self.system_version, self.dirty = pinned.system_version, pinned.dirty
@@ -237,6 +250,34 @@ class _Piece:
         state.more, self.next_row = False, b""
         state.fingerprint = b"" if fingerprint is None else fingerprint.result()
         return True
+
+    def read_remains(self, damaged: DamagedTimelines, catch_up: CatchUp) -> None:
+        """Read what is readable of the state, without a pause."""
+        stored = damaged.timeline(self._key)
+        timeline = _with_accepted(stored)
+        if not (version := self._begin(timeline)):
+            return
+        self.system_version, self.dirty = damaged.timeline(system_timeline(bucket_of(self._key))).chosen, stored.dirty
+        state = self.state = TimelineState(self._key, version, timeline.wiped, [], 0, False, [], [], timeline.erasures)
+        try:
+            state.request_ids = [] if self._row_cursor else catch_up.recent_ids(timeline, version)
+        except RowsUnreadable:
+            state.request_ids = []  # as if its log had been trimmed
+        self.size = state.nbytes()
+        newest = NewestRows(rows_prefix(self._key), timeline, version)
+        for name, row in newest.of(damaged.rows(self._key, self._row_cursor)):
+            if self._is_full(state, name, row):
+                return
+        for name, row in newest.last():
+            self._is_full(state, name, row)
+        state.more, self.next_row = False, b""
+
+    def _begin(self, timeline: Timeline) -> int:
+        """Forget what was read, and return the version to read."""
+        if self._at >= 0 and not max(timeline.floor, timeline.cleared + 1) <= self._at <= timeline.chosen:
+            self._at, self._row_cursor, self.is_as_asked = -1, b"", False
+        self.state, self.size, self.next_row = None, 0, b""
+        return timeline.chosen if self._at < 0 else self._at
 
     def _is_full(self, state: TimelineState, name: bytes, row: bytes) -> bool:
         state.row_keys.append(name)

@@ -18,6 +18,20 @@ class EngineFailed(Unavailable):
     """A write or flush failed, or data that was read is damaged: what this process considers stored may be lost."""
 
 
+class EngineDamaged(EngineFailed):
+    """Data that was read is not what was written.
+
+    `rows`: a range that contains the unreadable data, (lowest key, key above the highest one); None if it is not
+    known.
+    """
+
+    rows: tuple[bytes, bytes] | None = None
+
+
+class RowsUnreadable(EngineDamaged):
+    """A read has met the damage. Unlike after a write that was refused for it, the engine still works."""
+
+
 class Engine(Protocol):
     """Ordered key-value rows. One thread calls all methods but `sync`."""
 

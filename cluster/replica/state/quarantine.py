@@ -8,6 +8,9 @@ For that timeline the replica behaves as if it had crashed: it drops what it has
 neither votes nor answers. What is on disk is what a crash could have left, with one exception: an error between writes
 that belong together (`ReplicaState.is_half_written`). Then the pending batch must not reach the disk, so the life ends,
 and the next one begins with the quarantine in force. It is kept in memory only: a restart of the node tries again.
+
+A damaged block is a failure of the node, until the node has decided to serve around it (`storage/life_cycle.py`). From
+then on, work that it interrupts is treated like work that a bug has interrupted.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from itertools import islice
 
 from ...errors import Corrupt, Unavailable
 from ...keys import bucket_of, is_system, main_table, owner_text, split_timeline, system_timeline
-from .engine import EngineFailed
+from .engine import EngineFailed, RowsUnreadable
 
 logger = logging.getLogger(__name__)
 
@@ -28,24 +31,28 @@ _REASON_CHARACTERS = 200
 _NO_OWNER = system_timeline(0)[4:]
 
 
-def is_node_failure(error: Exception) -> bool:
-    """Return whether an error comes from the engine, the disk or the memory, and not from the work that hit it."""
-    return isinstance(error, EngineFailed | Corrupt | OSError | MemoryError)
-
-
 class Quarantine:
     """The quarantine of one node, through all lives of its replica.
 
     `keys`: the error, by timeline; a system timeline stands for its bucket. `maintenance`: the same by the name of
-    background work that belongs to no timeline.
+    background work that belongs to no timeline. `takes_damage`: the node serves around damaged blocks.
     """
 
     def __init__(self) -> None:
         self.keys: dict[bytes, str] = {}
         self.maintenance: dict[str, str] = {}
+        self.takes_damage = False
 
     def __len__(self) -> int:
         return len(self.keys) + len(self.maintenance)
+
+    def is_known_damage(self, error: Exception) -> bool:
+        """Return whether an error is that of a read in a database which is known to be damaged."""
+        return self.takes_damage and isinstance(error, RowsUnreadable)
+
+    def is_node_failure(self, error: Exception) -> bool:
+        """Return whether an error comes from the engine, the disk or the memory, and not from the work that hit it."""
+        return isinstance(error, EngineFailed | Corrupt | OSError | MemoryError) and not self.is_known_damage(error)
 
     def covers(self, key: bytes) -> bool:
         """Return whether a timeline is in quarantine, alone or with its bucket."""

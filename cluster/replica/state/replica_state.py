@@ -25,10 +25,10 @@ from ...placement.bucket_set import BucketSet
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
 from ...timelines.request_stamps import any_keyed, last_stamp
-from .engine import Engine
+from .engine import Engine, RowsUnreadable
 from .native import loops
 from .needs import Upcoming
-from .quarantine import Quarantine, is_node_failure
+from .quarantine import Quarantine
 from .receipts import Receipts
 from .request_ids import RequestIds
 from .rows import TimelineMeta, decode_record, log_entry, log_key, meta_key
@@ -207,14 +207,15 @@ class ReplicaState:
 
     def can_isolate(self, error: Exception) -> bool:
         """Return whether this life may go on after an error."""
-        return self.isolates_errors and not self.is_half_written and not is_node_failure(error)
+        return self.isolates_errors and not self.is_half_written and not self.quarantine.is_node_failure(error)
 
     def isolate(self, key: bytes, error: Exception) -> None:
         """Put a timeline into quarantine after an error in work for it; raise the error if this life has to end.
 
         Callers must not go on with the timeline's object.
         """
-        if not self.isolates_errors or is_node_failure(error) or not have_right_buckets([key], self.buckets)[0]:
+        is_own = self.isolates_errors and not self.quarantine.is_node_failure(error)
+        if not is_own or not have_right_buckets([key], self.buckets)[0]:
             raise error
         added = b"" if self.quarantine.covers(key) else self.quarantine.add(key, error)
         if self.is_half_written:
@@ -387,6 +388,14 @@ class ReplicaState:
         """Return a timeline to read from in this step only: if it is not in memory, it is read but not cached."""
         return self._timelines.get(key) or self._guests.get(key) or self._load(key, is_kept=False)
 
+    def even_in_quarantine(self, key: bytes) -> Timeline:
+        """Do the same as `read_only`. A timeline in quarantine is read as the next start would find it."""
+        if found := self._timelines.get(key) or self._guests.get(key):
+            return found
+        (timeline,) = self._read([key], [self.engine.get(meta_key(key)) or _NO_META_ROW], is_kept=False)
+        timeline.dirty = self.engine.commit()
+        return timeline
+
     def read_absent(self, keys: Sequence[bytes]) -> list[Timeline]:
         """Do the same as `read_only` for many timelines; skip those that `load` would skip, and all after an error."""
         absent = self._absent(keys)
@@ -470,7 +479,12 @@ class ReplicaState:
         absent = self._absent(keys)
         if not absent:
             return
-        meta_rows = self.engine.get_many(list(map(meta_key, absent)))
+        try:
+            meta_rows = self.engine.get_many(list(map(meta_key, absent)))
+        except RowsUnreadable as error:
+            if not self.can_isolate(error):
+                raise
+            return  # they are loaded one by one, so that only those in the damaged block fail
         if None in meta_rows:
             others = [key for key, meta_row in zip(absent, meta_rows, strict=True) if meta_row is None]
             self._begin(list(compress(others, have_right_buckets(others, self.buckets))))

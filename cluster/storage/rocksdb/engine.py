@@ -31,7 +31,8 @@ from rocksdict import (
 from ...config.budget import open_tables
 from ...errors import Corrupt
 from ...identity.folder_identity import Refused
-from ...replica.state.engine import Engine, Seek
+from ...replica.state.engine import Engine, RowsUnreadable, Seek
+from ...replica.state.engine import EngineDamaged as EngineDamaged
 from ...replica.state.engine import EngineFailed as EngineFailed
 from ...replica.state.rows import prefix_end
 from ...support.durable_file import make_folder_durably, sync_folder, write_durably
@@ -40,6 +41,7 @@ from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import EARLY_FROM_TABLES, BlockLoader
 from .checkpoint import read_all_blocks
+from .condition import Condition, Damage, read_condition, write_condition
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
@@ -61,16 +63,6 @@ _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
 _SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its background work was cancelled
 _FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
-
-
-class EngineDamaged(EngineFailed):
-    """Data that was read is not what was written.
-
-    `rows`: a range that contains the unreadable data, (lowest key, key above the highest one); None if it is not
-    known.
-    """
-
-    rows: tuple[bytes, bytes] | None = None
 
 
 class DurableEngine(Engine, Protocol):
@@ -127,6 +119,8 @@ class RocksEngine:
         shape, cache = TreeShape.usual(write_buffer_mb << 20, replica), block_cache(cache_mb)
         options = database_options(shape, cache, self.open_files, tables)
         options.create_if_missing(create)
+        self.condition = read_condition(folder)
+        options.set_disable_auto_compactions(self.condition.damage is not None)
         try:
             self._db = _open_database(folder, options)
         except Exception as error:  # rocksdict raises plain Exception
@@ -146,7 +140,7 @@ class RocksEngine:
         self._unsynced.sync = False
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
-        self.space = EngineSpace(folder, self._db, self._refusal, shape)
+        self.space = EngineSpace(folder, self._db, self._refusal, shape, is_damaged=bool(self.condition.damage))
         self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache, self.open_files))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
@@ -160,6 +154,18 @@ class RocksEngine:
         if self._most_pinned is not None and tables > self._most_pinned:
             self._most_pinned = None
             self.space.set_options(UNPINNED)
+
+    def save_condition(self, condition: Condition) -> None:
+        """Save what the next start is to know of `condition`."""
+        write_condition(self._own.anchor, condition)
+
+    def note_damage(self, damage: Damage | None) -> None:
+        """Record whether the database is damaged. If so it is not compacted, since that would end all writes."""
+        if damage != self.condition.damage:
+            self.condition = Condition(ended_us=self.condition.ended_us, damage=damage)
+            self.save_condition(self.condition)
+            self.space.is_damaged = damage is not None
+            self.space.set_automatic(True)
 
     def is_in_place(self) -> bool:
         """Return False if the next start would not find this database. One file stands for all folders above it."""
@@ -243,7 +249,10 @@ class RocksEngine:
             return EngineFailed(text)
         for file in self._db.live_files():
             if str(file["name"]).lstrip("/") in message:
-                return EngineDamaged(text, rows=(file["start_key"], _after(file["end_key"])))
+                damage = Damage(text, (file["start_key"], _after(file["end_key"])))
+                # Else the same compaction would begin as soon as the database is opened again.
+                self.save_condition(Condition(ended_us=self.condition.ended_us, damage=damage))
+                return EngineDamaged(text, rows=damage.rows)
         return EngineDamaged(text)
 
     def get(self, key: bytes) -> bytes | None:
@@ -532,7 +541,7 @@ def _raise_if_damaged(rows: Any, low: bytes, high: bytes) -> None:
 def _unreadable(error: Exception, low: bytes, high: bytes) -> EngineFailed:
     """Return the error for rows between `low` and `high` that could not be read."""
     text = with_real_paths(f"RocksDB failed to read: {error}")
-    return EngineDamaged(text, rows=(low, high)) if indicates_damage(str(error)) else EngineFailed(text)
+    return RowsUnreadable(text, rows=(low, high)) if indicates_damage(str(error)) else EngineFailed(text)
 
 
 def _after(key: bytes) -> bytes:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clusters.bad_blocks import Truth, damage_value, damage_votes, fill
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.large_values import collect, timeline_of
 from clusters.rebalancing_cluster import RebalancingCluster
@@ -285,3 +286,46 @@ def test_buckets_that_were_moving_are_read_where_their_rows_are(tmp_path: Path, 
         assert sorted(state.timeline for state in states if state.rows) == timelines
 
     fast_forward.run(body())
+
+
+@pytest.mark.parametrize(
+    ("where", "settings"),
+    [("items", WHOLE), ("items", replace(WHOLE, calls=SinkSettings(scan_bytes=3_000))), ("votes", WHOLE)],
+)
+def test_a_damaged_survivor_gives_all_that_it_can_read_and_names_the_rest(
+    tmp_path: Path, where: str, settings: BackupSettings
+) -> None:
+    truth: Truth = {}
+    restored: Truth = {}
+
+    async def before(cluster: ClockedCluster) -> None:
+        if where == "items":
+            truth.update(await fill(cluster, owners=5, items=40))
+            damage_value(cluster, SURVIVOR, truth["o002"][20])
+        else:
+            truth.update(await fill(cluster, owners=400, items=1))
+            await damage_votes(cluster, SURVIVOR, "o100")
+
+    async def after(cluster: ClockedCluster) -> None:
+        restored.update(zip(truth, await asyncio.gather(*map(cluster.values, truth)), strict=True))
+
+    named = {one["owner"].strip("'") for one in disaster(tmp_path, before, after, settings)["unreadable"]}
+    if where == "items":
+        assert named == {"o002"}
+        assert 30 <= len(restored["o002"]) < 40, "only the block is lost"
+        assert set(restored.pop("o002")) < set(truth.pop("o002"))
+    else:
+        assert "o100" in named
+        assert len(named) < len(truth) / 2
+    assert restored == truth
+
+
+def test_the_only_replica_is_a_survivor_once_the_backup_has_met_its_damage(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        truth = await fill(cluster, owners=5, items=40)
+        damage_value(cluster, "storage-0-0", truth["o002"][20])
+        report = await back_up(cluster, "rest", WHOLE)
+        assert 190 <= report.items < 200
+        assert "can't read all of 'o002' in table 't'" in report.warnings[1]
+
+    play(tmp_path / "old", steps, replicas=1)

@@ -96,6 +96,17 @@ def test_status_shows_the_time_left_of_a_copy_of_files_and_of_its_comparison() -
     assert "storage-1-2 replica 0 replica 1 5 of 64 2 2 hours" in lines
 
 
+def test_status_shows_the_last_round_of_scrubbing_of_each_replica() -> None:
+    scrubs = [
+        {"state": "running", "percent": 40, "last_ended_at": 1_750_000_000.0},
+        {"state": "damaged", "percent": None, "last_ended_at": None},
+    ]
+    nodes = [actor_status(f"storage-0-{at}", state="voting", storage_scrub=scrub) for at, scrub in enumerate(scrubs)]
+    text = " ".join(status_text(status_with(nodes=nodes)).split())
+    assert "storage-0-0 running 40 % 2025-06-1" in text
+    assert "storage-0-1 damaged never" in text
+
+
 @pytest.mark.parametrize(("alarm", "statuses"), [("", [0, 0]), ("the last backup has failed", [0, 1])])
 def test_a_strict_status_fails_after_a_failed_backup(
     alarm: str, statuses: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

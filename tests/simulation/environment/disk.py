@@ -18,10 +18,11 @@ from typing import Any, NamedTuple
 
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
+from timetier.cluster.replica.state.engine import RowsUnreadable
 from timetier.cluster.replica.state.row_kinds import REDIRECT, STAGED
 from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.staging import AREA_BYTES
-from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, indicates_damage
+from timetier.cluster.storage.rocksdb.engine import EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
 from timetier.cluster.support.own_folder import OwnFolder
 
@@ -375,7 +376,7 @@ class SimEngine(BatchingEngine):
             raise EngineFailed("the engine is closed")
         if self._folder.damaged_rows and not self._folder.damaged_rows.isdisjoint(keys):
             first = min(self._folder.damaged_rows.intersection(keys))
-            raise EngineDamaged("simulated damage: a row's checksum is wrong", rows=(first, first + b"\0"))
+            raise RowsUnreadable("simulated damage: a row's checksum is wrong", rows=(first, first + b"\0"))
 
 
 class SimIdentity(Identity):

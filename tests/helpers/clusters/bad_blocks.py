@@ -1,0 +1,85 @@
+"""Real damage in the table files of a `ClockedCluster`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+from timetier import TimeTierError
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.replica.state.engine import RowsUnreadable
+from timetier.cluster.replica.state.rows import meta_key
+from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.version import CLUSTER_VERSION
+
+from clusters.clocked_cluster import ClockedCluster
+
+Truth = dict[str, list[bytes]]
+
+
+async def fill(cluster: ClockedCluster, owners: int = 40, items: int = 5) -> Truth:
+    """Write items, which each replica then has in a table file, and none in a cache. Return their values by owner."""
+    cluster.change_topology(cluster_version=CLUSTER_VERSION)
+    random = Random(1)
+    truth = {f"o{number:03}": [random.randbytes(1_000) for _ in range(items)] for number in range(owners)}
+    await cluster.table.put_many([(owner, at, value) for owner in truth for at, value in enumerate(truth[owner])])
+    await asyncio.sleep(5)
+    await cluster.restart(*cluster.names)
+    return truth
+
+
+def tables_of(cluster: ClockedCluster, node: str) -> list[Path]:
+    return sorted((cluster.folder / node).glob("engine*/*.sst"))
+
+
+def flip(table: Path, offset: int) -> None:
+    with table.open("r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes([byte ^ 1]))
+
+
+def damage_value(cluster: ClockedCluster, node: str, value: bytes) -> None:
+    """Flip a bit of a value, or flip it back."""
+    (table,) = [one for one in tables_of(cluster, node) if value[100:140] in one.read_bytes()]
+    flip(table, table.read_bytes().index(value[100:140]) - 1)
+
+
+async def damage_votes(cluster: ClockedCluster, node: str, owner: str) -> None:
+    """Flip a bit in the block with the meta row of a timeline, and restart its node."""
+    await cluster.stop_nodes(node)
+    table = max(tables_of(cluster, node), key=lambda one: one.stat().st_size)
+    key = meta_key(timeline_key(b"t", owner.encode(), cluster.topology.buckets))
+    for offset in range(0, table.stat().st_size, 500):  # compression hides where it is
+        flip(table, offset)
+        with closing(RocksEngine(table.parent, create=False, cache_mb=8, write_buffer_mb=4)) as engine:
+            try:
+                next(engine.scan(key, key + b"\0"))
+            except RowsUnreadable:
+                break
+        flip(table, offset)
+    else:
+        raise AssertionError("no block has the row")
+    await cluster.start(node)
+
+
+async def readable(cluster: ClockedCluster, truth: Truth) -> set[str]:
+    """Return the owners that can be read. No answer may be wrong."""
+
+    async def is_read(owner: str) -> bool:
+        try:
+            assert await cluster.values(owner) == truth[owner], owner
+        except TimeTierError:
+            return False
+        return True
+
+    found = await asyncio.gather(*map(is_read, truth))
+    return {owner for owner, is_found in zip(truth, found, strict=True) if is_found}
+
+
+def is_damaged(cluster: ClockedCluster, node: str) -> bool:
+    """Return whether a replica serves around damage."""
+    return any("its database is damaged" in alarm for alarm in cluster.alarms().get(node, ()))
