@@ -24,7 +24,7 @@ _CALL_TIMEOUT_S = 10.0
 _POLL_S = 0.2
 _SILENT_POLLS = 50  # maximum number of consecutive polls without a response of a node
 
-STORAGE_SCRUB_HEADINGS = ["scrub of database", "state", "done", "last round ended"]
+STORAGE_SCRUB_HEADINGS = ["database scrub", "state", "done", "last round ended"]
 SCRUB_HEADINGS = [
     "scrub",
     "state",
