@@ -75,10 +75,9 @@ class TraceLog(logging.Handler):
             text += f" [{record.exc_info[1]!r}]"
         self._trace.note("log", f"{record.levelname.lower()}: {text}")
         has_task_failed = record.name == task_runner.__name__ and record.levelno >= logging.ERROR  # or it hangs
-        is_for_damage = "RowsUnreadable: simulated damage" in text  # a replica serves around a flipped row
         if (
             has_task_failed
-            or (record.name == quarantine.__name__ and not is_for_damage)
+            or record.name == quarantine.__name__
             or (record.name == life_cycle.__name__ and record.exc_info)
         ):
             self.on_unforeseen(text)
