@@ -94,13 +94,13 @@ async def _group(folder: Path, owners: int) -> AsyncIterator[_Group]:
     with NodeProcesses(folder, config, tiers=("storage", "cache")) as nodes:
         async with open_store(folder, config) as store:
             await until_it_answers(store, TABLE)
-            await _until_idle(nodes)
+            await until_idle(nodes)
             group = _Group(nodes, store, data)
             yield group
             await group.check()
 
 
-async def _until_idle(nodes: NodeProcesses) -> None:
+async def until_idle(nodes: NodeProcesses) -> None:
     """Wait for the end of the comparison that replicas make when they first meet."""
 
     async def is_idle() -> bool:

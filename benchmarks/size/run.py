@@ -3,7 +3,8 @@
     python -m benchmarks.size [--part NAME]... [--earlier CHECKOUT] [--json] [--quick]
 
 `phases` takes whole clusters on Ray through a load, the mix, a sink, a rejoin and a restart. `large` wipes a large
-replica while clients call. The other parts measure one cost each, and `--earlier` pairs them with another release.
+replica while clients call. `scrub` runs the mix with and without scrubbing. The other parts measure one cost each, and
+`--earlier` pairs them with another release.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.processes import ROOT, WorkerError
-from . import phases
+from . import phases, scrubbing
 
 
 class _Part(NamedTuple):
@@ -41,7 +42,7 @@ _COSTS = {
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
     "backups": _Part("backups", "measure", 8_000, 200),
 }
-_PARTS = (*_COSTS, "large", "phases")
+_PARTS = (*_COSTS, "large", "scrub", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
@@ -85,6 +86,8 @@ def text(report: Report) -> str:
     if large := report.get("large"):
         header, *rows = ([name, *(f"{one[name]:,.1f}" for one in large)] for name in large[0])
         tables.append(table_of(header, rows))
+    if scrub := report.get("scrub"):
+        tables.append(scrubbing.text(scrub))
     if report["runs"]:
         tables.append(phases.text(report["runs"]))
     return "\n\n".join(tables)
@@ -125,6 +128,8 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name == "large":
                 large = [_Part("rejoin", "measure_beside_clients", gb, 0.01) for gb in sizes["gb"]]
                 report["large"] = [_figures(part, quick) for part in (large[:1] if quick else large)]
+            elif name == "scrub":
+                report["scrub"] = scrubbing.measure(quick)
             else:
                 report["costs"] |= _costs(_COSTS[name], quick, earlier, rounds)
         return report

@@ -22,3 +22,4 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert text(report).count("2,000 items") == len(phases)
     assert all(cost["now"] > 0 for cost in report["costs"].values()) and "rejoin_s_a_gb" in text(report)
     assert report["large"][0]["rejoin_s"] > 0
+    assert [side["read_mib_per_s"] > 0 for side in report["scrub"]] == [False, True, True]
