@@ -17,6 +17,7 @@ import msgspec
 from timetier.benchmarks.harness.busy import BusyProcesses
 from timetier.benchmarks.harness.traced_disk import slow_flushes
 
+from .flipped_bits import FlippedBit
 from .lost_files import LostFiles
 from .plan import BUSY, REPLICAS, Fault
 from .system import System
@@ -57,17 +58,22 @@ class Faults:
         self._tell = tell
         self._upgrades = Upgrades(system)
         self._lost_files = LostFiles(system, _TURN_TO_RESTART_S, tell)
+        self._flipped: tuple[FlippedBit, Window] | None = None  # until it is known to be healed
 
     def inflict(self, fault: Fault) -> Window:
         """Let a fault happen and pass; the rest is healing.
 
         Raises TimeoutError or LookupError if the cluster does not get through it, AssertionError for a wrong result.
         """
+        # Two replicas must not lack data at once, and faults of the whole cluster need all of them.
+        if fault.kind.name in ("wipe-storage", "flip-bit") or fault.kind.tier == "cluster":
+            self.heal_damage()
         window = Window(fault.kind.name, self._target(fault), 0.0, passes=not fault.hold_s)
         action = {
             "kill": self._kill,
             "pause": self._pause,
             "wipe": self._wipe,
+            "flip": self._flip_bit,
             "restart": self._restart,
             "rolling": self._rolling_restart,
             "upgrade": self._upgrade,
@@ -98,6 +104,14 @@ class Faults:
             figures = self._system.status().get(window.target, {}).get("figures", {})
             window.note = f"{window.note} rejoined by {'files' if figures.get('rejoins_by_files') else 'rows'}".lstrip()
 
+    def heal_damage(self) -> None:
+        """Wait until the last flipped bit is healed. Raises TimeoutError or LookupError."""
+        if self._flipped is not None:
+            (bit, window), self._flipped = self._flipped, None
+            began = time.monotonic()
+            window.note = bit.until_healed(HEAL_S)
+            self._tell(f"waited {time.monotonic() - began:.1f} s for {window.target}: {window.note}")
+
     def _target(self, fault: Fault) -> str:
         tier = fault.kind.tier
         if tier == "gateway":
@@ -122,6 +136,11 @@ class Faults:
     def _wipe(self, fault: Fault, window: Window) -> None:
         window.began = time.monotonic()
         self._system.wipe(window.target)
+
+    def _flip_bit(self, fault: Fault, window: Window) -> None:
+        bit = FlippedBit(self._system, window.target, Random(fault.seed), HEAL_S)
+        window.began, window.note = time.monotonic(), str(bit)
+        self._flipped = bit, window
 
     def _restart(self, fault: Fault, window: Window) -> None:
         window.began = time.monotonic()

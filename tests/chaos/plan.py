@@ -2,7 +2,8 @@
 
 Three replicas tolerate one fault, so there is one at a time, and the next one waits until all nodes serve again. The
 plan can't know how long that takes; a run ends after its seconds, with as many faults as there was time for. So the
-most valuable kinds come first, in an order drawn from the seed.
+most valuable kinds come first, in an order drawn from the seed. Only a flipped bit stays during the next faults, since
+it may be long until anything reads it.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ KINDS = {
         Kind("busy", "machine", 5, 10, "4, 8 or 16 busy processes beside the cluster and its clients", first=True),
         Kind("kill-gateway", "gateway", 0, 0, "kill -9 of a gateway; Ray starts it again", first=True),
         Kind("pause-gateway", "gateway", 2, 4, "SIGSTOP of a gateway, SIGCONT later", first=True),
+        Kind("flip-bit", "storage", 0, 0, "a bit flips in a table file of a storage node, and stays until it is met"),
         Kind("flap-kill", "storage", 1, 2, "kill -9 of a storage node a second or two after it is back, over and over"),
         Kind("flap-cut", "zone", 1, 2, "a zone is cut off and joined, every second or two", cuts=True),
         Kind("slow-disk", "storage", 5, 10, "each flush of a storage node takes 300 ms more; needs strace"),
@@ -112,13 +114,18 @@ def plan(
 def each_once(faults: Iterator[Fault]) -> list[Fault]:
     """Return the first fault of each kind in a plan, as short as its kind allows.
 
-    Those of the whole cluster come last: they have to wait for moves and jobs, and hold up the next ones.
+    Those of the whole cluster come last: they have to wait for moves and jobs, and hold up the next ones. A bit flips
+    right after the wipe, so that it is met during the other faults and the run need not wait for that.
     """
     found: dict[Kind, Fault] = {}
     while (fault := next(faults)).kind not in found:
         is_flap = fault.kind.name.startswith("flap")
         found[fault.kind] = replace(fault, hold_s=SHORTEST_FLAP_S if is_flap else fault.kind.shortest_s)
-    return sorted(found.values(), key=lambda fault: fault.kind.tier == "cluster")
+    ordered = sorted(found.values(), key=lambda fault: fault.kind.tier == "cluster")
+    if (flip := found.get(KINDS["flip-bit"])) and (wipe := found.get(KINDS["wipe-storage"])):
+        ordered.remove(flip)
+        ordered.insert(ordered.index(wipe) + 1, flip)
+    return ordered
 
 
 def _faults(kinds: list[Kind], random: Random, flap_s: float) -> Iterator[Fault]:

@@ -237,6 +237,7 @@ class _Run:
             "disk_hits": self._disk_hits.total(),
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
+            "alarms": {name: its for name, state in system.replicas().items() if (its := state.get("alarms"))},
             "load_1min": [min(self._loads), max(self._loads)],
             "pace": round(statistics.fmean(self._pace.shares or [1.0]), 2),
             "cpus": os.cpu_count(),
@@ -276,7 +277,14 @@ class _Run:
             if trouble := self._inflict(faults, wipes[:1], ends):
                 return trouble
             self._start("a move of buckets", self._grow_and_shrink)
-        return self._inflict(faults, plans, ends)
+        if trouble := self._inflict(faults, plans, ends):
+            return trouble
+        self._now = "healing from flip-bit"
+        try:
+            faults.heal_damage()
+        except (TimeoutError, LookupError) as error:
+            return f"flip-bit: {error}"
+        return ""
 
     def _inflict(self, faults: Faults, plans: list[Fault], ends: float) -> str:
         options = self._options

@@ -15,6 +15,7 @@ SINK_BEFORE = 20  # the older half of the timestamps is what sinks
 IDLE_AFTER_S = 2
 KEEP_LAST = 3
 RETENTION_S = 60
+SCRUB_EVERY_S = 60  # the least that the configuration allows
 
 _POLICY = {"timestamp_unit": "s", "cold_after": 10, "window": 10}  # what sinks fills two windows
 
@@ -25,6 +26,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
         "engine_cache_mb": 8,
         "engine_write_buffer_mb": 4,
         "rejoin_files_from_mb": 0,
+        "scrub_every": SCRUB_EVERY_S,
     },
     "cache": {"budget_mb": 1, "block_cache_mb": 1, "page_items": 4},
     "sink": {"every": None, "orphan_grace": 1.0, "block_rows": 16},

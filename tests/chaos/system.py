@@ -119,6 +119,10 @@ class System:
         nodes = [*found["nodes"], *found["gateways"]]
         return {**{node["node"]: dict(node) for node in nodes}, "router": {"node": "router", **found["router"]}}
 
+    def replicas(self) -> dict[str, dict[str, Any]]:
+        """Status of each storage node, by name."""
+        return {name: state for name, state in self.status().items() if name.startswith("storage-")}
+
     def troubles(self) -> dict[str, str]:
         """Nodes that do not serve, each with its state and reason."""
         from timetier.actors.runtime.names import SERVING_STATES

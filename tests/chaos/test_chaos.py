@@ -38,7 +38,7 @@ from .network import NoNetwork, ZoneNetwork
 from .notices import Notices
 from .outcomes import excusing_lost_files, is_transient
 from .pace import OVERLOAD, SLOWEST, Pace, load_now
-from .plan import BUSY, KINDS, Fault, plan
+from .plan import BUSY, KINDS, Fault, each_once, plan
 from .report import figures, missing_writes
 from .run import Observed, Options, judge
 from .system import System
@@ -62,6 +62,8 @@ def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_bucke
     assert report["verify"]["ok"], report["verify"]
     assert set(report["faults"]) == set(KINDS), report["left_out"]
     assert any(note.endswith("rejoined by files") for note in report["faults"]["wipe-storage"]["notes"])
+    assert report["faults"]["flip-bit"]["notes"][0].endswith("was met, and is healed")
+    assert report["alarms"] == {}
     assert report["faults"]["upgrade"]["notes"] == [f"cluster: to {next_release.RELEASE}"]
     assert re.match(r"cluster: [1-9]\d* of \d+ lost files were put back", report["faults"]["lose-files"]["notes"][0])
     assert set(report["calls"]) == {"ray", "http"}, "a call that either has not made would be among the violations"
@@ -107,6 +109,13 @@ def test_busy_processes_are_among_the_first_faults_and_take_the_processor_until_
     assert window.target == f"{BUSY[fault.target]} processes"
     assert window.removed - window.began >= 0.5
     assert after.ru_utime - before.ru_utime > 0.1, "they computed, and have ended"
+
+
+def test_with_each_kind_once_a_bit_flips_right_after_the_wipe() -> None:
+    for seed in range(20):
+        names = [fault.kind.name for fault in each_once(plan(seed, 0, objects=True))]
+        assert sorted(names) == sorted(KINDS)
+        assert names[names.index("wipe-storage") + 1] == "flip-bit"
 
 
 def test_a_machine_that_cuts_no_network_gets_all_other_faults() -> None:
