@@ -138,6 +138,8 @@ _STORAGE = {
     "storage_scrub_bytes": "bytes of rows that scrubbing has read",
     "copy_checks": "copies of a peer's files that were found equal to the third replica",
     "rejoin_file_bytes": "bytes of a peer's files that the replica has copied after a loss of data",
+    "tables_cut_out": "damaged table files that were cut out of the database",
+    "timelines_relearned": "timelines that were lost in a damaged block, and are whole again",
     "rejoins_by_files": "rejoins that began with the files of a peer",
     "rejoins": "times when the replica lost its data and began to copy them",
     "lives_ended_by_errors": "times when the database was reopened after an error",

@@ -40,6 +40,7 @@ from ..messages import (
 from ..node_names import in_tiers
 from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
+from ..placement.topology import Topology
 from ..scripting.bucket_ownership import served_between
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..support.backoff import Backoff
@@ -428,7 +429,9 @@ class _Comparison:
         """Have the outliers replace their state, and record which timelines are equal afterwards."""
         repairable = {d.timeline: d for d in differences if d.outliers}
         if wrong := [name for name, difference in repairable.items() if difference.kind == DIFFERS]:
-            yield from self._bar_from_caches(wrong)
+            yield from bar_from_caches(
+                self.routing.topology, wrong, self.report.stale_caches, self.settings.call_timeout_s
+            )
         ends_s = (yield Sleep(0)) + self.settings.mend_patience_s
         now_s, backoff = 0.0, Backoff(self.settings.pause_s, self.settings.pause_max_s)
         while now_s < ends_s and len(self.live) >= 2:
@@ -443,18 +446,6 @@ class _Comparison:
             for difference in waiting:
                 difference.mended = difference.timeline not in unequal and bool(self._still_here([difference.timeline]))
 
-    def _bar_from_caches(self, timelines: list[bytes]) -> Script[None]:
-        """See `cache/repaired_timelines.py`. All groups are told, since pages stay when their bucket moves."""
-        topology, stale = self.routing.topology, self.report.stale_caches
-        nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
-        if not REPAIRS_IN_CACHES.is_open(topology.cluster_version):
-            stale |= dict.fromkeys(nodes, "the upgrade is not finished")
-        elif nodes:
-            answers = yield [Call(node, BarTimelines(timelines), self.settings.call_timeout_s) for node in nodes]
-            for node, answer in zip(nodes, answers, strict=True):
-                if not isinstance(answer, Pong):
-                    stale[node] = reason_of(answer)
-
     def _request_repairs(self, differences: Sequence[Difference]) -> Script[None]:
         orders: dict[tuple[int, int], list[bytes]] = {}
         for difference in differences:
@@ -467,6 +458,23 @@ class _Comparison:
                 ]
                 if not isinstance(answer, Pong):
                     return  # it failed: what is left shows in the comparison that follows
+
+
+def bar_from_caches(
+    topology: Topology, timelines: list[bytes], stale: dict[str, str], timeout_s: float
+) -> Script[None]:
+    """See `cache/repaired_timelines.py`. All groups are told, since pages stay when their bucket moves.
+
+    `stale`: the nodes that have failed so far, with the reason; it gets those that fail now.
+    """
+    nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
+    if not REPAIRS_IN_CACHES.is_open(topology.cluster_version):
+        stale |= dict.fromkeys(nodes, "the upgrade is not finished")
+    elif nodes:
+        answers = yield [Call(node, BarTimelines(timelines), timeout_s) for node in nodes]
+        for node, answer in zip(nodes, answers, strict=True):
+            if not isinstance(answer, Pong):
+                stale[node] = reason_of(answer)
 
 
 def _is_gone(past: Reports, before: Reports, target: int) -> bool:

@@ -96,7 +96,7 @@ class Survivor(Message):
 class DumpSurvivor(Message):
     """A `Dump` for such a replica, of all buckets that it has rows of. Accepted entries count as chosen.
 
-    `skips_damage`: a replica that knows itself damaged leaves out what it can't read, instead of failing.
+    `skips_damage`: a replica gives what is left of the timelines that it has lost, instead of failing.
     """
 
     gate: ClassVar[Gate] = SURVIVORS

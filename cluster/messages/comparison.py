@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar
 from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
+from .damage import DAMAGED_BLOCKS, Lost
 from .files import FILE_REJOIN
 from .peers import Value
 
@@ -87,18 +88,21 @@ class AskAccepted(Message):
     """Rejoin: request for all promised, accepted and applied entries of `bucket`, for timelines from `cursor` on.
 
     `life`: of the learner that asks. It must have been recorded durably, so that its earlier votes no longer count.
+    `knows_losses`: it heeds `AcceptedList.lost`; otherwise a replica that has lost anything refuses.
     """
 
     life: Life
     bucket: int
     cursor: bytes
+    knows_losses: Annotated[bool, DAMAGED_BLOCKS] = False
 
 
 class AcceptedList(Message):
     """Response to `AskAccepted`, durable before it was sent.
 
     For each timeline: `chosen` (int64), and for entry chosen+1 the promise, the accepted ballot and its value (None if
-    there is none). `next_bucket`, `next_cursor`: as in `ChosenList`.
+    there is none). `next_bucket`, `next_cursor`: as in `ChosenList`. `lost`: what the replica has lost up to there.
+    `placed`: its placement version.
     """
 
     timelines: list[bytes]
@@ -109,6 +113,8 @@ class AcceptedList(Message):
     next_bucket: int
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
+    lost: Annotated[Lost, DAMAGED_BLOCKS] = Lost()
+    placed: Annotated[int, DAMAGED_BLOCKS] = 0
 
 
 WIPED_IN_DIGESTS = Gate(5)
@@ -134,11 +140,11 @@ class Digests(Message):
     """Response to `AskDigests`. Two replicas with the same version and system version have the same digest.
 
     `versions`: int64, of each digest; -1 if this replica can't compute it (it has not applied that version, or no
-    longer has or can't read all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its
+    longer has all rows of it). `systems`: int64, version of the bucket's system timeline: rows behind its
     links are not included. `digests`: 16 bytes each. `next_bucket`, `next_cursor`: as in `ChosenList`; a response for
     one table may have no timelines although there are more. `donor`: the peer of which the replica is an unchecked
     copy, or -1.
-    A timeline that is damaged has -1 in `systems` too.
+    A timeline that it has lost in a damaged block has -1 in `systems` too.
     `wiped`: empty, or int64: the version up to which this replica hides all items; see `timelines/digest_parts.py`.
     """
 

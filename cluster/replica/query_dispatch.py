@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence, Set
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..keys import bucket_of, is_system
+from ..keys import bucket_prefix, main_table
 from ..messages import (
     IN_QUARANTINE,
     Arrived,
@@ -69,6 +69,7 @@ from .queries.table_changes import changes_of_table
 from .queries.table_items import TableItems
 from .replica import Replica
 from .state.core import Core
+from .state.lost_timelines import may_be_of_table
 
 Answer = tuple[Message, int]
 """A response, and the engine batch that must be durable before it is sent (0: none)."""
@@ -93,6 +94,7 @@ class QueryHandler(NamedTuple):
     `answer`: called as `answer(replica, message, now)`, answers at once. `slices`: called as `slices(replica,
     message)`, answers a slice at a time. `in_restore`: whether it is also answered while the cluster is being restored
     from a backup. `is_vote`: False for slices on which nothing is decided; a replica without peers answers them too.
+    `is_list`: the answer would silently lack a timeline whose rows are lost.
     """
 
     answer: Callable[[Replica, Any, float], Answer] | None = None
@@ -100,6 +102,7 @@ class QueryHandler(NamedTuple):
     in_restore: bool = False
     priority: Priority = Priority.AT_ONCE
     is_vote: bool = True
+    is_list: bool = False
 
 
 def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
@@ -107,6 +110,8 @@ def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
     replica.enter(now)
     query = QUERIES[type(message)]
     if query.answer is not None:
+        if query.is_list:
+            _require_all_rows(replica.core, message)
         replica.core.subject = b""
         try:
             answer, after = query.answer(replica, message, now)
@@ -124,6 +129,8 @@ def slices(replica: Replica, message: Message) -> Slices[Answer]:
         replica.require_voting()
     else:
         require_data(replica)
+    if query.is_list:
+        _require_all_rows(replica.core, message)
     assert query.slices is not None, f"a {type(message).__name__} is not answered in slices"
     return _while_served(replica, _isolated(replica.core, query.slices(replica, message)))
 
@@ -132,6 +139,13 @@ def require_data(replica: Replica) -> None:
     """Check that a replica votes, or only waits for a peer to confirm its life. Raises Unavailable."""
     if replica.state != JOINING:
         replica.require_voting()
+
+
+def _require_all_rows(core: Core, message: Message) -> None:
+    """Raise Unavailable if a lost timeline may belong to the table of a query, or to any if it names none."""
+    table = main_table(getattr(message, "table", b""))
+    if any(may_be_of_table(keys, table) for keys in core.quarantine.lost_keys):
+        raise Unavailable(f"replica {core.replica} has lost timelines in a damaged block: see `timetier status`")
 
 
 def _isolate(core: Core, error: Exception) -> None:
@@ -178,20 +192,14 @@ def _votes(replica: Replica, timelines: list[bytes], answer: Callable[[Set[int]]
     """Return `answer(indices of the timelines without a vote)`. One in quarantine does not fail the others."""
     core = replica.core
     foreign: Set[int] = replica.foreign(timelines)
-    unreadable: set[bytes] = set()  # damaged rows cost only the reads that need them
-    failures = 0
-    while failures < _ATTEMPTS:
+    for _ in range(_ATTEMPTS):
         out: list[int] = []
-        if core.quarantine.keys or unreadable:
-            out = [at for at, key in enumerate(timelines) if key in unreadable or core.quarantine.covers(key)]
+        if core.quarantine.has_timelines:
+            out = [at for at, key in enumerate(timelines) if core.quarantine.covers(key)]
         try:
             found, after = answer({*foreign, *out} if out else foreign)
         except Exception as error:
-            if core.quarantine.is_known_damage(error) and core.subject not in (b"", *unreadable):
-                unreadable.add(core.subject)
-            else:
-                _isolate(core, error)
-                failures += 1
+            _isolate(core, error)
             continue
         finally:
             core.subject = b""
@@ -237,8 +245,8 @@ def _scan(replica: Replica, message: Scan) -> Slices[Answer]:
     """Answer the sink without the buckets in quarantine: those behind them have to sink, too."""
     quarantine = replica.core.quarantine
     owned: Sequence[int] = replica.owned
-    if out := {bucket_of(key) for key in quarantine.keys if is_system(key)}:
-        owned = [bucket for bucket in owned if bucket not in out]
+    if quarantine.has_timelines:
+        owned = [bucket for bucket in owned if not quarantine.covers_bucket(bucket_prefix(bucket))]
     return replica.scans.slices(message, owned)
 
 
@@ -255,6 +263,8 @@ def _digests(replica: Replica, message: AskDigests) -> Slices[Answer]:
 def _table_changes(replica: Replica, message: AskTableChanges) -> Slices[Answer]:
     if replica.handover.missing:  # their rows will arrive past the journal
         raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
+    if message.scan:
+        _require_all_rows(replica.core, message)
     return changes_of_table(replica.core, message, replica.handover.version)
 
 
@@ -267,6 +277,12 @@ def _chunks(replica: Replica, message: AskChunks) -> Slices[Answer]:
     if replica.handover.missing:
         raise Unavailable(f"replica {replica.core.replica} is still copying buckets that have moved to it")
     return search_rows(replica.core, message, replica.handover.version)
+
+
+def _dump_survivor(replica: Replica, message: DumpSurvivor) -> Slices[Answer]:
+    if not message.skips_damage:
+        _require_all_rows(replica.core, message)
+    return replica.dumps.slices(message.dump, range(replica.core.buckets), is_alone=True)
 
 
 def _arrived(replica: Replica, _: AskArrived, now: float) -> Answer:
@@ -298,12 +314,14 @@ QUERIES: dict[type[Message], QueryHandler] = {
     RepairTimelines: QueryHandler(_mend),
     # the sink, and datasets
     AskTables: QueryHandler(
-        lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0), priority=Priority.BACKGROUND
+        lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0),
+        priority=Priority.BACKGROUND,
+        is_list=True,
     ),
     Scan: QueryHandler(slices=_scan),
-    AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message)),
+    AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message), is_list=True),
     AskItems: QueryHandler(slices=_items),
-    AskChunks: QueryHandler(slices=_chunks),
+    AskChunks: QueryHandler(slices=_chunks, is_list=True),
     # other groups, while buckets move
     AskMoving: QueryHandler(lambda replica, message, _: replica.handover.moving_list(message), priority=Priority.MOVE),
     AskRows: QueryHandler(lambda replica, message, _: replica.handover.rows(message), priority=Priority.MOVE),
@@ -311,22 +329,23 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskArrived: QueryHandler(_arrived),
     # inspection
     AskTimeline: QueryHandler(slices=_timeline),
-    AskAges: QueryHandler(slices=lambda replica, message: replica.ages.slices(message, replica.owned_set)),
+    AskAges: QueryHandler(
+        slices=lambda replica, message: replica.ages.slices(message, replica.owned_set), is_list=True
+    ),
     # lists of timelines
-    AskOwners: QueryHandler(slices=lambda replica, message: OwnerLists(replica.core, replica.links).slices(message)),
+    AskOwners: QueryHandler(
+        slices=lambda replica, message: OwnerLists(replica.core, replica.links).slices(message), is_list=True
+    ),
     AskTableChanges: QueryHandler(slices=_table_changes),
     # consumers
     AskEntries: QueryHandler(slices=lambda replica, message: later_entries(replica.core, message)),
     AskLaterRows: QueryHandler(slices=_later_rows),
     # backups
-    Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set)),
-    DumpSurvivor: QueryHandler(
-        slices=lambda replica, message: replica.dumps.slices(
-            message.dump, range(replica.core.buckets), is_alone=True, skips_damage=message.skips_damage
-        ),
-        is_vote=False,
-    ),
+    Dump: QueryHandler(slices=lambda replica, message: replica.dumps.slices(message, replica.owned_set), is_list=True),
+    DumpSurvivor: QueryHandler(slices=_dump_survivor, is_vote=False),
     AskRestored: QueryHandler(
-        slices=lambda replica, message: replica.restores.slices(message, replica.owned_set), in_restore=True
+        slices=lambda replica, message: replica.restores.slices(message, replica.owned_set),
+        in_restore=True,
+        is_list=True,
     ),
 }

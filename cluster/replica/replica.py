@@ -39,6 +39,7 @@ from ..messages import (
     Fetch,
     Life,
     Lives,
+    Lost,
     Message,
     Nack,
     Overlay,
@@ -71,6 +72,7 @@ from .paxos.learning import Learning
 from .paxos.member import HELLO_S, JOINING, LEARNING, VOTING, Member
 from .paxos.peer_messages import is_sound, parts_of
 from .paxos.proposer import Proposer
+from .paxos.relearning import Relearning
 from .paxos.shortening import PendingCount
 from .queries.ages import AgeScans
 from .queries.digests import DigestIndex
@@ -83,8 +85,9 @@ from .queries.watchers import Watchers
 from .state.core import Core
 from .state.engine import Engine
 from .state.link_index import LinkIndex
+from .state.lost_timelines import read_lost
 from .state.native import fast_bucket_set
-from .state.quarantine import Quarantine
+from .state.quarantine import Quarantine, is_node_failure
 from .state.settings import ReplicaSettings
 from .state.timeline import SettleWaiter, Timeline, WaitingMessage
 from .state.version_cache import VersionCache
@@ -142,8 +145,10 @@ class Replica(Member):
         quarantine: Quarantine | None = None,
         deletion_time_us: Callable[[], int] | None = None,
     ) -> None:
-        if learner and quarantine is not None:
-            quarantine.clear()  # of data that is gone
+        if quarantine is not None:
+            quarantine.lose(Lost() if learner else read_lost(engine), buckets)
+            if learner:
+                quarantine.clear()  # of data that is gone
         self.core = Core(
             replica=replica,
             replicas=replicas,
@@ -176,6 +181,7 @@ class Replica(Member):
         self.overlays = Overlays(self.core, self.links)
         self.digests = DigestIndex(self.core, self.links)
         self.learning = Learning(self.core, self.acceptor)
+        self.relearning = Relearning(self.core, self.catch_up, self.learning)
         self.dumps = Dumps(self.core, self.catch_up)
         self.restores = Restores(self.core, self.catch_up)
         self.handover = Handover(self.core, self.acceptor, self.proposer, self.catch_up, self.maintenance)
@@ -295,7 +301,9 @@ class Replica(Member):
             raise Unavailable(
                 f"incarnation {message.life} of replica {learner} is not recorded on disk yet", retry_after_s=HELLO_S
             )
-        return self.learning.accepted_list(message, self.owned_set)
+        answer, after = self.learning.accepted_list(message, self.owned_set)
+        answer.placed = self.handover.version if message.knows_losses else 0
+        return answer, max(after, self.handover.placement_batch)
 
     def lives(self) -> Lives:
         """Return this replica's life and the lives of its peers. Works in any state; includes only what is durable."""
@@ -343,9 +351,9 @@ class Replica(Member):
                 if not is_sound(message):
                     raise InvalidRequest("its columns differ in length")
                 if isinstance(message, _OF_FLIGHTS):
-                    self._peer_flight(now, sender, batch.life[1], message)
+                    self._peer_flight(now, sender, batch.life, message)
                 elif int.from_bytes(message.timeline[:4], "big") in self.core.owned:
-                    self._peer_message(now, sender, batch.life[1], message)
+                    self._peer_message(now, sender, batch.life, message)
             except InvalidRequest:
                 if self.core.is_half_written:
                     raise
@@ -369,31 +377,32 @@ class Replica(Member):
                 self.core.isolate(timeline.key, error)
 
     def _peer_flight(
-        self, now: float, sender: int, incarnation: int, message: Accepts | AcceptedAll | ChosenAll | Unheard
+        self, now: float, sender: int, life: Life, message: Accepts | AcceptedAll | ChosenAll | Unheard
     ) -> None:
         match message:
             case Accepts():
                 self.accept_receiver.on_accepts(sender, message, now)
             case AcceptedAll():
-                self.proposer.on_accepted_all(sender, incarnation, message, now)
+                self.proposer.on_accepted_all(sender, life, message, now)
             case ChosenAll():
                 self.accept_receiver.on_chosen_all(sender, message, now)
             case Unheard():
                 self.proposer.accept_sender.on_unheard(sender, message)
 
-    def _peer_message(self, now: float, sender: int, incarnation: int, message: SingleMessage) -> None:
-        timeline = self.core.timeline(message.timeline)
+    def _peer_message(self, now: float, sender: int, life: Life, message: SingleMessage) -> None:
+        is_copy = self.core.relearned and isinstance(message, _FOR_LEARNERS)
+        timeline = self.core.to_catch_up(message.timeline) if is_copy else self.core.timeline(message.timeline)
         match message:
             case Accept():
                 self.acceptor.on_accept(timeline, sender, message, now)
             case Accepted():
-                self.proposer.on_accepted(timeline, sender, incarnation, message, now)
+                self.proposer.on_accepted(timeline, sender, life, message, now)
             case Chosen():
                 self.acceptor.on_chosen(timeline, sender, message, now)
             case Prepare():
                 self.acceptor.on_prepare(timeline, sender, message, now)
             case Promise():
-                self.proposer.on_promise(timeline, sender, incarnation, message, now)
+                self.proposer.on_promise(timeline, sender, life, message, now)
             case Nack():
                 self.proposer.on_nack(timeline, message, now)
             case Fetch():
@@ -463,7 +472,7 @@ class Replica(Member):
             try:
                 more |= name not in core.quarantine.maintenance and run()
             except Exception as error:
-                if core.isolates_errors and not core.quarantine.is_node_failure(error):
+                if core.isolates_errors and not is_node_failure(error):
                     core.quarantine.add_task(name, error)
                 if not core.can_isolate(error):
                     raise
@@ -585,7 +594,8 @@ class Replica(Member):
             self.proposer.on_chosen(timeline, entry, request_ids, self._now)
         if is_system(timeline.key):
             self.catch_up.on_system_chosen(timeline, self._now)
-        if self.maintenance.tail_is_long(timeline) and not self.catch_up.keeps_tail(timeline):
+        is_due = self.maintenance.tail_is_long(timeline) and not self.catch_up.keeps_tail(timeline)
+        if is_due and timeline.key not in self.core.relearned:
             self.maintenance.trim(timeline)
 
 

@@ -45,7 +45,7 @@ class CopyCheckStatus(TypedDict):
 class StorageScrubStatus(TypedDict):
     """How far a replica has read its own files, in search of damage."""
 
-    state: str  # "waiting", "running" or "damaged"
+    state: str  # "waiting" or "running"
     percent: int | None  # an estimate, while it runs
     last_ended_at: float | None  # of the last round that has read all rows, in seconds since 1970
 

@@ -14,7 +14,6 @@ from ..errors import ProtocolError, Unavailable
 from ..keys import bucket_of
 from ..messages import AskChanged, AskChosen, ChangedList, ChosenList, Failure, unpack_i64
 from ..replica.replica import Replica
-from ..replica.state.engine import RowsUnreadable
 from ..scripting.effects import Call, CallFailed, Script, Sleep
 from .rejoin import ReplicaStep
 
@@ -108,12 +107,7 @@ def _missing(step: ReplicaStep, pairs: list[tuple[bytes, int]]) -> tuple[list[tu
     """
 
     def compare(replica: Replica) -> tuple[list[tuple[bytes, int, int]], int]:
-        try:
-            own = replica.core.chosen_of([name for name, _ in pairs])
-        except RowsUnreadable as error:
-            if not replica.core.can_isolate(error):
-                raise
-            own = [0] * len(pairs)  # `_lacking` looks at each
+        own = replica.core.chosen_of([name for name, _ in pairs])
         replica.core.counters.add("catch_up_compared", len(pairs))
         ahead = [pair for pair, chosen in zip(pairs, own, strict=True) if pair[1] > chosen]
         served, late = replica.owned_set, replica.handover.missing

@@ -115,9 +115,6 @@ class Compactions:
     async def _work(self) -> float:
         """Wait a moment, and do the job that is due. After an error the job stays in the ledger."""
         space = self.space
-        if space is not None and space.is_damaged:
-            self.waits_for, self._seen = "the replacement of its damaged database", None
-            return LOOK_S
         if space is not None:
             try:
                 await self._look(space)

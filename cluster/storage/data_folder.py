@@ -9,6 +9,7 @@ import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,7 @@ from ..identity.folder_stamp import birth_ns
 from ..replica.state.rows import IDENTITY_KEY
 from ..support.own_folder import FolderLost
 from .rocksdb.engine import DurableEngine, EngineFailed, RocksEngine
+from .rocksdb.excision import cut_out
 
 if TYPE_CHECKING:
     from ..config.model import StorageConfig
@@ -27,6 +29,9 @@ CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `engine_fil
 
 OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
+
+CutOut = Callable[[Path, str, Callable[[], None]], None]
+"""Cuts a table out of the closed engine in a folder, with a check for whether to go on; see `rocksdb/excision.py`."""
 
 
 def rocks_opener(
@@ -50,6 +55,26 @@ def rocks_opener(
             )
 
     return open_rocks
+
+
+def rocks_cutter(config: StorageConfig, identity: Identity, other_files: int | None) -> CutOut:
+    """Return a function that cuts damage out of RocksDB; the arguments are those of `rocks_opener`."""
+
+    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> None:
+        with identity.entered() as parent:
+            open_damaged = partial(
+                RocksEngine,
+                folder,
+                create=False,
+                cache_mb=config.engine_cache_mb,
+                write_buffer_mb=config.engine_write_buffer_mb,
+                way=parent / folder.name,
+                other_files=other_files,
+                is_damaged=True,
+            )
+            cut_out(parent / folder.name, table, open_damaged, check)
+
+    return cut_rocks
 
 
 def owners_of_engines(folder: Path) -> list[tuple[str, str, int]]:

@@ -156,6 +156,8 @@ class FilePurger:
         # Until then, two groups have rows of a bucket, and only one of them learns of deletions.
         if rebalancing is not None and (not rebalancing.done or replica.handover.missing):
             raise Unavailable("the end of the change of the number of storage groups (`timetier scale status`)")
+        if quarantine.lost:
+            raise Unavailable("the timelines that it has lost in a damaged block (`timetier status`)")
         if len(quarantine):
             raise Unavailable(f"the end of a quarantine: {quarantine.alarms()[0]}")
         return replica

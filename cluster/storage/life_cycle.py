@@ -4,12 +4,10 @@ A life is an open engine and the in-memory replica on top of it. A disk failure 
 next life begins from the durable state. A node that has lost its data begins a new incarnation instead and copies the
 data from its peers (see `file_copy.py` and `rejoin.py`).
 
-Data that looks damaged is not given up at once: what could not be read is read again for some seconds, and for as long
-as another replica of the group does not vote. If two replicas gave up their data at the same time, what both had could
-be lost for good.
-
-If the database opens and only some rows stay unreadable, the replica serves around them (`state/quarantine.py`) until
-its peers are known to be able to replace it (`replacement.py`). It has forgotten nothing: what needs these rows fails.
+Data that looks damaged is not given up at once: what could not be read is read again for some seconds. Then a bad block
+is cut out (`bad_blocks.py`), which loses only the timelines in it. After other damage the node retries for as long as
+another replica of the group does not vote. If two replicas gave up their data at the same time, what both had could be
+lost for good.
 """
 
 from __future__ import annotations
@@ -19,24 +17,24 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from ..errors import Corrupt
-from ..messages import JOURNAL_POSITIONS, Lives
+from ..messages import DAMAGED_BLOCKS, JOURNAL_POSITIONS, Lives
 from ..placement.rebalancing import Rebalancing
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
 from ..replica.state.engine import RowsUnreadable
 from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
+from .bad_blocks import BadBlocks
 from .context import NodeContext
 from .data_folder import DataFolder
 from .disk_space import DiskSpace
 from .file_copy import FileCopy
 from .peer_agreement import until_peers_agree
 from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
-from .replacement import ReplacementCheck
-from .rocksdb.condition import Damage
 from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
 Rows = tuple[bytes, bytes]
@@ -44,9 +42,25 @@ Rows = tuple[bytes, bytes]
 
 logger = logging.getLogger(__name__)
 
-TASK = "replacement"
 REOPEN_S = 1.0
 DAMAGED_FOR_S = 5.0  # until damaged data counts as lost; after that, pause between two retries
+
+
+@dataclass(slots=True)
+class _Damage:
+    """What keeps a life from beginning. `rows`: those to read again. `table`: the file, if it can be cut out."""
+
+    since: float = math.inf
+    rows: Rows | None = None
+    table: str = ""
+
+    def note(self, error: Corrupt | EngineDamaged, table: str, now: float) -> None:
+        self.since, self.table = min(self.since, now), table
+        if isinstance(error, EngineDamaged) and error.rows is not None:
+            self.rows = error.rows
+
+    def has_stayed(self, now: float) -> bool:
+        return now - self.since >= DAMAGED_FOR_S
 
 
 class LifeCycle:
@@ -54,7 +68,7 @@ class LifeCycle:
 
     `replica`, `engine`: of the current life, None between two lives. `failed`: why there is no life, otherwise empty.
     `votes_allowed`: whether the replica may respond, because its folder is known as formatted. `rejoining`: progress of
-    copying lost data; None if nothing was lost. `damage`: what the replica serves around, None if it knows of none.
+    copying lost data; None if nothing was lost.
     """
 
     def __init__(
@@ -65,6 +79,7 @@ class LifeCycle:
         began: Callable[[], None],
         file_copy: FileCopy | None,
         disk: DiskSpace,
+        bad_blocks: BadBlocks,
     ) -> None:
         """`make_replica`: creates the replica over an open engine. `began`: called when a further life has begun.
 
@@ -87,12 +102,10 @@ class LifeCycle:
         self._began = began
         self._file_copy = file_copy
         self._disk = disk
+        self._bad_blocks = bad_blocks
         self._makes_room = False
         self._lost_at = node.now()
         self._begins_incarnation = False
-        self.damage: Damage | None = None
-        self._obstacle = ""  # what the replacement of a damaged database waits for
-        self._is_replaceable = False
 
     # ------------------------------------------------------------ a life
 
@@ -107,7 +120,7 @@ class LifeCycle:
             else:
                 self._declare_data_lost("its data folder was emptied, or contains only outdated data")
         except (Corrupt, EngineDamaged) as error:
-            if not self._may_rejoin:
+            if not (self._may_rejoin or self._bad_blocks.table_to_cut(error)):
                 raise
             self.failed = error.message
             self._node.tasks.spawn("reopen", self._reopen(None, error))
@@ -120,6 +133,7 @@ class LifeCycle:
         self._node.pending.fail_all(f"{self._node.name} is stopping")
         if replica is not None:
             replica.core.save_all_meta()
+        await self._bad_blocks.stop()
         await self._node.flusher.after(lambda: None)  # wait for a flush in progress
         if self.engine is not None:
             try:
@@ -148,6 +162,20 @@ class LifeCycle:
         self._node.counters.add("lives_ended_by_errors")
         self._node.tasks.spawn("reopen", self._reopen(self._end(str(error)), error))
 
+    async def renew(self, replica: Replica) -> None:
+        """End the life of this replica with all its state on disk, and begin the next, which has lost less."""
+        if self.replica is not replica or (engine := self.engine) is None:
+            return
+        try:
+            replica.core.save_all_meta()
+            engine.commit()
+            await self._node.flusher.after(engine.sync)
+        except Exception as error:
+            if self.replica is replica:
+                self.end_after_error(error)
+        if self.replica is replica:
+            self._node.tasks.spawn("reopen", self._reopen(self._end("it reopens its database"), None))
+
     def check_folder(self) -> None:
         """End this life if its files are no longer at their path."""
         if _is_misplaced(self.engine):
@@ -173,24 +201,14 @@ class LifeCycle:
         if self.replica is not None and self.replica.state == FENCED and self._may_rejoin:
             self._declare_data_lost(self.replica.reason)
 
-    def _open(self, doubtful: Rows | None = None, *, takes_damage: bool = True) -> None:
-        """Open the engine and begin a life. `doubtful`: rows that are read again, as are those of known damage.
-
-        If they are unreadable, it serves around them if it `takes_damage`, and otherwise raises.
-        """
+    def _open(self, doubtful: Rows | None = None) -> None:
+        """Open the engine and begin a life. `doubtful`: rows that must be readable, otherwise it raises."""
         engine = self._data_folder.open()
         try:
-            known = self.damage or (engine.condition.damage if isinstance(engine, RocksEngine) else None)
-            damage = None
-            try:
-                for rows in filter(None, (doubtful, known.rows if known else None)):
-                    for reverse in (False, True):  # a reverse scan may read rows below them
-                        deque(engine.scan(*rows, reverse=reverse), maxlen=0)
-            except RowsUnreadable as error:
-                if not takes_damage or self._identity.learning:
-                    raise
-                damage = Damage(str(error), error.rows or rows)
-            self._set_damage(engine, damage)
+            if doubtful is not None:
+                for reverse in (False, True):  # a reverse scan may read rows below them
+                    deque(engine.scan(*doubtful, reverse=reverse), maxlen=0)
+            self._bad_blocks.prepare(engine)
             replica = self._make_replica(engine)
         except Exception:
             engine.abandon()  # otherwise its lock would block every later life
@@ -215,14 +233,17 @@ class LifeCycle:
         except Exception as error:  # must not keep the next life from beginning
             logger.warning("%s failed to close its database before reopening it: %s", self._node.name, str(error))
 
-    async def _reopen(self, ended: DurableEngine | None, why: Exception) -> None:
+    async def _reopen(self, ended: DurableEngine | None, why: Exception | None) -> None:
         """Begin the next life from the durable state, with retries for as long as the disk fails.
 
-        Data that stays damaged is given up. `ended`: engine of the life that has ended, None if it never began; `why`:
-        the error that ended the life or kept it from beginning.
+        Data that stays damaged is cut out or given up. `ended`: engine of the life that has ended, None if it never
+        began; `why`: the error, if any, that ended the life or kept it from beginning.
         """
-        doubtful = why.rows if isinstance(why, EngineDamaged) else None
-        damaged_at = self._node.now() if isinstance(why, Corrupt | EngineDamaged) else math.inf
+        damage, pause_s = _Damage(), 0.0 if why is None else REOPEN_S
+        if isinstance(why, Corrupt | EngineDamaged):
+            damage.note(why, self._bad_blocks.table_to_cut(why), self._node.now())
+            if damage.table and ended is not None and not isinstance(why, RowsUnreadable):
+                pause_s = DAMAGED_FOR_S  # a compaction has found it, and its range of keys may be all of the database
         del why  # its traceback may hold an iterator, which keeps the lock of the closed database
         try:
             if _is_misplaced(ended):
@@ -230,40 +251,40 @@ class LifeCycle:
         finally:
             await self._abandon(ended)
         must_begin = ended is not None
-        is_replaceable, self._is_replaceable = self._is_replaceable, False
-        takes_damage, pause_s = self.damage is not None and not is_replaceable, REOPEN_S
-        if is_replaceable:
-            damaged_at -= DAMAGED_FOR_S  # it has been damaged for longer
         while self.replica is None:
             await asyncio.sleep(pause_s)
+            uncut = ""
             try:
+                uncut = await self._cut_out(damage)
                 if must_begin:
                     await asyncio.to_thread(self._identity.begin_life)
                     must_begin = False
-                self._open(doubtful, takes_damage=takes_damage)
+                self._open(damage.rows)
             except (Corrupt, EngineDamaged) as error:
-                damaged_at = min(damaged_at, self._node.now())
-                if isinstance(error, EngineDamaged) and error.rows is not None:
-                    doubtful = error.rows
+                damage.note(error, self._bad_blocks.table_to_cut(error), self._node.now())
                 self.failed = str(error)
-                has_stayed = self._node.now() - damaged_at >= DAMAGED_FOR_S
-                may_serve = has_stayed and isinstance(error, RowsUnreadable) and not takes_damage
-                if self._may_rejoin and (is_replaceable or not may_serve):
-                    reason = await self._reason_to_keep_data(damaged_at)
+                if self._may_rejoin and damage.table in ("", uncut):
+                    reason = await self._reason_to_keep_data(damage.since)
                     if not reason:
                         self._declare_data_lost(str(error))
                         return
                     self.failed = f"{error}; {reason}"
-                if may_serve:
-                    takes_damage, is_replaceable, pause_s = True, False, 0.0
-                    continue
                 logger.warning("%s has damaged data: %s", self._node.name, self.failed)
             except Exception as error:
                 # Any error may be transient, and a node that gave up would need an operator to notice.
                 self.failed = self._folder_is_gone() if isinstance(error, FolderLost) else str(error)
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
-            pause_s = REOPEN_S if self._node.now() - damaged_at < DAMAGED_FOR_S else DAMAGED_FOR_S
+            is_stuck = damage.has_stayed(self._node.now()) and damage.table in ("", uncut)
+            pause_s = DAMAGED_FOR_S if is_stuck else REOPEN_S
         self._began()
+
+    async def _cut_out(self, damage: _Damage) -> str:
+        """Cut out the table of damage that has stayed. Return its name if that fails, else ""."""
+        if damage.table and damage.has_stayed(self._node.now()):
+            if not await self._bad_blocks.cut_out(damage.table):
+                return damage.table
+            damage.table, damage.rows = "", None
+        return ""
 
     async def _reason_to_keep_data(self, since: float) -> str:
         """Return why data that has been damaged since `since` is not given up yet; "" if it is."""
@@ -277,59 +298,21 @@ class LifeCycle:
             return f"retrying until all other replicas vote, since they would have to replace the data ({missing})"
         return ""
 
-    # ------------------------------------------------------------ damaged rows
-
-    def serve_around(self, damage: Damage) -> None:
-        """Go on with this life, although rows were found unreadable. It must not be that of a learner."""
-        assert self.engine is not None
-        assert self.replica is not None
-        self._set_damage(self.engine, damage)
-        self.replica.core.quarantine.takes_damage = True
-
-    def damage_alarm(self) -> str:
-        """Return the alarm of a replica that serves around damaged rows; "" for others."""
-        if self.damage is None:
-            return ""
-        if self._may_rejoin:
-            remedy = f"It copies its data anew when {self._obstacle or 'it has checked its peers'}"
-        else:
-            remedy = "Nothing replaces it: restore a backup, or take one with `timetier backup --from-survivors`"
-        return f"its database is damaged, and it serves what it can read. {remedy}. The error: {self.damage.text}"
-
-    def _set_damage(self, engine: DurableEngine, damage: Damage | None) -> None:
-        if isinstance(engine, RocksEngine):
-            engine.note_damage(damage)
-        is_new, self.damage = damage is not None and self.damage is None, damage
-        if is_new:
-            self._obstacle = ""
-            logger.error("%s: %s", self._node.name, self.damage_alarm())
-            if self._may_rejoin:
-                attempt = partial(self._replace, ReplacementCheck(self._node.number))
-                self._node.tasks.repeat(TASK, attempt, after_s=DAMAGED_FOR_S)
-
-    async def _replace(self, check: ReplacementCheck) -> float | None:
-        """End the life of a damaged database if the peers can replace it. `_reopen` then has the last word."""
-        if self.damage is not None:
-            self._obstacle = await self._node.drive(TASK, check.obstacle(self._node.peers()))
-        if self.damage is None:
-            return None
-        if not self._obstacle and self.replica is not None:
-            self._is_replaceable = True
-            self.end_after_error(EngineDamaged(self.damage.text, rows=self.damage.rows))
-        return DAMAGED_FOR_S + 2 * REOPEN_S * self._node.number  # so that two damaged replicas take turns
-
     # ------------------------------------------------------------ loss of data
 
     @property
     def _may_rejoin(self) -> bool:
         return self._node.config.rejoin and bool(self._node.peers())
 
+    def _knows_losses(self) -> bool:
+        return DAMAGED_BLOCKS.is_open(self._node.topology.cluster_version)
+
     def _declare_data_lost(self, reason: str) -> None:
         """Treat the data of this node as lost, and rejoin as a learner."""
         if not self._begins_incarnation:  # a learner too may lose its data, or find that its folder is outdated
             logger.error("%s has lost its data and copies it from its peers: %s", self._node.name, reason)
             self._node.counters.add("rejoins")
-            engine, self.damage = self._end(reason), None
+            engine = self._end(reason)
             self._begins_incarnation, self._lost_at = True, self._node.now()
             self.rejoining = RejoinProgress(reason=reason)
             self._node.tasks.spawn("new-incarnation", self._begin_incarnation(self.rejoining, engine))
@@ -397,7 +380,9 @@ class LifeCycle:
             lives = await drive(ask_lives(peers, progress), self._node.carrier)
             step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
             is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
-            rejoin = Rejoin(step, self._node.now, peers, rate, progress, is_busy=is_busy)
+            rejoin = Rejoin(
+                step, self._node.now, peers, rate, progress, is_busy=is_busy, knows_losses=self._knows_losses
+            )
             await drive(rejoin.fence(), self._node.carrier)
             if not await drive(rejoin.agree(self.apply_rebalancing), self._node.carrier):
                 self._declare_data_lost("buckets have moved since it copied the files of a peer")
@@ -410,7 +395,10 @@ class LifeCycle:
             engine.commit()
             await self._node.flusher.after(engine.sync)
             await asyncio.to_thread(self._identity.end_learning)
-            step(lambda r: r.begin_voting())
+            if replica.learning.lost:
+                await self.renew(replica)  # only a life that begins with the record abstains for what is in it
+            else:
+                step(lambda r: r.begin_voting())
         except Exception as error:  # of any kind: a learner that gave up would never vote again
             if self.replica is replica:
                 self.end_after_error(error)  # the next life resumes where this one stopped

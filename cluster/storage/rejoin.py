@@ -36,6 +36,7 @@ from ..replica.queries.slices import Slices
 from ..replica.replica import Replica
 from ..scripting.effects import Call, CallFailed, Script, Sleep
 from ..status.storage import RejoinStatus
+from ..support.key_ranges import covers
 from ..timelines.digest_parts import comparable
 
 T = TypeVar("T")
@@ -141,7 +142,8 @@ def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[Lives], str]]:
 class Rejoin:
     """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying, 0 for none.
 
-    `is_busy`: the peers have clients, and there is little to fetch between two of their lists.
+    `is_busy`: the peers have clients, and there is little to fetch between two of their lists. `knows_losses`: tells
+    whether the cluster version allows for `AskAccepted.knows_losses`.
     """
 
     def __init__(
@@ -153,7 +155,9 @@ class Rejoin:
         progress: RejoinProgress,
         *,
         is_busy: bool = False,
+        knows_losses: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._knows_losses = knows_losses
         self._pause_s = BUSY_PAUSE_S * is_busy
         self._step = step
         self._clock = clock
@@ -217,20 +221,18 @@ class Rejoin:
         life = self._step(lambda replica: replica.core.life)
         position = self._step(lambda replica: replica.learning.position(peer))
         self.progress.begin("copying", peer)
-        source = peer
         while position.bucket != DONE:
             self._note_bucket(position.bucket)
-            answer = yield from self._ask(peer, AskAccepted(life, position.bucket, position.cursor))
+            answer = yield from self._ask(
+                peer, AskAccepted(life, position.bucket, position.cursor, self._knows_losses())
+            )
             if not isinstance(answer, AcceptedList) or not self._is_of_its_life(peer, answer):
                 yield Sleep(RETRY_S)
                 continue
             before = self._received()
             self._step(lambda replica, answer=answer: replica.learning.take(answer))  # type: ignore[misc]
-            if not (yield from self._advance(source)):
-                # The peer may be unable to read these entries. What is chosen is the same on every replica.
-                source = self._other(source)
+            if not (yield from self._advance(peer)):
                 continue
-            source = peer
             position = CopyPosition(answer.next_bucket, answer.next_cursor)
             self._step(lambda replica, to=position: replica.learning.note_position(peer, to))  # type: ignore[misc]
             self.progress.timelines += len(answer.timelines)
@@ -257,7 +259,8 @@ class Rejoin:
             if received >= yielded_at + TURN_BYTES:
                 # A peer answers fetches at once, but this query only after the pause that is due for them.
                 yielded_at = received
-                yield from self._ask(peer, AskAccepted(self._step(lambda replica: replica.core.life), 0, _BEHIND_ALL))
+                life = self._step(lambda replica: replica.core.life)
+                yield from self._ask(peer, AskAccepted(life, 0, _BEHIND_ALL, self._knows_losses()))
         return True
 
     def _is_of_its_life(self, peer: int, answer: AcceptedList | Digests) -> bool:
@@ -283,17 +286,13 @@ class Rejoin:
             if (yield from self._verify(peer)):
                 return
 
-    def _verify(self, first: int) -> Script[bool]:
-        """Compare all timelines with a peer and repair differences. Return False if the peer stops responding.
-
-        Those that it can't read are compared with the other peer.
-        """
-        self.progress.begin("verifying", first)
+    def _verify(self, peer: int) -> Script[bool]:
+        """Compare all timelines with a peer and repair differences. Return False if the peer stops responding."""
+        self.progress.begin("verifying", peer)
         query = AskDigests(0, b"")
         failures = 0
         while query.bucket != DONE:
             self._note_bucket(query.bucket)
-            peer = first
             answer = yield from self._ask(peer, query)
             if not isinstance(answer, Digests) or not self._is_of_its_life(peer, answer):
                 failures += 1
@@ -309,7 +308,6 @@ class Rejoin:
             reported = dict.fromkeys(answer.timelines, 0)
             while again := (yield from self._compare(peer, answer)):
                 yield Sleep(POLL_S)
-                asked = self._other(peer) if _are_unreadable(answer, again) else peer
                 # Request digests as of the version that this replica has reached: the current version of a timeline
                 # that is written constantly is always ahead. Every other time, request them as of the current version,
                 # in case the other one is gone. The peer then keeps the next ones (`held_versions.py`).
@@ -322,9 +320,9 @@ class Rejoin:
                     entries = pack_i64([reported[key] + 1 for key in again])
                     yield from self._ask(peer, Settle(again, entries, int(1000 * ASK_S)))
                 at = (yield from self._versions_to_compare(again, reported)) if asked_before else [-1] * len(again)
-                found = yield from self._ask(asked, AskDigests(0, b"", again, pack_i64(at)))
-                if isinstance(found, Digests) and self._is_of_its_life(asked, found):
-                    peer, answer = asked, found
+                found = yield from self._ask(peer, AskDigests(0, b"", again, pack_i64(at)))
+                if isinstance(found, Digests) and self._is_of_its_life(peer, found):
+                    answer = found
                 else:
                     failures += 1
                     if failures >= VERIFY_ATTEMPTS:
@@ -364,6 +362,8 @@ class Rejoin:
         def compare(replica: Replica) -> Slices[bool]:
             if bucket_of(key) not in replica.owned_set:
                 return True  # it moves between groups
+            if system_version < 0 or covers(replica.learning.lost.items, key):
+                return True  # a peer has lost it in a damaged block
             now = self._clock()
             behind = replica.note_behind(now, peer, key, version)
             behind |= replica.note_behind(now, peer, system_timeline(bucket_of(key)), system_version)
@@ -413,16 +413,7 @@ class Rejoin:
         found: Message = answer
         return found
 
-    def _other(self, peer: int) -> int:
-        return next((other for other in self._nodes if other != peer), peer)
-
     def _note_bucket(self, bucket: int) -> None:
         owned = self._step(lambda replica: replica.owned)
         self.progress.buckets_done = bisect_left(owned, bucket)
         self.progress.note(self.progress.buckets_done / max(1, len(owned)), self._clock())
-
-
-def _are_unreadable(answer: Digests, keys: list[bytes]) -> bool:
-    """Return whether damage has kept a peer from the digests of all these timelines."""
-    systems = dict(zip(answer.timelines, unpack_i64(answer.systems), strict=True))
-    return all(systems[key] < 0 for key in keys)

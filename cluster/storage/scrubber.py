@@ -1,7 +1,7 @@
 """Reads all rows of a replica in rounds, so that a damaged block is found while both peers are whole.
 
-RocksDB checks the sum of each block that it reads, and a scan passes through all files. A round ends at the first
-damage, since the whole database is then replaced (`life_cycle.py`).
+RocksDB checks the sum of each block that it reads, and a scan passes through all files. Damage ends the life of
+the replica, like that which any other read meets, and the round goes on once it is cut out (`life_cycle.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from ..replica.state.readable_rows import end_of_damage
 from ..status.storage import StorageScrubStatus
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rocksdb.condition import Damage
 from .rocksdb.engine import RocksEngine
 from .rocksdb.garbage import CELL_BYTES, END
 
@@ -51,7 +50,7 @@ class Scrubber:
         condition = engine.condition
         percent = min(99, 100 * condition.bytes_read // max(1, self._total_bytes, condition.bytes_read))
         return {
-            "state": "damaged" if condition.damage else "waiting" if condition.cursor is None else "running",
+            "state": "waiting" if condition.cursor is None else "running",
             "percent": None if condition.cursor is None or not self._total_bytes else percent,
             "last_ended_at": condition.ended_us / 1e6 or None,
         }
@@ -59,7 +58,7 @@ class Scrubber:
     async def _work(self) -> float:
         async with self._node.background.slice():
             replica, engine = self._life.replica, self._life.engine
-            if replica is None or replica.state != VOTING or not isinstance(engine, RocksEngine) or self._life.damage:
+            if replica is None or replica.state != VOTING or not isinstance(engine, RocksEngine):
                 return min(LOOK_S, self._node.config.scrub_every)
             try:
                 return self._step(engine)
@@ -67,7 +66,8 @@ class Scrubber:
                 if not isinstance(error, RowsUnreadable):
                     raise
                 low, text = error.rows[0] if error.rows else b"", str(error)
-            self._life.serve_around(Damage(text, (low, end_of_damage(engine, low + b"\0", END) + b"\0")))
+            rows = low, end_of_damage(engine, low + b"\0", END) + b"\0"  # they are read again
+            self._life.end_after_error(RowsUnreadable(text, rows=rows))
             return 0.0
 
     def _step(self, engine: RocksEngine) -> float:

@@ -73,9 +73,7 @@ class Steps:
             work(replica, *arguments)
         except Exception as error:
             is_request_error = isinstance(error, TimeTierError) or (is_query and not isinstance(error, AssertionError))
-            if isinstance(error, EngineFailed):
-                is_request_error = is_query and replica.core.quarantine.is_known_damage(error)
-            if is_request_error and not replica.core.is_half_written:
+            if is_request_error and not isinstance(error, EngineFailed) and not replica.core.is_half_written:
                 self.schedule_end()  # messages taken before the error still get their responses
                 raise
             self._life.end_after_error(error)

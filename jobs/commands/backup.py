@@ -91,7 +91,7 @@ rate_option = click.option(
     "--from-survivors",
     is_flag=True,
     help="When two replicas of a group are lost for good: back up what the third has, and say what may be missing. "
-    "Prunes nothing. The exit status is 1 if cold files or large values are missing.",
+    "Prunes nothing. The exit status is 1 if cold files, large values or damaged rows are missing.",
 )
 @name_option
 @cold_from_option

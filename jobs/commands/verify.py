@@ -11,6 +11,7 @@ import click
 
 from ...cluster.errors import Unavailable
 from ...cluster.support.formatting import count, text_fields
+from . import losses
 from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
@@ -76,6 +77,11 @@ def verify(
 @click.option("--dry-run", is_flag=True, help="Only show what would be repaired, and from which replica.")
 @click.option("--from-backup", metavar="URI", help="Instead, put lost and damaged objects back from these backups.")
 @click.option("--trust", metavar="NODE", help="Where no majority of its group agrees, this storage node is right.")
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Instead, go on with what is left of timelines that damaged blocks have left with too few good copies.",
+)
 @only_table
 @rate_option
 @named_option
@@ -84,6 +90,7 @@ def repair(
     dry_run: bool,
     from_backup: str | None,
     trust: str | None,
+    accept_loss: bool,
     table: str | None,
     timelines_per_s: float,
     named: int,
@@ -97,7 +104,16 @@ def repair(
 
     Files that an object store lacks are named, with exit status 1: only a backup has a copy. --from-backup puts
     them back, and those in which a read or `timetier scrub --now` has found damage.
+
+    --accept-loss may lose acknowledged writes of the timelines that --dry-run names with it, and undo deletions in
+    them. It also serves a local store. The exit status is 0 if no replica lacks a timeline afterwards.
     """
+    if accept_loss:
+        if (from_backup, trust, table) != (None, None, None):
+            raise click.UsageError(
+                "--accept-loss is for all lost timelines: leave out --from-backup, --trust and --table"
+            )
+        return losses.accept_loss(cluster, dry_run=dry_run)
     if from_backup is not None:
         if table is not None:
             raise click.UsageError("--from-backup repairs the files of all tables: leave out --table")

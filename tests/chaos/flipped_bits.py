@@ -18,7 +18,7 @@ from typing import NamedTuple
 from timetier.cluster.logs.lines import FOLDER as LOG_FOLDER
 
 from .settings import SCRUB_EVERY_S
-from .system import System
+from .system import System, alarms_of
 
 _POLL_S = 0.5
 _DATA_SIZE = b"data.size"  # among the properties at the end of a table file, followed by its value
@@ -105,9 +105,9 @@ class FlippedBit:
     def _why_not_whole(self) -> str:
         group = self._node.rpartition("-")[0]
         return "; ".join(
-            f"{name} {state['state']}: {state.get('alarms') or state.get('reason', '')}"
+            f"{name} {state['state']}: {alarms_of(state) or state.get('reason', '')}"
             for name, state in self._system.replicas().items()
-            if name.startswith(f"{group}-") and (state["state"] != "voting" or state.get("alarms"))
+            if name.startswith(f"{group}-") and (state["state"] != "voting" or alarms_of(state))
         )
 
 

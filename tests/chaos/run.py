@@ -33,7 +33,7 @@ from .pace import SLOWEST, Pace, load_now
 from .plan import Fault, each_once, plan
 from .report import figures, load_timings, missing_writes
 from .scenarios.runner import scenario_names
-from .system import System
+from .system import System, alarms_of
 from .workload import Timing, has_gaps
 from .zoned import ZonedSystem
 
@@ -237,7 +237,7 @@ class _Run:
             "disk_hits": self._disk_hits.total(),
             "left_out": {} if not system.no_network else {"cut-zone, flap-cut": system.no_network},
             "verify": system.verify(),
-            "alarms": {name: its for name, state in system.replicas().items() if (its := state.get("alarms"))},
+            "alarms": {name: its for name, state in system.replicas().items() if (its := alarms_of(state))},
             "load_1min": [min(self._loads), max(self._loads)],
             "pace": round(statistics.fmean(self._pace.shares or [1.0]), 2),
             "cpus": os.cpu_count(),

@@ -254,3 +254,8 @@ class System:
         except ValueError:
             return {"status": done.returncode, "said": (done.stderr or done.stdout).strip()[-500:]}
         return {"status": done.returncode, **found}
+
+
+def alarms_of(replica: dict[str, Any]) -> list[str]:
+    """Return the alarms in the status of a storage node, with those about timelines that it has lost."""
+    return [*replica.get("alarms", ()), *replica.get("quarantine", ())]

@@ -7,15 +7,18 @@ import io
 import json
 import time
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest import mock
 
 import pytest
 import timetier
+from clusters.bad_blocks import flip
 from support.local_stores import local_in_this_process
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.connection.local_stores import find_local_store
 from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.storage import life_cycle
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import erase
 from timetier.jobs.commands.common import run_command
@@ -161,3 +164,37 @@ def test_a_restored_table_gets_its_policy_unless_it_has_data_or_a_chosen_one() -
 
 def test_a_window_that_is_no_longer_allowed_does_not_stop_a_restore() -> None:
     assert TableConfig.of(TablePolicy(1, cold_after=86_400, window=30)).window == 3_600
+
+
+@pytest.mark.long
+def test_a_store_goes_on_with_what_a_bad_block_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(life_cycle, "DAMAGED_FOR_S", 0.5)
+    random = Random(0)
+    values = {f"o{number}": [random.randbytes(1_000) for _ in range(40)] for number in range(5)}
+    config = SMALL | {"tables": {"t": {"timestamp_unit": "s"}}}
+    with local_in_this_process("data", config=config) as store:
+        store.table("t").put_many([(owner, at, value) for owner in values for at, value in enumerate(values[owner])])
+    middle = values["o2"][20][100:140]
+    (table,) = [one for one in Path("data").rglob("*.sst") if middle in one.read_bytes()]
+    flip(table, table.read_bytes().index(middle))
+
+    assert "can't read all of 'o2' in table 't'" in run("backup rest --from-survivors", status=1)
+    listed = json.loads(run("repair --accept-loss --dry-run --json", status=1))
+    assert [one["owner"] for one in listed["lost"]["storage-0-0"]["timelines"]] == ["o2"]
+    assert "owner 'o2' in table 't'" in run("repair --accept-loss")
+    assert "no replica lacks a timeline" in run("repair --accept-loss --dry-run")
+    assert not list(Path("data").rglob("damaged"))
+
+    with local_in_this_process("data") as store:
+        appended = store.table("t").append("o2", b"next")
+    assert "left the storage tier" in run("sink --before 2020-06-01 --by-event-time")
+    run("erase o1 --yes")
+    run("backup copies")
+    local_in_this_process("restored", config=config).close()
+    run("restore copies", "restored")
+    with local_in_this_process("restored") as store:
+        found = {owner: [item.value for item in store.table("t").iterate(owner)][::-1] for owner in values}
+        assert store.table("t").append("o2", b"more").version > appended.version
+    left = found.pop("o2")
+    assert left[-1] == b"next" and 30 <= len(left) <= 40 and set(left[:-1]) < set(values.pop("o2"))
+    assert found == values | {"o1": []}

@@ -684,6 +684,43 @@ def file_rejoins(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, kills_copies=True))
 
 
+def bad_blocks(seed: int) -> Plan:
+    """Damaged ranges of rows on one, two or three replicas, during duels and rejoins.
+
+    In a third of the plans they may leave a timeline with fewer than two good copies.
+    """
+    random = stream(seed, "bad blocks")
+    shape = replace(_small(seed, random), duration_s=4.0)
+    shape = replace(shape, owners=(*shape.owners, "ada", "bo"))
+    kinds = {"put": 10, "put_if": 2, "put_many": 3, "delete": 2, "wipe": 0.5, "get": 2, "page": 4}
+    clients = [f"client-{number}" for number in range(shape.clients)]
+    trouble = ["wipe", "crash", "crash at disk", "pause", "one-way cut", "one-way cut", "slow link", "weather"]
+    faults = [_fault(random, number, random.choice(trouble), shape, clients) for number in range(12)]
+    return _with_bad_blocks(Plan(seed, shape, _operations(random, shape, 100, kinds), faults), random)
+
+
+def bad_blocks_anywhere(seed: int) -> Plan:
+    """The same in other plans, so that they hit links, tasks, receipts, staged rows and buckets that move."""
+    random = stream(seed, "bad blocks anywhere")
+    plans = [sinks, erasures, keys, staging, retention, old_entries, sunk_deletions, watchers, moves, returns]
+    return _with_bad_blocks(plans[seed % len(plans)](seed), random)
+
+
+def _with_bad_blocks(plan: Plan, random: Random) -> Plan:
+    groups, may_overlap = range(plan.shape.most_groups), random.random() < 1 / 3
+    may_overlap &= not (plan.shape.follows or plan.shape.grows)  # watches and moves would wait for an operator
+    numbers = random.sample(range(3), random.randint(1, 3))
+    nodes = [f"storage-{group}-{number}" for group in groups for number in numbers]
+    first = max([0, *(fault.number + 1 for fault in plan.faults)])
+    rejoins = [fault.at_s + random.uniform(0, 0.05) for fault in plan.faults if fault.kind == "wipe"]
+    times = [*rejoins, *(random.uniform(0.1, 1.0) * plan.shape.duration_s for _ in range(8))]
+    faults = [
+        Fault(number, at_s, "bad block", random.choice(nodes), "", random.choice([0.0, 0.2, 2.0]), may_overlap)
+        for number, at_s in enumerate(times, first)
+    ]
+    return replace(plan, shape=replace(plan.shape, has_bad_blocks=True), faults=[*plan.faults, *faults])
+
+
 def power_cuts(seed: int) -> Plan:
     """Slow disks that receive many writes during a flush, and power failures at that moment."""
     random = stream(seed, "power cuts")
@@ -1104,6 +1141,8 @@ PLANS: dict[str, Planner] = {
     "datasets": datasets,
     "losses": losses,
     "file rejoins": file_rejoins,
+    "bad blocks": bad_blocks,
+    "bad blocks anywhere": bad_blocks_anywhere,
     "slowness": slowness,
     "disk caches": disk_caches,
     "slow disks": slow_disks,

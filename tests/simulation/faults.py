@@ -371,6 +371,11 @@ class Faults:
     def _flip_row(self, fault: Fault) -> None:
         self._lose(fault.node, lambda disk: disk.engine.flip_row_bit(disk.random))
 
+    def _bad_block(self, fault: Fault) -> None:
+        """Damage a range of rows. `amount`: whether it may take the second good copy of a timeline."""
+        random = stream(self._world.plan.seed, f"bad block {fault.number}")
+        self._world.bad_blocks.damage(fault.node, random, fault.lasts_s, may_overlap=bool(fault.amount))
+
     # ------------------------------------------------------------ errors that pass
 
     def _complain(self, fault: Fault) -> None:
@@ -520,6 +525,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "old folder": Faults._old_folder,
     "flip log": Faults._flip_log,
     "flip row": Faults._flip_row,
+    "bad block": Faults._bad_block,
     "complaint": Faults._complain,
     "complaint beside a loss": Faults._complain_beside_loss,
 }

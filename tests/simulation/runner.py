@@ -23,7 +23,7 @@ from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
-from timetier.cluster.storage import context
+from timetier.cluster.storage import context, life_cycle
 
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
@@ -48,6 +48,7 @@ START_S = 30.0
 WORK_S = 90.0
 SETTLE_S = 60.0
 AUDIT_S = 60.0
+HEAL_S = 25.0
 CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
@@ -129,6 +130,9 @@ def run_plan(
             patches.setattr(module, "cpu_wait_s", lambda: 0.0)  # of the real machine
         if plan.shape.follows:
             tighten(patches)
+        if plan.shape.has_bad_blocks:  # so that several are mended within a run
+            patches.setattr(life_cycle, "REOPEN_S", 0.02)
+            patches.setattr(life_cycle, "DAMAGED_FOR_S", 0.05)
         if plan.shape.has_large_values:
             shrink_parts(patches)
         if plan.shape.has_consumers:
@@ -245,12 +249,16 @@ class _Run:
             left = world.unready() + world.reasons()
             self.report("everything completes", f"{SETTLE_S:g} s after the last fault: {left}")
             return
+        if self.plan.shape.has_bad_blocks and not self._await_healing():
+            return
         if self.plan.shape.grows:
             workload = self.workload
             workload.jobs.move_buckets("last mover", resumed)
             if not world.loop.run(lambda: self._given_up() or workload.done, SETTLE_S):
                 self.report("everything completes", f"the last buckets do not move: {world.topology.growth}")
                 return
+        if self.plan.shape.has_bad_blocks and not self._await_healing():  # of the buckets that were moving
+            return
         if self.plan.shape.has_objects:
             self._await_store()
         if not self._finish_cold_moves() or not self._collect():
@@ -284,6 +292,22 @@ class _Run:
                 self._purge()
         if not self.plan.seed % 2:
             self._check_flat()
+
+    def _await_healing(self) -> bool:
+        """Check that all timelines with two good copies heal, and are served. Return whether no others are left."""
+        world, damage = self.world, self.world.bad_blocks
+        world.loop.run(lambda: not (damage.unhealed() or damage.has_lost() or world.unready()), HEAL_S)
+        if not world.loop.run(lambda: self._given_up() or not (damage.unhealed() or world.unready()), SETTLE_S):
+            self.report("damage heals", (damage.unhealed() or world.unready()) + world.reasons())
+            return False
+        if not (damage.has_lost() and damage.at_risk):
+            return True
+        world.counters["runs that end with lost timelines"] += 1
+        if not self.plan.shape.grows and (spared := damage.spared_owners()):
+            audit = self.workload.audit(spared)
+            if not world.loop.run(audit.done, AUDIT_S) or audit.exception() or not audit.result():
+                self.report("damage heals", "a lost timeline holds up others")
+        return False
 
     def _finish_consumers(self) -> None:
         """Check that one worker does all that the others have left. Then end it, so that the cluster comes to rest."""

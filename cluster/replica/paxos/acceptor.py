@@ -403,7 +403,7 @@ class Acceptor:
         if incoming is not None and incoming.version > timeline.chosen:
             is_patient = now < incoming.patient_until
             if incoming.complete and is_patient:  # it waits for links
-                self.fetch(self.core.timeline(system_timeline(bucket_of(timeline.key))), peer, now)
+                self.fetch(self.core.to_catch_up(system_timeline(bucket_of(timeline.key))), peer, now)
                 return
             if not incoming.complete and (is_patient or peer == incoming.sender):
                 peer, request = incoming.sender, next_piece(timeline, incoming)

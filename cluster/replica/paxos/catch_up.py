@@ -11,6 +11,8 @@ that neither memory nor the length of a step depends on the size of a timeline. 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ...keys import bucket_of, is_system, system_timeline
 from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from ...timelines.erasures import joined
@@ -40,13 +42,14 @@ _PASSED_PER_SENT = 16  # bytes of rows that are left out, for each byte of a pie
 
 
 class CatchUp:
-    """Both sides of catching up, for all timelines of one replica."""
+    """Both sides of catching up, for all timelines of one replica. `on_installed(timeline, version)`: after a state."""
 
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
         self.core = core
         self.acceptor = acceptor
         self._receipts = ReceiptCopies(core)
         self.incoming = IncomingStates(core)
+        self.on_installed: Callable[[bytes, int], None] = lambda _key, _version: None
         self._waiting: dict[int, set[bytes]] = {}  # bucket -> timelines whose state waits for its system timeline
 
     # ---- the sender's side
@@ -154,7 +157,8 @@ class CatchUp:
         self.incoming.forget(timeline)
         timeline.mending = True
         timeline.asked_until = now + self.core.settings.fetch_timeout_s
-        self.core.send(peer, Fetch(timeline.key, 0, receipts_to=timeline.chosen))
+        receipts_to = min(timeline.chosen, self._receipts.complete_to(timeline))
+        self.core.send(peer, Fetch(timeline.key, 0, receipts_to=receipts_to))
 
     def on_entries(self, timeline: Timeline, sender: int, message: Entries, now: float) -> None:
         """Apply the entries that come next, and fetch more if there are any."""
@@ -191,7 +195,7 @@ class CatchUp:
         incoming = timeline.incoming
         assert incoming is not None
         bucket = bucket_of(timeline.key)
-        system = self.core.timeline(system_timeline(bucket))
+        system = self.core.to_catch_up(system_timeline(bucket))
         if system.chosen < incoming.needs_system:
             self.incoming.stage(timeline, incoming)
             self._waiting.setdefault(bucket, set()).add(timeline.key)
@@ -221,7 +225,7 @@ class CatchUp:
         old = [name for name in self._old_rows(timeline, incoming) if version_of(name) < open_entry]
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.
-            self.core.save_meta(self.core.timeline(system_timeline(bucket_of(key))))
+            self.core.save_meta(self.core.to_catch_up(system_timeline(bucket_of(key))))
         prefix = rows_prefix(key)
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
@@ -277,6 +281,7 @@ class CatchUp:
         self.core.touch(timeline)
         self.core.is_half_written = False
         self.core.counters.add("states_installed")
+        self.on_installed(key, incoming.version)
         for entry, request_ids in sorted(ids.items()) or ([] if stays else [(incoming.version, [])]):
             self.core.on_chosen(timeline, entry, request_ids)
 
@@ -295,9 +300,9 @@ class CatchUp:
     def on_system_chosen(self, system: Timeline, now: float) -> None:
         """Install the states that waited for this system timeline."""
         for key in list(self._waiting.get(bucket_of(system.key), ())):
-            if self.core.quarantine.covers(key):
+            if self.core.quarantine.covers(key) and key not in self.core.relearned:
                 continue
-            timeline = self.core.timeline(key)
+            timeline = self.core.to_catch_up(key)
             incoming = timeline.incoming
             if incoming is None or not incoming.complete:
                 self._waiting[bucket_of(key)].discard(key)

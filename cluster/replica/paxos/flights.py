@@ -114,7 +114,7 @@ class Flight:
     """Entries of one step that are sent as one message.
 
     * `timelines`, `proposals`, `entries`: columns.
-    * `votes`: replicas that have accepted all of them, with the incarnation that gave each vote.
+    * `votes`: replicas that have accepted all of them, with the life that gave each vote.
     * `message`: as it was sent, to be resent unchanged, since a proposal may continue with a higher ballot and another
       value.
     * `sent_at`: when it was first sent.
@@ -130,7 +130,7 @@ class Flight:
     message: Accepts
     sent_at: float
     open: int
-    votes: dict[int, int] = field(default_factory=dict)
+    votes: dict[int, Life] = field(default_factory=dict)
     mixed: bool = False
     is_offer: bool = False
 

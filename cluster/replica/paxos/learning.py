@@ -8,7 +8,7 @@ Such a replica could break promises that it no longer knows. It restarts under a
    accepted value as *knowledge*: it reports the value in promises like an acceptance of its own, but it is no vote.
 3. It compares the digests of all timelines with one of them. One that began with the files of a peer
    (`upkeep/adoption.py`) has checked their sums instead, and compares while it votes.
-4. It votes.
+4. It votes. What a peer has lost in a damaged block, it has lost too, and gets later (`relearning.py`).
 
 Why that is enough: whatever an earlier vote of the lost replica has helped to decide was counted by a proposer, and its
 majority had another member, which still has the acceptance or promise on disk. That member is one of those asked, and
@@ -25,13 +25,16 @@ from itertools import islice
 
 import msgspec
 
-from ...errors import ProtocolError
+from ...errors import ProtocolError, Unavailable
 from ...keys import bucket_of, bucket_prefix
-from ...messages import NO_BALLOT, AcceptedList, AskAccepted, Ballot, Value, pack_i64, unpack_i64
+from ...messages import ABOVE_ALL, DELETE, NO_BALLOT, AcceptedList, AskAccepted, Ballot, Value, pack_i64, unpack_i64
+from ...support.key_ranges import covers, only
+from ...timelines.request_stamps import any_keyed
 from ..state.copy_record import read_copy_record
 from ..state.core import Core
+from ..state.lost_timelines import also_lost, lost_within, read_lost, save_lost
 from ..state.row_kinds import META, end_of
-from ..state.rows import LEARNING_KEY, TimelineMeta, is_plain_meta, log_key
+from ..state.rows import LEARNING_KEY, TimelineMeta, is_plain_meta, keys_with_rows, log_key, row_key
 from ..state.timeline import Timeline
 from .acceptor import Acceptor
 
@@ -48,8 +51,8 @@ class CopyPosition(msgspec.Struct, array_like=True):
     cursor: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
-class _Wanted:
+@dataclass(slots=True)
+class PeerVotes:
     """State of one timeline on one peer at the time of the request."""
 
     timeline: bytes
@@ -60,23 +63,31 @@ class _Wanted:
 
 
 class Learning:
-    """Both sides of learning, for all timelines of one replica. `copy`: its record, if it began with a peer's files."""
+    """Both sides of learning, for all timelines of one replica.
+
+    `copy`: its record, if it began with a peer's files. `lost`: what a learner can't learn, since a peer has lost it.
+    """
 
     def __init__(self, core: Core, acceptor: Acceptor) -> None:
         self.copy = read_copy_record(core)
+        self.lost = read_lost(core.engine)
         self.core = core
         self.acceptor = acceptor
-        self._wanted: list[_Wanted] = []
+        self._wanted: list[PeerVotes] = []
 
     # ---- the peer's side
 
     def accepted_list(self, message: AskAccepted, owned: Set[int]) -> tuple[AcceptedList, int]:
         """Return the response, and the engine batch that must be durable before it is sent."""
+        quarantine, unknown = self.core.quarantine, list[bytes]()
+        if quarantine.lost and not message.knows_losses:
+            raise Unavailable(f"replica {self.core.replica} has lost timelines in a damaged block")
         self.core.save_all_meta()
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []
         size, after = 0, self.core.copied_batch
-        versions, rest = resting_versions(self.core, message.cursor or bucket_prefix(max(message.bucket, 0)))
+        first = message.cursor or bucket_prefix(max(message.bucket, 0))
+        versions, rest = resting_versions(self.core, first)
         if rest:
             answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
         for key, version in versions.items():
@@ -86,17 +97,15 @@ class Learning:
                 answer.next_bucket, answer.next_cursor = bucket_of(key), key
                 break
             answer.timelines.append(key)
-            if version >= 0:
-                chosen.append(version)
+            timeline = None if version >= 0 else self._with_votes(key)
+            if timeline is None:
+                if version < 0:
+                    unknown.append(key)
+                chosen.append(max(version, 0))
                 answer.promised.append(NO_BALLOT)
                 answer.accepted.append(NO_BALLOT)
                 answer.values.append(None)
                 continue
-            if self.core.quarantine.takes_damage:  # damaged items must not keep its votes from a learner
-                timeline = self.core.even_in_quarantine(key)
-            else:
-                self.core.set_subject(key)
-                timeline = self.core.timeline(key)
             value = self.acceptor.accepted_value(timeline)
             chosen.append(timeline.chosen)
             answer.promised.append(timeline.promised)
@@ -106,7 +115,22 @@ class Learning:
             after = max(after, timeline.dirty)
         self.core.subject = b""
         answer.chosen = pack_i64(chosen)
+        if quarantine.lost:
+            lost = also_lost(quarantine.lost, items=quarantine.lost_keys, votes=list(map(only, unknown)))
+            answer.lost = lost_within(lost, first, end_of_list(answer))
         return answer, after
+
+    def _with_votes(self, key: bytes) -> Timeline | None:
+        """Return a timeline; None if this replica has lost its votes on it."""
+        core = self.core
+        if not core.quarantine.has_lost(key):
+            core.set_subject(key)
+            return core.timeline(key)
+        core.subject = b""
+        if covers(core.quarantine.lost.votes, key):
+            return None
+        timeline = core.even_in_quarantine(key)
+        return timeline if knows_open_entry(core, timeline) else None
 
     # ---- the learner's side
 
@@ -116,19 +140,15 @@ class Learning:
 
     def take(self, answer: AcceptedList) -> None:
         """Record what a peer has; `advance` fetches it. Raises ProtocolError when its columns are inconsistent."""
-        chosen = unpack_i64(answer.chosen)
-        columns = (chosen, answer.promised, answer.accepted, answer.values)
-        if {len(column) for column in columns} != {len(answer.timelines)}:
-            raise ProtocolError("malformed AcceptedList: its columns differ in length")
-        if any((a == NO_BALLOT) != (v is None) for a, v in zip(answer.accepted, answer.values, strict=True)):
-            raise ProtocolError(
-                "malformed AcceptedList: an accepted ballot without a value, or a value without a ballot"
-            )
-        rows = zip(self.core.chosen_of(answer.timelines), answer.timelines, *columns, strict=True)
+        listed = zip(self.core.chosen_of(answer.timelines), votes_in(answer), strict=False)
+        if answer.lost:
+            self.lost = also_lost(self.lost, names=answer.lost.items)
+            save_lost(self.core.engine, self.lost)
         self._wanted = [
-            _Wanted(key, version, promised, accepted, value)
-            for own, key, version, promised, accepted, value in rows
-            if own < version or max(promised, accepted) != NO_BALLOT
+            votes
+            for own, votes in listed
+            if own < votes.chosen or max(votes.promised, votes.accepted) != NO_BALLOT
+            if not covers(answer.lost.items, votes.timeline)
         ]
 
     def advance(self, peer: int, now: float) -> int:
@@ -143,7 +163,7 @@ class Learning:
                 continue  # it moves between groups, and `Handover` copies it if necessary
             timeline = self.core.timeline(wanted.timeline)
             if timeline.chosen >= wanted.chosen:
-                self._adopt(timeline, wanted)
+                self.adopt(timeline, wanted)
                 continue
             left.append(wanted)
             if fetching < FETCHES_AT_ONCE:
@@ -152,7 +172,7 @@ class Learning:
         self._wanted = left
         return len(left)
 
-    def _adopt(self, timeline: Timeline, wanted: _Wanted) -> None:
+    def adopt(self, timeline: Timeline, wanted: PeerVotes) -> None:
         """Take over the peer's promise as this replica's own, and its accepted value as knowledge."""
         assert timeline.proposal is None, "a learner must not propose"
         if timeline.chosen > wanted.chosen:
@@ -189,6 +209,34 @@ class Learning:
     def _positions(self) -> dict[int, CopyPosition]:
         row = self.core.engine.get(LEARNING_KEY)
         return _decoder.decode(row) if row is not None else {}
+
+
+def votes_in(answer: AcceptedList) -> list[PeerVotes]:
+    """Return the rows of a peer's list. Raises ProtocolError when its columns are inconsistent."""
+    columns = (unpack_i64(answer.chosen), answer.promised, answer.accepted, answer.values)
+    if {len(column) for column in columns} != {len(answer.timelines)}:
+        raise ProtocolError("malformed AcceptedList: its columns differ in length")
+    if any((a == NO_BALLOT) != (v is None) for a, v in zip(answer.accepted, answer.values, strict=True)):
+        raise ProtocolError("malformed AcceptedList: an accepted ballot without a value, or a value without a ballot")
+    return list(map(PeerVotes, answer.timelines, *columns))
+
+
+def end_of_list(answer: AcceptedList) -> bytes:
+    """Return the timeline key below which a list is complete."""
+    return ABOVE_ALL if answer.next_bucket == DONE else answer.next_cursor
+
+
+def knows_open_entry(core: Core, timeline: Timeline) -> bool:
+    """Return whether a replica that may have lost items of a timeline still has the value that it has accepted."""
+    record = timeline.record
+    if record is None or not covers(core.quarantine.lost.items, timeline.key):
+        return True
+    if record.ballot[0] > 0 or not record.vote:
+        return False  # it may have replaced a value, whose rows have come back
+    if record.kinds == bytes((DELETE,)) and any_keyed(record.request_ids):
+        return False  # it may have popped an item
+    names = [row_key(timeline.key, item, timeline.chosen + 1) for item in keys_with_rows(record.kinds, record.keys)]
+    return None not in core.engine.get_many(names)
 
 
 def resting_versions(core: Core, cursor: bytes) -> tuple[dict[bytes, int], bytes]:

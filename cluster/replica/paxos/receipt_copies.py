@@ -51,7 +51,8 @@ class ReceiptCopies:
 
     def complete_to(self, timeline: Timeline) -> int:
         """Return the version up to which this replica has the receipts of a timeline."""
-        return max(timeline.chosen, self._core.receipts.copied.get(timeline.key, 0))
+        copied = self._core.receipts.copied.get(timeline.key, 0)
+        return copied if timeline.key in self._core.relearned else max(timeline.chosen, copied)
 
     def take(self, timeline: Timeline, sender: int, receipts: CopiedReceipts, now: float) -> bool:
         """Write receipts. Return whether their state can be taken; if not, the next ones are requested."""

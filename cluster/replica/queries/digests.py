@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
-from ...errors import InvalidRequest, Unavailable
+from ...errors import InvalidRequest
 from ...keys import (
     MIN_TIMESTAMP,
     bucket_of,
@@ -80,14 +80,11 @@ class DigestIndex:
                 rest = key
                 break
             yield from self.core.upcoming.before_rows(keys, index)
-            try:
+            found = _Found(-1, -1, None, 0, 0)  # of a lost timeline: the others can still be compared
+            if not self.core.quarantine.has_lost(key):
                 self.core.set_subject(key)
                 found = yield from self._read(key, at, asked_wiped.get(key, NO_WIPED))
                 self._update_hold(key, at, is_found=found.digest is not None)
-            except Unavailable as error:
-                if not self.core.quarantine.takes_damage or self.core.quarantine.is_node_failure(error):
-                    raise
-                found = _Found(-1, -1, None, 0, 0)  # the others can still be compared
             self.core.subject = b""
             answer.timelines.append(key)
             versions.append(-1 if found.digest is None else found.version)

@@ -18,13 +18,12 @@ from itertools import islice
 
 import msgspec
 
-from ...errors import InvalidRequest, Unavailable
+from ...errors import InvalidRequest
 from ...keys import bucket_of, is_system, system_timeline
 from ...messages import FINGERPRINT_BYTES, Dump, Dumped, TimelineState, pack_i64
 from ...timelines.heads import MARKER
 from ..paxos.catch_up import CatchUp
 from ..state.core import Core
-from ..state.engine import RowsUnreadable
 from ..state.held_tails import BACKUP
 from ..state.needs import ScanNeeds
 from ..state.row_kinds import META, end_of
@@ -49,13 +48,11 @@ class Dumps:
         self._core = core
         self._catch_up = catch_up
 
-    def slices(
-        self, message: Dump, owned: Container[int], *, is_alone: bool = False, skips_damage: bool = False
-    ) -> Slices[tuple[Dumped, int]]:
+    def slices(self, message: Dump, owned: Container[int], *, is_alone: bool = False) -> Slices[tuple[Dumped, int]]:
         """Return states from the cursor on, and the engine batch that must be durable first.
 
         `is_alone`: the peers are lost, so an entry that is only accepted counts. It may have been acknowledged.
-        `skips_damage`: see `DumpSurvivor`.
+        Of lost timelines it gives what is left.
         """
         core = self._core
         if len(message.cursor) < 4 or message.limit_bytes < 1:
@@ -70,7 +67,7 @@ class Dumps:
         known = None if message.known is None else _split(message.known)
         core.save_all_meta()
         ahead = ScanNeeds(core.upcoming, core.engine, b"")
-        damaged = DamagedTimelines(core) if skips_damage and core.quarantine.takes_damage else None
+        damaged = DamagedTimelines(core) if core.quarantine.lost else None
         for key in self._names(message.cursor, damaged):
             if bucket_of(key) not in owned:
                 continue
@@ -82,13 +79,11 @@ class Dumps:
             goes_on = key == message.cursor and message.at >= 0
             at, row_cursor = (message.at, message.row_cursor) if goes_on else (-1, b"")
             piece = _Piece(core, key, at, row_cursor, limit, known, is_alone=is_alone)
-            try:
+            if damaged is not None and core.quarantine.has_lost(key):
+                piece.read_remains(damaged, self._catch_up)
+            else:
                 core.set_subject(key)
                 yield from piece.read(self._catch_up)
-            except Unavailable as error:
-                if damaged is None or core.quarantine.is_node_failure(error):
-                    raise
-                piece.read_remains(damaged, self._catch_up)
             core.subject = b""
             answer.whole &= piece.is_as_asked
             if piece.state is None:
@@ -252,17 +247,14 @@ class _Piece:
         return True
 
     def read_remains(self, damaged: DamagedTimelines, catch_up: CatchUp) -> None:
-        """Read what is readable of the state, without a pause."""
+        """Read what is left of the state, without a pause."""
         stored = damaged.timeline(self._key)
         timeline = _with_accepted(stored)
         if not (version := self._begin(timeline)):
             return
         self.system_version, self.dirty = damaged.timeline(system_timeline(bucket_of(self._key))).chosen, stored.dirty
         state = self.state = TimelineState(self._key, version, timeline.wiped, [], 0, False, [], [], timeline.erasures)
-        try:
-            state.request_ids = [] if self._row_cursor else catch_up.recent_ids(timeline, version)
-        except RowsUnreadable:
-            state.request_ids = []  # as if its log had been trimmed
+        state.request_ids = [] if self._row_cursor else catch_up.recent_ids(timeline, version)
         self.size = state.nbytes()
         newest = NewestRows(rows_prefix(self._key), timeline, version)
         for name, row in newest.of(damaged.rows(self._key, self._row_cursor)):

@@ -86,7 +86,7 @@ class BucketSummaries:
                 expiry.load(table_prefix(name[1:], table), horizon)
         for name, _ in core.engine.scan(TASK, end_of(TASK)):
             if is_system(name[1:-8]):
-                self.stale[bucket_of(name[1:])] = -1
+                self.invalidate(bucket_of(name[1:]))
         self._moving.update(self.stale)
         self._set_horizon_hash()
 
@@ -101,7 +101,8 @@ class BucketSummaries:
 
     def invalidate(self, bucket: int) -> None:
         """Record that the pending engine batch changes the bucket's system timeline, and has a task for it."""
-        self.stale[bucket] = -1
+        if not self._core.quarantine.covers_bucket(bucket_prefix(bucket)):  # else nothing may try to read its links
+            self.stale[bucket] = -1
 
     def settled(self, bucket: int) -> None:
         """Record that a task of the bucket is done, and that its summary reflects all that is applied."""

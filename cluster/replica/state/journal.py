@@ -39,6 +39,7 @@ from ...errors import InvalidRequest
 from ...keys import bucket_of
 from ...messages import AskChanged, ChangedList, Journals, Position, pack_i64
 from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS, has_timeline
+from .engine import Engine
 from .replica_state import ReplicaState
 from .row_kinds import FACT, JOURNAL, end_of
 
@@ -81,6 +82,19 @@ def cut_journal() -> bytes:
     return _encoder.encode(_JournalState((0, 1), (0, 1)))
 
 
+def cut_journal_below(engine: Engine, key: bytes) -> tuple[bytes, bool]:
+    """Record that the rows below a key are gone. Return the key below which all must be deleted for that.
+
+    Also return whether they may have listed timelines whose meta rows lag.
+    """
+    row = engine.get(JOURNAL_KEY)
+    facts = _JournalState(_START, _START) if row is None else _facts_decoder.decode(row)
+    last = _place(key.ljust(1 + _PLACE.size, b"\0") if key.startswith(JOURNAL) else JOURNAL + b"\xff" * _PLACE.size)
+    facts.trimmed = max(facts.trimmed, last)
+    engine.put(JOURNAL_KEY, _encoder.encode(facts))
+    return _after(last), last > facts.settled
+
+
 def compared_key(peer: int) -> bytes:
     return FACT + b"compared" + bytes((peer,))
 
@@ -102,6 +116,9 @@ class Journal:
         self._saves = 0
         self._acked: dict[int, JournalOffset] = {}
         self._facts = self._read_facts()
+        if self._facts.trimmed > self._last:  # by `cut_journal_below`, which can't know where this life begins
+            self._facts.trimmed = self._last
+            self._put_facts()
         # Rows of earlier lives from here on must be read back before a peer is answered.
         self._unread: JournalOffset | None = self._facts.settled if core.peers else None
         self._ends: deque[tuple[int, JournalOffset]] = deque()  # times, and the last row at each
@@ -154,7 +171,7 @@ class Journal:
             self._noted.clear()
             # Not the row that is about to be written: it will also list what is still to be added to this batch.
             # What is in quarantine has lost its meta row, and has to be read back after a restart.
-            if self._last != self._facts.settled and not self._core.quarantine.keys:
+            if self._last != self._facts.settled and not self._core.quarantine.has_timelines:
                 self._facts.settled = self._last
                 self._put_facts()
 
@@ -293,7 +310,7 @@ class Journal:
 
     def positions(self) -> Journals:
         """Return its end, and how far it has durably compared itself. With a quarantine it vouches for nothing."""
-        compared = dict.fromkeys(self._safe, NOWHERE) if self._core.quarantine.keys else dict(self._safe)
+        compared = dict.fromkeys(self._safe, NOWHERE) if self._core.quarantine.has_timelines else dict(self._safe)
         return Journals(self.end(), compared)
 
     def compared(self, peer: int, position: Position) -> None:
@@ -302,7 +319,7 @@ class Journal:
         if position != self._compared[peer]:
             self._core.save_all_meta()  # a crash could lose that it was chosen here, and no peer would report it again
             self._compared[peer] = position
-            if self._core.quarantine.keys:
+            if self._core.quarantine.has_timelines:
                 return  # quarantined timelines were skipped, so a restart must compare from before that
             self._engine.put(compared_key(peer), _encoder.encode(position))
             self._unsafe[peer] = self._engine.sequence, position

@@ -9,8 +9,7 @@ neither votes nor answers. What is on disk is what a crash could have left, with
 that belong together (`ReplicaState.is_half_written`). Then the pending batch must not reach the disk, so the life ends,
 and the next one begins with the quarantine in force. It is kept in memory only: a restart of the node tries again.
 
-A damaged block is a failure of the node, until the node has decided to serve around it (`storage/life_cycle.py`). From
-then on, work that it interrupts is treated like work that a bug has interrupted.
+The replica abstains in the same way for the timelines that it has lost in a damaged block (`lost_timelines.py`).
 """
 
 from __future__ import annotations
@@ -20,8 +19,11 @@ import traceback
 from itertools import islice
 
 from ...errors import Corrupt, Unavailable
-from ...keys import bucket_of, is_system, main_table, owner_text, split_timeline, system_timeline
-from .engine import EngineFailed, RowsUnreadable
+from ...keys import bucket_of, bucket_prefix, is_system, main_table, owner_text, split_timeline, system_timeline
+from ...messages import Lost
+from ...support.key_ranges import KeyRange, covers, within
+from .engine import EngineFailed
+from .lost_timelines import with_their_buckets
 
 logger = logging.getLogger(__name__)
 
@@ -31,39 +33,62 @@ _REASON_CHARACTERS = 200
 _NO_OWNER = system_timeline(0)[4:]
 
 
+def is_node_failure(error: Exception) -> bool:
+    """Return whether an error comes from the engine, the disk or the memory, and not from the work that hit it."""
+    return isinstance(error, EngineFailed | Corrupt | OSError | MemoryError)
+
+
 class Quarantine:
     """The quarantine of one node, through all lives of its replica.
 
     `keys`: the error, by timeline; a system timeline stands for its bucket. `maintenance`: the same by the name of
-    background work that belongs to no timeline. `takes_damage`: the node serves around damaged blocks.
+    background work that belongs to no timeline. `lost`: what the present life has lost. `lost_keys`: all that is out of
+    service for that.
     """
 
     def __init__(self) -> None:
         self.keys: dict[bytes, str] = {}
         self.maintenance: dict[str, str] = {}
-        self.takes_damage = False
+        self.lost = Lost()
+        self.lost_keys: list[KeyRange] = []
 
     def __len__(self) -> int:
-        return len(self.keys) + len(self.maintenance)
+        return len(self.keys) + len(self.maintenance) + len(self.lost_keys)
 
-    def is_known_damage(self, error: Exception) -> bool:
-        """Return whether an error is that of a read in a database which is known to be damaged."""
-        return self.takes_damage and isinstance(error, RowsUnreadable)
+    @property
+    def has_timelines(self) -> bool:
+        """Whether any timeline is out of service."""
+        return bool(self.keys or self.lost_keys)
 
-    def is_node_failure(self, error: Exception) -> bool:
-        """Return whether an error comes from the engine, the disk or the memory, and not from the work that hit it."""
-        return isinstance(error, EngineFailed | Corrupt | OSError | MemoryError) and not self.is_known_damage(error)
+    def lose(self, lost: Lost, buckets: int) -> None:
+        """Set what is lost, in a cluster with so many buckets."""
+        self.lost, self.lost_keys = lost, with_their_buckets(lost.items, buckets)
+
+    def has_lost(self, key: bytes) -> bool:
+        """Return whether a timeline is lost, or the links of its bucket are."""
+        return bool(self.lost_keys) and covers(self.lost_keys, key)
 
     def covers(self, key: bytes) -> bool:
         """Return whether a timeline is in quarantine, alone or with its bucket."""
+        if self.lost_keys and covers(self.lost_keys, key):
+            return True
         return bool(self.keys) and (key in self.keys or self.covers_bucket(key))
 
     def covers_bucket(self, prefix: bytes) -> bool:
         """Return whether the bucket that a key begins with is in quarantine as a whole."""
-        return prefix[:4] + _NO_OWNER in self.keys
+        return prefix[:4] + _NO_OWNER in self.keys or self.has_lost(prefix[:4] + _NO_OWNER)
+
+    def covers_any_in(self, bucket: int) -> bool:
+        """Return whether any timeline of a bucket is in quarantine."""
+        return any(bucket_of(key) == bucket for key in self.keys) or self.has_lost_any_in(bucket)
+
+    def has_lost_any_in(self, bucket: int) -> bool:
+        return bool(within(self.lost_keys, bucket_prefix(bucket), bucket_prefix(bucket + 1)))
 
     def require_free(self, key: bytes) -> None:
         """Raise Unavailable if a timeline is in quarantine."""
+        if self.has_lost(key):
+            raise Unavailable(f"{subject_of(key)} was in a damaged block of this replica: see `timetier status`")
         if self.covers(key):
             raise Unavailable(self._about(key if key in self.keys else key[:4] + _NO_OWNER))
 
@@ -96,19 +121,21 @@ class Quarantine:
 
     def subjects(self) -> list[str]:
         """Return the timelines and buckets that `alarms` names."""
-        return [*map(self._subject, islice(self.keys, ALARMS_SHOWN))]
-
-    def _subject(self, key: bytes) -> str:
-        if is_system(key):
-            return f"bucket {bucket_of(key)}"
-        _, table, owner = split_timeline(key)
-        return f"timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
+        return [*map(subject_of, islice(self.keys, ALARMS_SHOWN))]
 
     def _about(self, key: bytes) -> str:
-        return f"{self._subject(key)} is in quarantine until the node restarts, after an error: {self.keys[key]}"
+        return f"{subject_of(key)} is in quarantine until the node restarts, after an error: {self.keys[key]}"
 
     def _about_task(self, name: str) -> str:
         return f"{name} is suspended until the node restarts, after an error: {self.maintenance[name]}"
+
+
+def subject_of(key: bytes) -> str:
+    """Return how an alarm names a timeline."""
+    if is_system(key):
+        return f"bucket {bucket_of(key)}"
+    _, table, owner = split_timeline(key)
+    return f"timeline of owner {owner_text(owner)} in table {owner_text(main_table(table))}"
 
 
 def _reason(error: Exception) -> str:

@@ -5,6 +5,7 @@
 | `K timeline version` | the `Receipt` of an entry with such requests |
 | `I timeline request-id` | that version; also for an alias |
 | `P timeline request-id version` | a time, and the item that a `pop` has removed |
+| `N keyed` | nothing; the replica has had such rows, so that a damaged block may have taken some |
 
 A replica that has applied a version has the receipts of all entries up to it, until they expire. They are written when
 the entry is applied, so they precede any meta row or later record that shows it as chosen, and are never taken back. A
@@ -21,20 +22,23 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 
-from ...messages import DELETE, PUT
+from ...messages import DAMAGED_BLOCKS, DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
-from .row_kinds import POPPED, RECEIPT, RECEIPT_INDEX
+from .row_kinds import FACT, POPPED, RECEIPT, RECEIPT_INDEX
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, row_head_of, version_of
 from .settings import ReplicaSettings
 from .timeline import PlainEntry, Timeline
 
 # What an entry did, as far as its answer depends on it.
 WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
+
+KEYED_KEY: Annotated[bytes, DAMAGED_BLOCKS] = FACT + b"keyed"  # need not wait: earlier releases ignore it
 
 _TIME = struct.Struct("<q")
 _APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `paxos/appends.py` has made
@@ -87,6 +91,13 @@ class Receipts:
         self._wall_us = wall_us
         self._deletion_time_us = deletion_time_us
         self._counts: dict[bytes, tuple[int, int]] = {}  # timeline -> a version, and the number of receipts up to it
+        if self.may_have_any and engine.get(KEYED_KEY) is None:
+            engine.put(KEYED_KEY, b"")
+
+    def _note_use(self) -> None:
+        if not self.may_have_any:
+            self.may_have_any = True
+            self._engine.put(KEYED_KEY, b"")
 
     # ---- writing
 
@@ -118,7 +129,7 @@ class Receipts:
                 names.append(RECEIPT + key + version)
                 rows.append(encode_receipt((max(written, now_us), WROTE, (request_id,), appended)))
         self._engine.put_all(indexes + names, versions + rows)
-        self.may_have_any = True
+        self._note_use()
 
     def put_copy(self, name: bytes, row: bytes) -> None:
         """Write a receipt that another replica has sent."""
@@ -150,18 +161,18 @@ class Receipts:
             if name.startswith(RECEIPT):
                 self._index(name, decode_receipt(row).request_ids)
             elif name.startswith(POPPED):
-                self.may_have_any = True
+                self._note_use()
 
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
         prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
         for request_id in filter(None, request_ids):
             self._engine.put(prefix + keyed_id_of(request_id), version)
-        self.may_have_any = True
+        self._note_use()
 
     def keep_popped(self, name: bytes, written_us: int, item: bytes) -> None:
         """Write the item that an accepted entry pops. If another entry is chosen, nothing refers to the row."""
         self._engine.put(name, _TIME.pack(written_us) + item)
-        self.may_have_any = True
+        self._note_use()
 
     # ---- reading
 

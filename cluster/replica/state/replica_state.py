@@ -18,17 +18,17 @@ from itertools import compress
 from operator import attrgetter
 from typing import cast
 
-from ...errors import InvalidRequest
+from ...errors import InvalidRequest, Unavailable
 from ...keys import has_right_bucket, have_right_buckets, is_system
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
 from ...placement.bucket_set import BucketSet
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
 from ...timelines.request_stamps import any_keyed, last_stamp
-from .engine import Engine, RowsUnreadable
+from .engine import Engine
 from .native import loops
 from .needs import Upcoming
-from .quarantine import Quarantine
+from .quarantine import Quarantine, is_node_failure
 from .receipts import Receipts
 from .request_ids import RequestIds
 from .rows import TimelineMeta, decode_record, log_entry, log_key, meta_key
@@ -170,6 +170,7 @@ class ReplicaState:
         self.coming: Set[int] = frozenset()  # buckets that are being copied from another group
         self.copied_batch = 0  # engine batch that makes the last buckets durable that were copied from another group
         self._guests: dict[bytes, Timeline] = {}  # timelines of those buckets
+        self.relearned: dict[bytes, Timeline] = {}  # lost timelines that are being copied from peers
         self.tasks_due: list[tuple[bytes, int]] = []
         self.on_chosen: Callable[[Timeline, int, list[bytes]], None] = lambda _t, _e, _i: None
         self.skips_idle: Callable[[Timeline, int, list[bytes]], None] | None = None
@@ -207,16 +208,19 @@ class ReplicaState:
 
     def can_isolate(self, error: Exception) -> bool:
         """Return whether this life may go on after an error."""
-        return self.isolates_errors and not self.is_half_written and not self.quarantine.is_node_failure(error)
+        return self.isolates_errors and not self.is_half_written and not is_node_failure(error)
 
     def isolate(self, key: bytes, error: Exception) -> None:
         """Put a timeline into quarantine after an error in work for it; raise the error if this life has to end.
 
         Callers must not go on with the timeline's object.
         """
-        is_own = self.isolates_errors and not self.quarantine.is_node_failure(error)
-        if not is_own or not have_right_buckets([key], self.buckets)[0]:
+        if not self.isolates_errors or is_node_failure(error) or not have_right_buckets([key], self.buckets)[0]:
             raise error
+        if key in self.relearned and not isinstance(error, Unavailable):
+            del self.relearned[key]
+            self.quarantine.add(key, error)
+            self.unsaved.pop(key, None)
         added = b"" if self.quarantine.covers(key) else self.quarantine.add(key, error)
         if self.is_half_written:
             self.isolates_errors = False  # so that callers further up don't quarantine their own timelines
@@ -390,11 +394,22 @@ class ReplicaState:
 
     def even_in_quarantine(self, key: bytes) -> Timeline:
         """Do the same as `read_only`. A timeline in quarantine is read as the next start would find it."""
-        if found := self._timelines.get(key) or self._guests.get(key):
+        if found := self._timelines.get(key) or self._guests.get(key) or self.relearned.get(key):
             return found
         (timeline,) = self._read([key], [self.engine.get(meta_key(key)) or _NO_META_ROW], is_kept=False)
         timeline.dirty = self.engine.commit()
         return timeline
+
+    def to_relearn(self, key: bytes) -> Timeline:
+        """Return the one object of a lost timeline, which only entries and states of peers can reach."""
+        if key not in self.relearned:
+            timeline = self.relearned[key] = self.even_in_quarantine(key)
+            timeline.digest = self.versions.digest(b"lost" + key)  # an entry of the version cache would be a vote
+        return self.relearned[key]
+
+    def to_catch_up(self, key: bytes) -> Timeline:
+        """Do the same as `timeline`, also for one that is being relearned."""
+        return self.relearned.get(key) or self.timeline(key)
 
     def read_absent(self, keys: Sequence[bytes]) -> list[Timeline]:
         """Do the same as `read_only` for many timelines; skip those that `load` would skip, and all after an error."""
@@ -479,12 +494,7 @@ class ReplicaState:
         absent = self._absent(keys)
         if not absent:
             return
-        try:
-            meta_rows = self.engine.get_many(list(map(meta_key, absent)))
-        except RowsUnreadable as error:
-            if not self.can_isolate(error):
-                raise
-            return  # they are loaded one by one, so that only those in the damaged block fail
+        meta_rows = self.engine.get_many(list(map(meta_key, absent)))
         if None in meta_rows:
             others = [key for key, meta_row in zip(absent, meta_rows, strict=True) if meta_row is None]
             self._begin(list(compress(others, have_right_buckets(others, self.buckets))))
@@ -503,7 +513,7 @@ class ReplicaState:
         """Return those of some timelines that this replica serves, and that are neither in memory nor in quarantine."""
         owned, known = self.owned, self._timelines
         absent = [key for key in dict.fromkeys(keys) if key not in known and int.from_bytes(key[:4], "big") in owned]
-        return list(itertools.filterfalse(self.quarantine.covers, absent)) if self.quarantine.keys else absent
+        return list(itertools.filterfalse(self.quarantine.covers, absent)) if self.quarantine.has_timelines else absent
 
     def _begin(self, keys: list[bytes]) -> None:
         """Create timelines in memory for which this replica has no state."""

@@ -118,7 +118,7 @@ class SettleWaiter:
 
 
 class Proposal(msgspec.Struct, eq=False):
-    """This replica's attempt to have `entry` decided. Votes are by replica, with the incarnation that gave them.
+    """This replica's attempt to have `entry` decided. Votes are by replica, with the life that gave them.
 
     `made`: the value, or the one request that it is made of, at the time `written`.
 
@@ -132,12 +132,16 @@ class Proposal(msgspec.Struct, eq=False):
     due: float
     made: Value | Waiter | None = None
     written: int = 0
-    votes: Mapping[int, int] = NO_VOTES
-    promises: Mapping[int, tuple[Ballot, Value | None, int]] = NO_VOTES
+    votes: Mapping[int, Life] = NO_VOTES
+    promises: Mapping[int, tuple[Ballot, Value | None, Life]] = NO_VOTES
     resends: int = 0
     flight: Any = None  # Flight | None
     sent_at: float = 0.0
     is_offer: bool = False
+
+    @property
+    def promisers(self) -> dict[int, Life]:
+        return {replica: life for replica, (_, _, life) in self.promises.items()}
 
     @property
     def is_open_offer(self) -> bool:

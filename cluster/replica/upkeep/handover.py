@@ -324,9 +324,15 @@ class Handover:
         return answer, self.placement_batch if message.sealed else 0
 
     def _require_whole(self, buckets: list[int]) -> None:
-        """Raise Unavailable while these buckets are being deleted: meta rows may remain whose rows are gone."""
+        """Raise Unavailable if rows of these buckets are lost, or being deleted: their meta rows may remain."""
+        if self._has_lost_any_in(buckets):
+            raise Unavailable(f"replica {self._core.replica} has lost timelines of these buckets", retry_after_s=0.5)
         if self._cleanup.has_any_of(buckets):
             raise Unavailable(f"replica {self._core.replica} deletes what is left of these buckets", retry_after_s=0.5)
+
+    def _has_lost_any_in(self, buckets: Iterable[int]) -> bool:
+        quarantine = self._core.quarantine
+        return bool(quarantine.lost) and any(map(quarantine.has_lost_any_in, buckets))
 
     def _listed(self, message: AskMoving, buckets: list[int]) -> _Listed:
         """Read a slice of a list. For sealed buckets it is cached: each new replica asks for it while clients wait."""
@@ -385,13 +391,14 @@ class Handover:
     def wanted(self) -> dict[int, int]:
         """Return the buckets that have to be copied, with the group to copy each from.
 
-        Nothing can be copied before the rows of an earlier tenure are deleted.
+        Nothing can be copied before the rows of an earlier tenure are deleted, and what is left of lost timelines.
         """
         if self.placement is None or self._cleanup:
             return {}
         ready = set(self.placement.ready)
         coming = {bucket: group for bucket, group in self.share.coming.items() if bucket not in ready}
-        return coming | {b: int(self.share.others[b]) for b in self.placement.missing}
+        wanted = coming | {b: int(self.share.others[b]) for b in self.placement.missing}
+        return {} if self._has_lost_any_in(wanted) else wanted
 
     @property
     def is_ready(self) -> bool:

@@ -200,7 +200,7 @@ class Maintenance:
     def _has_left_out(self) -> bool:
         """Return whether the task that has ended may have left something undone because of the quarantine."""
         key, quarantine = self._subject(), self.core.quarantine
-        return quarantine.covers(key) or (is_system(key) and any(one[:4] == key[:4] for one in quarantine.keys))
+        return quarantine.covers(key) or (is_system(key) and quarantine.covers_any_in(bucket_of(key)))
 
     def _task(self, name: bytes, now: float) -> Iterator[bool]:
         """Run a task. Yields True after each slice; False when it must be tried again later."""

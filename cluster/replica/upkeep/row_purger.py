@@ -75,7 +75,7 @@ class RowPurger:
         handover, version = self._handover, self._handover.version
         growth, queue = handover.growth, self._core.trim_queue
         states = queue.unclean_states  # such a state ends a visit and may add hidden rows: then start over
-        if self._core.quarantine.keys or (growth is not None and not growth.done) or handover.missing:
+        if self._core.quarantine.has_timelines or (growth is not None and not growth.done) or handover.missing:
             return
         self._old_entries.hurry()
         yield from self._wait_for_visits()
@@ -92,7 +92,7 @@ class RowPurger:
         staging, last = self._core.staging, self._core.staging.last
         while staging.has_any_up_to(last):  # later states are ahead of what was purged, or make it start over
             yield False
-        if handover.version == version and queue.unclean_states == states and not self._core.quarantine.keys:
+        if handover.version == version and queue.unclean_states == states and not self._core.quarantine.has_timelines:
             self.done = ticket
 
     def _wait_for_visits(self) -> Iterator[bool]:

@@ -36,12 +36,12 @@ def link_checkpoint(source: Path, target: Path) -> dict[str, int]:
     linked: set[str] = set()
     for _ in range(_ROUNDS):
         with contextlib.suppress(FileNotFoundError):  # RocksDB has removed a file meanwhile
-            manifest, size = _manifest_of(source)
+            manifest, size = manifest_of(source)
             names = {manifest, *(name for name in os.listdir(source) if name.endswith(".sst"))}  # noqa: PTH208
             for name in names - linked:
                 os.link(source / name, target / name)
                 linked.add(name)
-            if _manifest_of(source) == (manifest, size):
+            if manifest_of(source) == (manifest, size):
                 break
     else:
         raise OSError(errno.EAGAIN, "the files of its database keep changing")
@@ -52,7 +52,8 @@ def link_checkpoint(source: Path, target: Path) -> dict[str, int]:
     return {name: size for name, size in sizes.items() if size and FILE_NAME.fullmatch(name)}
 
 
-def _manifest_of(folder: Path) -> tuple[str, int]:
+def manifest_of(folder: Path) -> tuple[str, int]:
+    """Return the name and the size of a database's manifest. Raises OSError."""
     name = (folder / "CURRENT").read_text(errors="replace").strip()
     if not FILE_NAME.fullmatch(name):
         raise OSError(errno.EIO, "the file CURRENT of its database is damaged")

@@ -1,6 +1,6 @@
-"""What is known of the condition of a database's files: how far they are scrubbed, and whether they are damaged.
+"""How far the files of a database are scrubbed.
 
-It is kept in the file `CONDITION` without an fsync. If that is lost, a scrub begins anew, and damage is found again.
+It is kept in the file `CONDITION` without an fsync. If that is lost, a scrub begins anew.
 """
 
 from __future__ import annotations
@@ -17,15 +17,6 @@ CONDITION_FILE = "CONDITION"
 CONDITIONS = Gate(5)  # the file need not wait for it: an earlier release ignores it
 
 
-class Damage(msgspec.Struct, frozen=True):
-    """RocksDB's error, and a range of rows that raises it: (lowest key, key above the highest one)."""
-
-    gate: ClassVar[Gate] = CONDITIONS
-
-    text: str
-    rows: tuple[bytes, bytes]
-
-
 class Condition(msgspec.Struct):
     """`began_us`, `ended_us`: of the latest scrubbing round to begin, and to end; 0 for none.
 
@@ -38,7 +29,6 @@ class Condition(msgspec.Struct):
     ended_us: int = 0
     cursor: bytes | None = None
     bytes_read: int = 0
-    damage: Damage | None = None
 
 
 def read_condition(folder: Path) -> Condition:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import logging
 import re
+import shutil
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -41,32 +42,38 @@ from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import EARLY_FROM_TABLES, BlockLoader
 from .checkpoint import read_all_blocks
-from .condition import Condition, Damage, read_condition, write_condition
+from .condition import Condition, read_condition, write_condition
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .options import PINNED_TABLES_PER_CACHE_MB, UNPINNED, block_cache, database_options, secondary_options
+from .spare_facts import SPARE_KINDS, SpareFacts
 from .tree_shape import MEMTABLES, TreeShape
 from .wal_recovery import cut_log, require_flushed
 
 logger = logging.getLogger(__name__)
 
 VERSION_FILE = "ENGINE"
+DAMAGED_FOLDER = "damaged"
 _PACKAGE = "rocksdict"  # each of its releases holds one RocksDB
 
 _DAMAGED = "Corruption"
 _FILE_GONE = re.compile(r"No such file or directory.*(\.sst|MANIFEST-\d+)\b", re.DOTALL)
+_BAD_SECTOR = re.compile(r"While pread offset .*\.sst: Input/output error")
 _SYSTEM_ERROR = re.compile(r"IO error|os error|Too many open files|No space left|Cannot allocate memory")
 
 _MAX_SKIPPED = 64  # deleted rows in sequence, after which a reverse scan gives up
 _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
 _SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its background work was cancelled
-_FAMILY = "default"  # the column family of all rows
+FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
 
 
 class DurableEngine(Engine, Protocol):
     """An engine on a disk."""
+
+    def delete_range(self, low: bytes, high: bytes) -> None:
+        """Add the deletion of the rows with low <= key < high to the pending batch. They must hold no items."""
 
     def sync(self) -> None:
         """Make all committed batches durable. May run in another thread than the other methods."""
@@ -88,6 +95,7 @@ class RocksEngine:
     would silently drop acknowledged records. Raises EngineFailed for errors that may be transient, Refused when a later
     version of RocksDB has written the folder. `space`: what its deleted rows still take. `loader`: its reads in other
     threads. `way`: another path to `folder`, such as one through an anchor. `other_files`: see `allowed_tables`.
+    `is_damaged`: it opens although a table is damaged, and compacts nothing; only for `excision.py`.
     """
 
     def __init__(
@@ -100,7 +108,9 @@ class RocksEngine:
         replica: int = 0,
         way: Path | None = None,
         other_files: int | None = None,
+        is_damaged: bool = False,
     ) -> None:
+        self._is_damaged = is_damaged
         self.folder = folder
         self.open_files = allowed_tables(open_tables(cache_mb), other_files)
         self._watermark_path = folder / WATERMARK_FILE
@@ -120,7 +130,8 @@ class RocksEngine:
         options = database_options(shape, cache, self.open_files, tables)
         options.create_if_missing(create)
         self.condition = read_condition(folder)
-        options.set_disable_auto_compactions(self.condition.damage is not None)
+        options.set_disable_auto_compactions(self._is_damaged)
+        options.set_paranoid_checks(not self._is_damaged)
         try:
             self._db = _open_database(folder, options)
         except Exception as error:  # rocksdict raises plain Exception
@@ -140,12 +151,20 @@ class RocksEngine:
         self._unsynced.sync = False
         self._batch = WriteBatch(raw_mode=True)
         self._deleted: list[bytes] = []  # keys that the batch deletes
-        self.space = EngineSpace(folder, self._db, self._refusal, shape, is_damaged=bool(self.condition.damage))
+        self.space = EngineSpace(folder, self._db, self._refusal, shape)
         self.loader = BlockLoader(folder, self._db, partial(secondary_options, cache, self.open_files))
         self.sequence = 1
         self.before_commit: Callable[[], None] = _nothing
         self._most_pinned: int | None = PINNED_TABLES_PER_CACHE_MB * cache_mb  # None once it pins no more
         self.adapt_to_size()
+        self.spare = SpareFacts(folder, self._facts())
+
+    def _facts(self) -> list[tuple[bytes, bytes]] | None:
+        """Return the rows that have a spare copy; None if they can't be read, which their reader will find too."""
+        try:
+            return [row for kind in SPARE_KINDS for row in self.scan_once(kind, prefix_end(kind))]
+        except EngineFailed:
+            return None
 
     def adapt_to_size(self) -> None:
         """Give up what suits only a small database, if this one has grown. To be called now and then."""
@@ -159,13 +178,11 @@ class RocksEngine:
         """Save what the next start is to know of `condition`."""
         write_condition(self._own.anchor, condition)
 
-    def note_damage(self, damage: Damage | None) -> None:
-        """Record whether the database is damaged. If so it is not compacted, since that would end all writes."""
-        if damage != self.condition.damage:
-            self.condition = Condition(ended_us=self.condition.ended_us, damage=damage)
-            self.save_condition(self.condition)
-            self.space.is_damaged = damage is not None
-            self.space.set_automatic(True)
+    def forget_damaged_tables(self) -> None:
+        """Remove the files that `excision.py` has set aside. Raises EngineFailed."""
+        if (self._own.anchor / DAMAGED_FOLDER).exists():
+            with _as_transient(f"can't remove the damaged files in {self.folder}"):
+                shutil.rmtree(self._own.anchor / DAMAGED_FOLDER)
 
     def is_in_place(self) -> bool:
         """Return False if the next start would not find this database. One file stands for all folders above it."""
@@ -176,6 +193,8 @@ class RocksEngine:
 
     def put(self, key: bytes, value: bytes) -> None:
         self._batch.put(key, value)
+        if key.startswith(SPARE_KINDS):
+            self.spare.note(key, value)
 
     def put_all(self, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         deque(map(self._batch.put, keys, values), maxlen=0)  # a loop that runs in C
@@ -183,6 +202,8 @@ class RocksEngine:
     def delete(self, key: bytes) -> None:
         self._batch.delete(key)
         self._deleted.append(key)
+        if key.startswith(SPARE_KINDS):
+            self.spare.note(key, None)
 
     def delete_range(self, low: bytes, high: bytes) -> None:
         """Delete the rows with low <= key < high. The ledger does not learn of it, so they must hold no items."""
@@ -212,6 +233,7 @@ class RocksEngine:
                 raise self._refusal(f"RocksDB failed to write: {error}", str(error)) from None
             self._batch = WriteBatch(raw_mode=True)
             self.sequence += 1
+            self.spare.committed = self.spare.rows
         return self.sequence - 1
 
     def _bound_memtables(self, size: int) -> None:
@@ -229,6 +251,7 @@ class RocksEngine:
 
         Blocks for one fsync without holding the GIL, so it can run in a thread.
         """
+        facts = self.spare.committed
         try:
             reached = self._db.latest_sequence_number()  # later writes may miss this flush
             self._db.flush_wal(True)
@@ -236,6 +259,7 @@ class RocksEngine:
                 sync_folder(self._own.anchor)
         except Exception as error:
             raise self._refusal(f"RocksDB failed to flush its log: {error}", str(error)) from None
+        self.spare.save(facts)
         self.flushed = max(self.flushed, reached)
         self._watermark.note(reached)
 
@@ -245,14 +269,11 @@ class RocksEngine:
         One possible reason is damaged blocks that RocksDB found during a compaction; the message then names the file.
         """
         text = with_real_paths(text)
-        if not indicates_damage(message):
+        if not _is_bad_block(message):
             return EngineFailed(text)
         for file in self._db.live_files():
             if str(file["name"]).lstrip("/") in message:
-                damage = Damage(text, (file["start_key"], _after(file["end_key"])))
-                # Else the same compaction would begin as soon as the database is opened again.
-                self.save_condition(Condition(ended_us=self.condition.ended_us, damage=damage))
-                return EngineDamaged(text, rows=damage.rows)
+                return EngineDamaged(text, rows=(file["start_key"], _after(file["end_key"])))
         return EngineDamaged(text)
 
     def get(self, key: bytes) -> bytes | None:
@@ -281,21 +302,21 @@ class RocksEngine:
         if reverse:
             bounds.set_max_skippable_internal_keys(_MAX_SKIPPED)
             return self._down(self._db.items(backwards=True, read_opt=bounds), low, high, bounds)
-        return _up(self._db.iter(bounds), low, high, bounds)
+        return rows_upwards(self._db.iter(bounds), low, high, bounds)
 
     def seeker(self, high: bytes) -> Seek:
         self.commit()
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(high)
         rows = self._db.iter(bounds)
-        return lambda low: _up(rows, low, high, bounds)
+        return lambda low: rows_upwards(rows, low, high, bounds)
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.commit()
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(high)
         bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
-        return _up(self._db.iter(bounds), low, high, bounds)
+        return rows_upwards(self._db.iter(bounds), low, high, bounds)
 
     def read_all(self) -> Generator[float, None, None]:
         """See `read_all_blocks`."""
@@ -341,7 +362,7 @@ class RocksEngine:
     def _down_to_lowest(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(high)
-        lowest = next(_up(self._db.iter(bounds), low, high, bounds), None)
+        lowest = next(rows_upwards(self._db.iter(bounds), low, high, bounds), None)
         if lowest is None:
             return
         rows: Any = self._db.items(backwards=True, read_opt=bounds)
@@ -410,6 +431,14 @@ def indicates_damage(text: str) -> bool:
     if _FILE_GONE.search(text):
         return True
     return text.startswith(_DAMAGED) and not _SYSTEM_ERROR.search(text)
+
+
+def _is_bad_block(text: str) -> bool:
+    """Do the same for the error of an open database, in which a sector that the disk can't read counts too.
+
+    If the whole disk fails, so does the next start, with an error that may be transient.
+    """
+    return indicates_damage(text) or bool(_BAD_SECTOR.search(text))
 
 
 def record_version(folder: Path, version: str = "") -> None:
@@ -503,7 +532,7 @@ def _rdict(folder: Path, options: Options) -> Rdict:
     Without options of its own, the column family of an existing database would get those of its last OPTIONS file,
     which contains neither cache nor filter.
     """
-    families = {_FAMILY: options}
+    families = {FAMILY: options}
     return Rdict(str(folder), options, column_families=families, access_type=AccessType.read_write())
 
 
@@ -511,7 +540,7 @@ def _nothing() -> None:
     """Do nothing: the default for `before_commit`."""
 
 
-def _up(rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
+def rows_upwards(rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows of an open iterator from `low` up to `high`.
 
     RocksDB keeps only a pointer to the upper bound, which is owned by `bounds` and not by the iterator: if `bounds`
@@ -541,7 +570,7 @@ def _raise_if_damaged(rows: Any, low: bytes, high: bytes) -> None:
 def _unreadable(error: Exception, low: bytes, high: bytes) -> EngineFailed:
     """Return the error for rows between `low` and `high` that could not be read."""
     text = with_real_paths(f"RocksDB failed to read: {error}")
-    return RowsUnreadable(text, rows=(low, high)) if indicates_damage(str(error)) else EngineFailed(text)
+    return RowsUnreadable(text, rows=(low, high)) if _is_bad_block(str(error)) else EngineFailed(text)
 
 
 def _after(key: bytes) -> bytes:

@@ -43,20 +43,12 @@ class EngineSpace:
 
     `deletions`: number of rows deleted since it was opened. `refusal`: makes the error for a message of
     RocksDB, from a text for users and that message. `shape`: the one that the database has now.
-    `has_deleted_ranges`: the ledger has cells of which it knows only the least size. `is_damaged`: RocksDB begins no
-    compactions by itself.
+    `has_deleted_ranges`: the ledger has cells of which it knows only the least size.
     """
 
     def __init__(
-        self,
-        folder: Path,
-        database: Rdict,
-        refusal: Callable[[str, str], EngineFailed],
-        shape: TreeShape,
-        *,
-        is_damaged: bool = False,
+        self, folder: Path, database: Rdict, refusal: Callable[[str, str], EngineFailed], shape: TreeShape
     ) -> None:
-        self.is_damaged = is_damaged
         self.deletions = 0
         self.has_deleted_ranges = False
         self._listed: tuple[float, list[SstFile]] = 0.0, []  # until when it is good, and the list
@@ -66,7 +58,7 @@ class EngineSpace:
         self._refusal = refusal
         self._working = threading.Lock()
         self._is_stopped = False
-        self._is_automatic = not is_damaged
+        self._is_automatic = True
         self._unsaved_bytes = 0
         self._saved_at, self.ledger = self._load()
 
@@ -207,7 +199,6 @@ class EngineSpace:
 
     def set_automatic(self, is_automatic: bool) -> None:
         """Set whether RocksDB begins compactions by itself, which it does without looking for room."""
-        is_automatic &= not self.is_damaged
         if is_automatic != self._is_automatic and not self._is_stopped:
             self._is_automatic = is_automatic
             self.set_options({"disable_auto_compactions": "false" if is_automatic else "true"})

@@ -8,7 +8,8 @@ has the same format.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ _WITH_NUMBER = range(5, 9)  # the same four in a recycled log file, followed by 
 _BATCH = Struct("<QI")  # number of its first write, number of writes
 
 _DB_ID, _COMPARATOR, _LOG_NUMBER, _NEXT_FILE, _LAST_WRITE, _PREVIOUS_LOG = (1 << 13) + 1, 1, 2, 3, 4, 9
+_DELETED_FILE = 6
 
 
 class LoggedBatch(NamedTuple):
@@ -110,6 +112,26 @@ def read_engine_manifest(manifest: LogFile) -> tuple[int, int]:
             else:
                 break  # entries about files, which follow the numbers
     return log_number, last_write
+
+
+def manifest_without(manifest: bytes, tables: Iterable[tuple[int, int]]) -> bytes:
+    """Return a manifest with further records that delete tables, each given by its level and number."""
+    log = LogFile(manifest)
+    deque(log.records(), maxlen=0)
+    content = bytearray(manifest[: log.end])
+    for table in tables:
+        edit = b"".join(map(_as_varint, (_DELETED_FILE, *table)))
+        if (left := -len(content) % _BLOCK_BYTES) < _HEADER.size:
+            content += bytes(left)
+        room = _BLOCK_BYTES - len(content) % _BLOCK_BYTES - _HEADER.size
+        parts = [(_FULL, edit)] if len(edit) <= room else [(_FIRST, edit[:room]), (_LAST, edit[room:])]
+        for kind, part in parts:
+            content += _HEADER.pack(_masked(google_crc32c.value(bytes((kind,)) + part)), len(part), kind) + part
+    return bytes(content)
+
+
+def _as_varint(value: int) -> bytes:
+    return bytes((value,)) if value < 0x80 else bytes((value & 0x7F | 0x80,)) + _as_varint(value >> 7)
 
 
 def _varint(record: bytes, at: int) -> tuple[int, int]:

@@ -174,10 +174,10 @@ def test_an_unknown_lag_and_held_work_are_shown() -> None:
 def test_the_last_round_of_scrubbing_of_each_replica_is_shown() -> None:
     found = cluster()
     found["nodes"][0]["storage_scrub"] = {"state": "running", "percent": 40, "last_ended_at": 1_750_000_000.0}
-    found["nodes"][1]["storage_scrub"] = {"state": "damaged", "percent": None, "last_ended_at": None}
+    found["nodes"][1]["storage_scrub"] = {"state": "waiting", "percent": None, "last_ended_at": None}
     content = jobs(found, [], {"state": "none"}, {"state": "none"}, 0.0)
     page = Renderer().render("jobs.html", frame(found, **content, is_well=False))
-    assert "2025-06-15" in page and '<span class="bad">damaged</span>' in page
+    assert "2025-06-15" in page and '<td data-name="now">waiting</td>' in page
 
 
 def test_each_disk_has_its_latency() -> None:

@@ -113,11 +113,13 @@ def state(service: StorageService) -> str:
 
 
 async def rejoins(cluster: StorageCluster, writer: Writer, *, incarnation: int) -> StorageService:
-    """Start the replica that lost its data while writes go on; it must end up voting, with everything."""
+    """Start the replica that lost data while writes go on; it must end up voting, with everything."""
     service = await cluster.start(LOST, may_format=False, may_learn=True)
 
     def has_everything() -> bool:  # it may vote for a moment, until it reads what is damaged
-        return state(service) == "voting" and service.status()["incarnation"] >= incarnation
+        has_noticed = service.status()["incarnation"] > 1 or "tables_cut_out" in service.counters.totals
+        is_whole = state(service) == "voting" and not service.status()["quarantine"]
+        return has_noticed and is_whole and service.status()["incarnation"] >= incarnation
 
     await asyncio.wait_for(writer.write_until(0, has_everything), 120)
     assert service.status()["incarnation"] == incarnation
@@ -176,7 +178,7 @@ def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, furthe
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["log", "sst"])
-def test_a_damaged_database_is_noticed_and_everything_is_copied(tmp_path: Path, kind: str) -> None:
+def test_a_damaged_database_is_noticed_and_what_is_lost_is_copied(tmp_path: Path, kind: str) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             writer = Writer(cluster)
@@ -198,7 +200,7 @@ def test_a_damaged_database_is_noticed_and_everything_is_copied(tmp_path: Path, 
                 content = bytearray(path.read_bytes())
                 content[first_bytes.get(path.name, len(content)) // 3] ^= 0x10
                 path.write_bytes(content)
-            await rejoins(cluster, writer, incarnation=2)
+            await rejoins(cluster, writer, incarnation=2 if kind == "log" else 1)
 
     fast_forward.run(run())
 

@@ -8,9 +8,11 @@ from pathlib import Path
 from random import Random
 
 from timetier import TimeTierError
-from timetier.cluster.keys import timeline_key
+from timetier.cluster.admin.losses import LossReport, find_losses
+from timetier.cluster.keys import split_timeline, timeline_key
 from timetier.cluster.replica.state.engine import RowsUnreadable
 from timetier.cluster.replica.state.rows import meta_key
+from timetier.cluster.scripting.drive import drive
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.version import CLUSTER_VERSION
 
@@ -28,6 +30,10 @@ async def fill(cluster: ClockedCluster, owners: int = 40, items: int = 5) -> Tru
     await asyncio.sleep(5)
     await cluster.restart(*cluster.names)
     return truth
+
+
+def key_of(cluster: ClockedCluster, owner: str) -> bytes:
+    return timeline_key(b"t", owner.encode(), cluster.topology.buckets)
 
 
 def tables_of(cluster: ClockedCluster, node: str) -> list[Path]:
@@ -52,7 +58,7 @@ async def damage_votes(cluster: ClockedCluster, node: str, owner: str) -> None:
     """Flip a bit in the block with the meta row of a timeline, and restart its node."""
     await cluster.stop_nodes(node)
     table = max(tables_of(cluster, node), key=lambda one: one.stat().st_size)
-    key = meta_key(timeline_key(b"t", owner.encode(), cluster.topology.buckets))
+    key = meta_key(key_of(cluster, owner))
     for offset in range(0, table.stat().st_size, 500):  # compression hides where it is
         flip(table, offset)
         with closing(RocksEngine(table.parent, create=False, cache_mb=8, write_buffer_mb=4)) as engine:
@@ -80,6 +86,19 @@ async def readable(cluster: ClockedCluster, truth: Truth) -> set[str]:
     return {owner for owner, is_found in zip(truth, found, strict=True) if is_found}
 
 
-def is_damaged(cluster: ClockedCluster, node: str) -> bool:
-    """Return whether a replica serves around damage."""
-    return any("its database is damaged" in alarm for alarm in cluster.alarms().get(node, ()))
+def alarm_of(cluster: ClockedCluster, node: str) -> str:
+    """Return what a replica says of the timelines that it has lost; "" if there are none."""
+    return "".join(cluster.storage[node].status()["quarantine"])
+
+
+def cuts_of(cluster: ClockedCluster, node: str) -> int:
+    """Return how many tables a node has cut out since its start."""
+    return cluster.storage[node].counters.totals.get("tables_cut_out", 0)
+
+
+async def losses(cluster: ClockedCluster, *, accepts: bool = False) -> LossReport:
+    return await drive(find_losses(cluster.topology, accepts=accepts), cluster.client)
+
+
+def owners_in(timelines: list[bytes]) -> set[str]:
+    return {split_timeline(key)[2].decode() for key in timelines}

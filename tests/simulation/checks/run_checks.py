@@ -274,6 +274,8 @@ class RunChecks:
         replica, engine = found
         if bucket_of(timeline) not in replica.core.owned:
             return  # another group has the truth
+        if self._world.plan.shape.has_bad_blocks and replica.core.quarantine.has_lost(timeline):
+            return  # it abstains
         self.checked_evictions += 1
         version = chosen_of(replica, engine, timeline)
         history = self.truth.of(timeline)

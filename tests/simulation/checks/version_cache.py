@@ -45,10 +45,14 @@ class VersionCacheChecks:
         owners += OF_CONSUMERS
         self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS))]
         self._by_digest: dict[bytes, bytes] = {}
+        self._has_bad_blocks = plan.shape.has_bad_blocks
+        self._never_asked: set[bytes] = set()  # digests of timelines while they are relearned
 
     def replica(self, name: str, versions: VersionTracker, engine: SimEngine, disk: SimDisk) -> None:
         """Observe a life from its start."""
         self._by_digest = self._by_digest or {versions.digest(key): key for key in self._timelines}
+        if self._has_bad_blocks and not self._never_asked:
+            self._never_asked = {versions.digest(b"lost" + key) for key in self._timelines}
         cache = versions.cache
         unchecked = cache.look_up
 
@@ -63,8 +67,9 @@ class VersionCacheChecks:
 
         cache.look_up = look_up  # type: ignore[method-assign]
         for digest, version in clean_entries(versions.cache):
-            self.finds += 1
-            self._check(name, engine, disk, digest, version)
+            if digest not in self._never_asked:
+                self.finds += 1
+                self._check(name, engine, disk, digest, version)
 
     def _check(self, name: str, engine: SimEngine, disk: SimDisk, digest: bytes, version: int) -> None:
         """Check that a clean version was chosen, is on the disk, and is followed by no accepted entry."""

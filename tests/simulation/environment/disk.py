@@ -19,11 +19,14 @@ from typing import Any, NamedTuple
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
 from timetier.cluster.replica.state.engine import RowsUnreadable
-from timetier.cluster.replica.state.row_kinds import REDIRECT, STAGED
+from timetier.cluster.replica.state.lost_timelines import LOST_KEY
+from timetier.cluster.replica.state.row_kinds import FACT, REDIRECT, STAGED
 from timetier.cluster.replica.state.rows import prefix_end
 from timetier.cluster.replica.state.staging import AREA_BYTES
+from timetier.cluster.replica.upkeep.gaps import note_gaps
 from timetier.cluster.storage.rocksdb.engine import EngineFailed, indicates_damage
 from timetier.cluster.storage.rocksdb.wal_recovery import find_gap
+from timetier.cluster.support.key_ranges import KeyRange, covers, union, within
 from timetier.cluster.support.own_folder import OwnFolder
 
 from ...helpers.fakes.memory_engine import Batch, BatchingEngine
@@ -119,6 +122,27 @@ class SimDisk:
         """Return whether a storage node's data is lost, old or damaged."""
         return self.replaced or any(folder.is_hurt() for folder in self.engines.values())
 
+    def cut_out(self, life: Life, path: Path) -> None:
+        """Cut the first bad block out of an engine: each of its rows stays, goes, or is again what it was before."""
+        engine = SimEngine(self, life, path, create=False)
+        folder = self.engines[path]
+        try:
+            gap = folder.bad_blocks[:1]
+            facts = {name: row for name, row in folder.synced.items() if name.startswith((FACT, REDIRECT))}
+            note_gaps(engine, gap, facts)
+            engine.commit()
+            engine.sync()
+        finally:
+            engine.abandon()
+        for name in sorted(folder.synced.keys() | folder.former.keys()):
+            if covers(gap, name) and not name.startswith(FACT):  # all facts were written just now
+                row = self.random.choice([None, folder.former.get(name), folder.synced.get(name)])
+                folder.synced.pop(name, None)
+                folder.synced.update({} if row is None else {name: row})
+        folder.forget_batches()
+        del folder.bad_blocks[:1]
+        self.point(life, "cut out")
+
     def remove_engine(self, path: Path) -> None:
         """Remove the engine in a folder, if there is one."""
         self.operations += 1
@@ -133,13 +157,16 @@ class EngineFolder:
     `unsynced`: batches that were committed and not yet synced; after a crash, those of them that have reached the disk.
     `damaged`: a record of the log is damaged, so the engine can't be opened. `cut`: flushed batches are missing from
     the log's end. `damaged_rows`: rows that can't be read. `last`: number of the last synced write. `mark`: number of a
-    write that is recorded as flushed.
+    write that is recorded as flushed. `bad_blocks`: ranges that can't be read, but can be cut out. `former`: the last
+    rows that were replaced or deleted.
     """
 
     def __init__(self) -> None:
         self.damaged = self.cut = False
         self.damaged_rows: set[bytes] = set()
+        self.bad_blocks: list[KeyRange] = []
         self.synced: dict[bytes, bytes] = {}
+        self.former: dict[bytes, bytes] = {}
         self.logged = 0  # batches in the log before the first gap
         self.unsynced: list[Logged] = []
         self.last = self.mark = 0
@@ -148,12 +175,16 @@ class EngineFolder:
 
     def is_hurt(self) -> bool:
         """Return whether any synced data is damaged or missing."""
+        return self.is_beyond_a_cut() or bool(self.bad_blocks) or LOST_KEY in self.synced
+
+    def is_beyond_a_cut(self) -> bool:
         return self.damaged or self.cut or bool(self.damaged_rows)
 
     def copy(self) -> EngineFolder:
         """Return a copy of the durable part."""
         copied = EngineFolder()
         copied.damaged, copied.damaged_rows = self.damaged, set(self.damaged_rows)
+        copied.bad_blocks = list(self.bad_blocks)
         copied.synced, copied.logged, copied.cut = dict(self.synced), self.logged, self.cut
         copied.last, copied.mark, copied._durable_mark = self.last, self.mark, self._durable_mark
         return copied
@@ -172,12 +203,18 @@ class EngineFolder:
             before: dict[bytes, bytes | None] = {}
             for key, value in batch.rows:
                 before.setdefault(key, synced.get(key))
+                if key in synced:
+                    self.former[key] = synced[key]
                 if value is None:
                     synced.pop(key, None)
                 else:
                     synced[key] = value
             self._before.append((batch.first, before))
         del self.unsynced[:batches]
+
+    def forget_batches(self) -> None:
+        """Move all flushed batches from the log into tables."""
+        self._before.clear()
 
     def crash(self, random: Random) -> None:
         """Keep a random part of what was not synced.
@@ -300,20 +337,31 @@ class SimEngine(BatchingEngine):
 
     def get(self, key: bytes) -> bytes | None:
         self.commit()
-        self._may_read([key])
+        self._may_get([key])
         return self._rows.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         self.commit()
-        self._may_read(keys)
+        self._may_get(keys)
         return [self._rows.get(key) for key in keys]
 
     def scan(self, low: bytes, high: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         self.commit()
         names = self._names_between(low, high, reverse=reverse)
         self._may_read(names)
-        rows = self._rows
-        return iter([(name, rows[name]) for name in names])
+        rows = [(name, self._rows[name]) for name in names]
+        if blocks := within(union(self._folder.bad_blocks), low, high):
+            return self._until_damage(rows, blocks[-1 if reverse else 0], reverse=reverse)
+        return iter(rows)
+
+    def _until_damage(
+        self, rows: list[tuple[bytes, bytes]], block: KeyRange, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        yield from (row for row in rows if (row[0] >= block[1] if reverse else row[0] < block[0]))
+        raise self.error_at(block)
+
+    def error_at(self, block: KeyRange) -> RowsUnreadable:
+        return RowsUnreadable("Corruption: simulated checksum mismatch in 000007.sst", rows=block)
 
     def peek(self, key: bytes) -> bytes | None:
         """Return the value of one row, including pending writes; unlike `get` it has no side effects."""
@@ -368,6 +416,12 @@ class SimEngine(BatchingEngine):
         if not self._open:
             raise EngineFailed("the engine is closed")
         self._disk.check(self._life, what)
+
+    def _may_get(self, keys: Sequence[bytes]) -> None:
+        self._may_read(keys)
+        for block in self._folder.bad_blocks:
+            if any(covers([block], key) for key in keys):
+                raise self.error_at(block)
 
     def _may_read(self, keys: Sequence[bytes]) -> None:
         if self._life.dead:

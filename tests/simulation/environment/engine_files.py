@@ -49,7 +49,8 @@ class SimEngineFiles:
             for number in range(TABLES):
                 table = encode([row for row in rows if row[0][0] % TABLES == number])
                 disk.checkpoint[f"{hashlib.blake2b(table, digest_size=8).hexdigest()}.sst"] = table
-            disk.checkpoint["CURRENT"] = encode(sorted(disk.engine.damaged_rows))
+            in_bad_blocks = {name for name, _ in rows for low, high in disk.engine.bad_blocks if low <= name < high}
+            disk.checkpoint["CURRENT"] = encode(sorted(disk.engine.damaged_rows | in_bad_blocks))
             return CheckpointFiles({name: len(content) for name, content in disk.checkpoint.items()})
 
     def read(self, name: str, offset: int, size: int) -> bytes:

@@ -92,6 +92,7 @@ BUGS = [
         "a backlog comes in the order of time",
         "beyond the log, items come in the order of their versions",
         Edit("Backlog._collect_keys", "deque(sorted(keys))", "deque(keys)"),
+        schedule="test_late_items_beyond_the_log_come_in_the_order_of_their_writes",
     ),
     _bug(
         "a OnceKey depends on the content",

@@ -48,14 +48,8 @@ BUGS = [
     # ---- loss of data
     Bug(
         "vote of an old incarnation counted",
-        "votes count if they are of the present incarnation",
-        [
-            Edit(
-                "Proposer._current",
-                "(vote if isinstance(vote, int) else vote[2]) == lives.get(replica, (0, 0, 0))[1]",
-                "True",
-            )
-        ],
+        "votes count if they are of the latest life",
+        [Edit("Proposer._current", "life == lives[replica]", "True")],
         plans="losses",
         schedule="old_vote",
     ),
@@ -135,6 +129,46 @@ BUGS = [
         [Edit("conclusion", "difference(_copies(current))", "difference()")],
         plans="file rejoins",
         schedule="test_a_wrong_timeline_of_the_donor_is_an_alarm_and_no_majority",
+    ),
+    # ---- bad blocks
+    Bug(
+        "vote after forgetting",
+        "a replica abstains for the timelines whose votes it has lost",
+        [Edit("note_gaps", "items=items, votes=votes, names=names", "items=items")],
+        plans="bad blocks",
+    ),
+    Bug(
+        "damage read as absence",
+        "a timeline whose items were in a bad block is lost",
+        [Edit("note_gaps", "items=items,", "")],
+        plans="bad blocks",
+    ),
+    Bug(
+        "lost timeline served by the next life",
+        "the record of what is lost holds until a timeline is whole",
+        [Edit("Relearning.finish", "page.stuck = sorted([*page.stuck, *self._copies])", "page.stuck = []")],
+        plans="bad blocks",
+    ),
+    Bug(
+        "learner trusts a peer's gaps",
+        "what a peer has lost, a learner has lost too",
+        [Edit("Learning.take", "if answer.lost:", "if False:")],
+        plans="bad blocks",
+        schedule="test_a_learner_has_lost_what_its_peer_has_lost",
+    ),
+    Bug(
+        "votes of peers not adopted",
+        "a replica that has lost its votes takes over what its peers have accepted",
+        [Edit("Relearning._is_whole", "self._learning.adopt(timeline, votes)", "pass")],
+        plans="bad blocks",
+        schedule="test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned",
+    ),
+    Bug(
+        "tasks in a bad block forgotten",
+        "the tasks of a bucket run again if a bad block may have had some",
+        [Edit("_revisit", "for entry in _entries_with_tasks(core, timeline):", "for entry in ():")],
+        plans="bad blocks anywhere",
+        schedule="test_summaries_and_marks_of_wipes_are_derived_again",
     ),
     # ---- damage and transient errors
     Bug(

@@ -1,0 +1,163 @@
+"""What follows from *gaps*: ranges of rows that a damaged block has made unreadable (*pure*).
+
+Once the block is removed, a gap lacks rows, and may have older ones that the block had replaced or deleted. So
+`note_gaps` records before that what must not be trusted, and `close_gaps` makes good afterwards what the replica can
+derive by itself. No life begins between the two.
+
+| rows in a gap | consequence |
+|---|---|
+| meta rows, log records | their timelines are lost, with their votes (`state/lost_timelines.py`) |
+| items, receipts | their timelines are lost, but the replica still knows its votes |
+| staged rows, redirects | the same for each timeline with a redirect |
+| tasks, summaries, marks of wipes and expiry | the tasks of their buckets run again |
+| bounds for the sink | deleted: the sink scans again |
+| journal | cut: peers compare all timelines, and so do clients |
+| queue of visits | all timelines are visited |
+| facts | taken from their spare copy, except for those of journal and queue |
+| archive | none: nothing depends on its presence |
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+
+from ...keys import is_system
+from ...messages import ABOVE_ALL, DAMAGED_BLOCKS, ERASE, WIPE
+from ...support.counters import Counters
+from ...support.key_ranges import KeyRange, covers, only, union, within
+from ..state import row_kinds as kinds
+from ..state.core import Core
+from ..state.journal import cut_journal_below
+from ..state.lost_timelines import LOST_KEY, also_lost, decode_lost, read_lost, save_lost, timeline_in
+from ..state.receipts import KEYED_KEY
+from ..state.replica_state import MAX_ENTRY
+from ..state.row_kinds import end_of
+from ..state.rows import TimelineMeta, log_key, prefix_end, rows_prefix, task_key, version_of
+from ..state.settings import ReplicaSettings
+from ..state.timeline import Timeline
+from ..state.trim_queue import SWEPT_KEY
+from .adoption import CopiedEngine
+
+GAPS_KEY: Annotated[bytes, DAMAGED_BLOCKS] = kinds.FACT + b"gaps"
+ROWS_AT_ONCE = 1_000
+
+_BUCKET_END = 5  # in the key of a row, after its kind
+_OF_RECEIPTS = (kinds.RECEIPT, kinds.RECEIPT_INDEX, kinds.POPPED)
+_OF_TASKS = (kinds.TASK, kinds.SUMMARY, kinds.WIPED, kinds.HELD, kinds.EXPIRY)
+_OF_STAGING = (kinds.STAGED, kinds.REDIRECT)
+_decoder = msgspec.msgpack.Decoder(list[KeyRange])
+
+
+def note_gaps(engine: CopiedEngine, gaps: Sequence[KeyRange], facts: Mapping[bytes, bytes]) -> None:
+    """Record gaps in the pending batch, without a read. `facts`: the spare copy of the facts and of the redirects."""
+    items = _timelines(gaps, kinds.ITEM)
+    if KEYED_KEY in facts:  # else there were none, and a block may well reach across all their keys
+        items += [keys for kind in _OF_RECEIPTS for keys in _timelines(gaps, kind)]
+    if _hit(gaps, *_OF_STAGING):
+        items += [only(name[2:]) for name in facts if name.startswith(kinds.REDIRECT)]
+    if _hit(gaps, kinds.FACT):
+        engine.delete_range(kinds.FACT, end_of(kinds.FACT))
+        for name in [name for name in facts if name.startswith(kinds.FACT)]:
+            engine.put(name, facts[name])
+    votes, names = _timelines(gaps, kinds.LOG), _timelines(gaps, kinds.META)
+    save_lost(engine, also_lost(decode_lost(facts.get(LOST_KEY)), items=items, votes=votes, names=names))
+    open_gaps = _hit(gaps, kinds.JOURNAL)
+    open_gaps += [(kind, end_of(kind)) for kind in (*_OF_STAGING, kinds.TRIM_QUEUE, kinds.FACT) if _hit(gaps, kind)]
+    for kind in (kinds.SINK_BOUNDS, *_OF_TASKS):
+        whole_buckets = [(low[:_BUCKET_END], prefix_end(high[:_BUCKET_END])) for low, high in _hit(gaps, kind)]
+        open_gaps += within(whole_buckets, kind, end_of(kind))
+    earlier = _decoder.decode(facts[GAPS_KEY]) if GAPS_KEY in facts else []
+    engine.put(GAPS_KEY, msgspec.msgpack.encode(union([*earlier, *open_gaps])))
+
+
+def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -> None:
+    """Make good what `note_gaps` has left to do, if anything. It may read all meta rows, and may be repeated."""
+    if (row := engine.get(GAPS_KEY)) is None:
+        return
+    gaps = _decoder.decode(row)
+    again = union(keys for kind in _OF_TASKS for keys in _timelines(gaps, kind))
+    for low, high in again:  # without its summary, a bucket's horizons count as new, and are swept for
+        _delete(engine, kinds.SUMMARY + low, kinds.SUMMARY + high)
+    for low, high in _hit(gaps, kinds.SINK_BOUNDS, kinds.WIPED, kinds.HELD):
+        _delete(engine, low, high)
+    if _hit(gaps, *_OF_STAGING):
+        _delete(engine, kinds.REDIRECT, end_of(kinds.REDIRECT))
+    if _hit(gaps, kinds.TRIM_QUEUE):
+        engine.delete(SWEPT_KEY)
+    if of_journal := _hit(gaps, kinds.JOURNAL, kinds.FACT):
+        end, hides_lags = cut_journal_below(engine, of_journal[-1][1])
+        engine.delete_range(kinds.JOURNAL, end)
+        if hides_lags:
+            again = [(b"", ABOVE_ALL)]
+    core = Core(
+        replica=0,
+        replicas=1,
+        life=(0, 0, MAX_ENTRY),
+        buckets=buckets,
+        engine=engine,
+        settings=ReplicaSettings(),
+        rng=random.Random(0),
+        wall_us=wall_us,
+        counters=Counters(),
+    )
+    for low, high in again:
+        _revisit(core, low, high)
+    engine.delete(GAPS_KEY)
+    engine.commit()
+
+
+def _revisit(core: Core, low: bytes, high: bytes) -> None:
+    """Bring the meta rows of some timelines up to their logs, and record all tasks that these may be owed."""
+    without_votes, at = read_lost(core.engine).votes, kinds.META + low
+    while rows := list(islice(core.engine.scan_once(at, kinds.META + high), ROWS_AT_ONCE)):
+        timelines = [Timeline(name[1:], TimelineMeta.decode(row)) for name, row in rows]
+        following = core.engine.get_many([log_key(timeline.key, timeline.chosen + 1) for timeline in timelines])
+        for saved, record in zip(timelines, following, strict=True):
+            timeline = saved
+            if record is not None and not covers(without_votes, saved.key):
+                timeline = core.read_only(saved.key)
+                core.save_meta(timeline)
+            for entry in _entries_with_tasks(core, timeline):
+                core.engine.put(task_key(timeline.key, entry), b"")
+        at = rows[-1][0] + b"\0"
+
+
+def _entries_with_tasks(core: Core, timeline: Timeline) -> set[int]:
+    record = timeline.record
+    if is_system(timeline.key):
+        prefix = rows_prefix(timeline.key)
+        entries = {version_of(name) for name, _ in core.engine.scan_once(prefix, prefix_end(prefix))}
+        return {timeline.chosen, *(entry for entry in entries if entry <= timeline.chosen + bool(record))} - {0}
+    entries = {1} if timeline.cleared else set()  # the task of the first entry deletes all that is hidden
+    if record is not None and (WIPE in record.kinds or ERASE in record.kinds):
+        entries.add(timeline.chosen + 1)
+    return entries
+
+
+def _hit(gaps: Sequence[KeyRange], *of_kinds: bytes) -> list[KeyRange]:
+    """Return the parts of gaps that lie among the rows of some kinds."""
+    return [part for kind in of_kinds for part in within(gaps, kind, end_of(kind))]
+
+
+def _timelines(gaps: Sequence[KeyRange], kind: bytes) -> list[KeyRange]:
+    """Return the timelines that may have had rows of a kind in the gaps."""
+    found = []
+    for low, high in _hit(gaps, kind):
+        first, end = timeline_in(low[1:]), high[1:] if high.startswith(kind) else ABOVE_ALL
+        if kind == kinds.META and first < low[1:]:
+            first += b"\0"  # its one row is before the gap
+        found.append((first, min(end, timeline_in(end) + b"\0")))
+    return found
+
+
+def _delete(engine: CopiedEngine, low: bytes, high: bytes) -> None:
+    """Delete rows one by one, so that erasure learns of them."""
+    while names := [name for name, _ in islice(engine.scan_once(low, high), ROWS_AT_ONCE)]:
+        for name in names:
+            engine.delete(name)
+        low = names[-1] + b"\0"

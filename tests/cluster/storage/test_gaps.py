@@ -1,0 +1,137 @@
+"""What a replica makes good after a bad block has taken some kinds of rows. `test_excision.py` has the cut itself."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from clusters.bad_blocks import alarm_of, key_of, losses, owners_in
+from clusters.clocked_cluster import ClockedCluster, play
+from timetier.cluster.keys import item_key
+from timetier.cluster.messages import PUT, Value
+from timetier.cluster.replica.state import row_kinds as kinds
+from timetier.cluster.replica.state.row_kinds import end_of
+from timetier.cluster.replica.upkeep.gaps import note_gaps
+from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.version import CLUSTER_VERSION
+
+pytestmark = pytest.mark.medium
+
+A, B, C = (f"storage-0-{number}" for number in range(3))
+HEALED_S = 5.0
+
+
+async def lose(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> None:
+    """Stop a node, and leave its database as a cut does that has taken all rows of some kinds."""
+    await cluster.stop_nodes(node)
+    (folder,) = (cluster.folder / node).glob("engine*")
+    with closing(RocksEngine(folder, create=False, cache_mb=8, write_buffer_mb=4)) as engine:
+        facts, gaps = engine.spare.rows, [(kind, end_of(kind)) for kind in sorted(of_kinds)]
+        assert facts is not None
+        for gap in gaps:
+            engine.delete_range(*gap)
+        note_gaps(engine, gaps, facts)
+
+
+async def heal(cluster: ClockedCluster, node: str) -> None:
+    await cluster.start(node)
+    await asyncio.sleep(HEALED_S)
+    assert not alarm_of(cluster, node)
+
+
+def rows_of(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> dict[bytes, bytes]:
+    engine = cluster.storage[node]._life.engine
+    assert engine is not None
+    return {name: row for kind in of_kinds for name, row in engine.scan(kind, end_of(kind))}
+
+
+def test_summaries_and_marks_of_wipes_are_derived_again(tmp_path: Path) -> None:
+    derived = kinds.SUMMARY, kinds.WIPED, kinds.HELD
+
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await cluster.table.put_many([(owner, at, b"x") for owner in "abc" for at in range(3)])
+        await cluster.sink(before=10)
+        await cluster.table.delete_timeline("a")
+        await asyncio.sleep(2)
+        before = rows_of(cluster, A, *derived)
+        assert {name[:1] for name in before} == set(derived)
+        await lose(cluster, A, *derived, kinds.TASK, kinds.EXPIRY, kinds.SINK_BOUNDS)
+        await heal(cluster, A)
+        assert rows_of(cluster, A, *derived) == before
+        assert "timelines_relearned" not in cluster.storage[A].counters.totals
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.parametrize("kind", [kinds.JOURNAL, kinds.FACT])
+def test_a_peer_that_is_behind_catches_up_without_the_journal(tmp_path: Path, kind: bytes) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await cluster.table.put("early", 1, b"x")
+        await asyncio.sleep(10)
+        await cluster.stop_nodes(C)
+        await cluster.table.put("missed", 1, b"x")
+        await lose(cluster, A, kind)
+        await heal(cluster, A)
+        await cluster.stop_nodes(B)
+        await cluster.start(C)
+        await asyncio.sleep(10)
+        assert rows_of(cluster, C, kinds.ITEM) == rows_of(cluster, A, kinds.ITEM)
+        assert len(rows_of(cluster, C, kinds.ITEM)) == 2
+
+    play(tmp_path, steps)
+
+
+def test_receipts_come_back_so_that_no_retry_is_applied_twice(tmp_path: Path) -> None:
+    receipts = kinds.RECEIPT, kinds.RECEIPT_INDEX, kinds.POPPED
+
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await lose(cluster, A, *receipts)
+        await heal(cluster, A)
+        assert cluster.storage[A].status()["boot"] == 2, "it has never had receipts, and so has lost no timeline"
+        await cluster.table.append("ledger", b"paid", idempotency_key="once")
+        await asyncio.sleep(2)
+        await lose(cluster, A, *receipts)
+        await heal(cluster, A)
+        assert rows_of(cluster, A, *receipts).keys() == rows_of(cluster, B, *receipts).keys() != set()
+
+    play(tmp_path, steps)
+
+
+def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await cluster.table.put("o", 1, b"first")
+        await asyncio.sleep(2)
+        life, key = (1, 1, 1), key_of(cluster, "o")
+        value = Value(life, cluster.now_us(), [bytes(16)], bytes([PUT]), [item_key(2)], [b"chosen"])
+        for node in (A, B):
+            cluster.storage[node]._steps.take(lambda r: r.acceptor.accept(r.core.timeline(key), (5, life), value))
+        await lose(cluster, A, kinds.LOG, kinds.META, kinds.ITEM)
+        await heal(cluster, A)
+        await cluster.stop_nodes(B)
+        await cluster.table.put("o", 3, b"last")
+        assert await cluster.values("o") == [b"first", b"chosen", b"last"]
+
+    play(tmp_path, steps)
+
+
+def test_a_learner_has_lost_what_its_peer_has_lost(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await cluster.table.put("o", 1, b"x")
+        await asyncio.sleep(2)
+        await cluster.stop_nodes(C)
+        shutil.rmtree(cluster.folder / C)
+        await lose(cluster, A, kinds.LOG)
+        await cluster.start(A, C)
+        await asyncio.sleep(30)
+        lost = {node: owners_in(left.timelines) for node, left in (await losses(cluster)).lost.items()}
+        assert lost == {A: {"o"}, C: {"o"}}
+
+    play(tmp_path, steps)
