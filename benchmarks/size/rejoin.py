@@ -1,4 +1,4 @@
-"""The rejoin of a wiped replica, on nodes without Ray that have the default configuration.
+"""The rejoin of a wiped replica, and the repair of a bad block, on nodes without Ray with the default settings.
 
 The data are those of `benchmarks.disk`, written directly. Their logs are cut, as after a sink.
 """
@@ -13,12 +13,15 @@ import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import load_config
 from timetier.cluster.identity.folder_identity import open_identity
+from timetier.cluster.messages import ScrubNow
 
 from ..disk.shape import TABLE, History
 from ..harness.nodes import NodeProcesses, open_store, topology_in
@@ -31,6 +34,7 @@ _WIPED = "storage-0-2"
 _OWNERS_A_GB = 40_000
 _LOG_ENTRIES = 48
 _USUAL_ROUNDS, _PAUSE_S = 1_000, 0.01
+_POLL_S = 0.05
 
 
 class _Group:
@@ -64,6 +68,40 @@ class _Group:
         began, cpu = time.monotonic(), cpu_seconds(self.nodes.pids.values())
         await until(votes, 0.25)
         return time.monotonic() - began, cpu_seconds(self.nodes.pids.values()) - cpu
+
+    def damage(self) -> int:
+        """Flip a bit in the middle of a replica's largest table, and restart the replica. Return the table's size."""
+        table = max(self.nodes.folder.glob(f"{_WIPED}/engine/*.sst"), key=lambda path: path.stat().st_size)
+        content = bytearray(table.read_bytes())
+        content[len(content) // 2] ^= 1
+        table.with_suffix(".new").write_bytes(content)  # its peers have hard links to the same file
+        table.with_suffix(".new").replace(table)
+        self.nodes.restart(_WIPED)
+        return len(content)
+
+    async def mend(self) -> dict[str, float]:
+        """Let scrubbing find the damage. Return the seconds until the replica votes again, and until it is whole."""
+        status: dict[str, Any] = {}
+
+        async def has(state: str, counter: str = "") -> bool:
+            status.update((await node_statuses(self._store)).get(_WIPED, {}))
+            return status.get("state") == state and (not counter or counter in status["counters"])
+
+        async def is_whole() -> bool:
+            return await has("voting", "timelines_relearned") and not status["quarantine"]
+
+        await until(partial(has, "voting"), _POLL_S)
+        await self._store.carrier.call(_WIPED, ScrubNow(1_000), 30.0)
+        await until(partial(has, "failed"), _POLL_S)
+        began = time.monotonic()
+        await until(partial(has, "voting", "tables_cut_out"), _POLL_S)
+        away_s = time.monotonic() - began
+        await until(is_whole, _POLL_S)
+        return {
+            "bad_block_away_s": away_s,
+            "bad_block_whole_s": time.monotonic() - began,
+            "bad_block_timelines": status["counters"]["timelines_relearned"],
+        }
 
     async def call(self) -> tuple[float, float]:
         """Read a page of any owner, which is seldom cached, and write an item. Return the milliseconds of both."""
@@ -128,6 +166,17 @@ def measure(folder: Path, owners: int) -> dict[str, float]:
         async with _group(folder, owners) as group:
             seconds, cpu = await group.rejoin()
             return {"rejoin_s_a_gb": cpu / group.gb, "rejoin_wall_s_a_gb": seconds / group.gb}
+
+    return asyncio.run(run())
+
+
+def measure_bad_block(folder: Path, owners: int) -> dict[str, float]:
+    """Return what one flipped bit costs a replica of an idle cluster."""
+
+    async def run() -> dict[str, float]:
+        async with _group(folder, owners) as group:
+            size = await asyncio.to_thread(group.damage)
+            return {"bad_block_table_mb": size / 1e6} | await group.mend()
 
     return asyncio.run(run())
 

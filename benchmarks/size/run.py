@@ -37,6 +37,7 @@ class _Part(NamedTuple):
 
 _COSTS = {
     "rejoin": _Part("rejoin", "measure", 8_000, 100),
+    "bad-block": _Part("rejoin", "measure_bad_block", 16_000, 100),
     "sink": _Part("daily_sink", "measure", 8_750, 100),
     "move": _Part("move", "measure", 4_000, 100),
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
@@ -131,7 +132,8 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name == "scrub":
                 report["scrub"] = scrubbing.measure(quick)
             else:
-                report["costs"] |= _costs(_COSTS[name], quick, earlier, rounds)
+                paired = None if name == "bad-block" else earlier  # an earlier release rejoins instead
+                report["costs"] |= _costs(_COSTS[name], quick, paired, rounds)
         return report
 
     output.run("size", measure, text)
