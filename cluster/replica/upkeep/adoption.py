@@ -47,9 +47,9 @@ class CopiedEngine(Engine, Protocol):
         """Delete the rows with low <= key < high, without leaving a tombstone of each for later scans to pass."""
 
 
-def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: Callable[[], int]) -> Iterator[float]:
-    """Remove all that is the peer's own, and save `record`. Yields the share that is done after each slice."""
-    core = Core(
+def core_between_lives(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -> Core:
+    """Return a core with which to read and change the rows of an engine that no replica uses."""
+    return Core(
         replica=0,
         replicas=1,
         life=(0, 0, MAX_ENTRY),  # so that its visits are queued after those of the peer
@@ -60,6 +60,11 @@ def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: 
         wall_us=wall_us,
         counters=Counters(),
     )
+
+
+def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: Callable[[], int]) -> Iterator[float]:
+    """Remove all that is the peer's own, and save `record`. Yields the share that is done after each slice."""
+    core = core_between_lives(engine, buckets, wall_us)
     yield from _drop_votes(core)
     yield from _renumber_visits(engine)
     for name, _ in engine.scan_once(FACT, end_of(FACT)):

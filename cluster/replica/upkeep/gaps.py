@@ -19,7 +19,6 @@ derive by itself. No life begins between the two.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Annotated
@@ -28,20 +27,17 @@ import msgspec
 
 from ...keys import is_system
 from ...messages import ABOVE_ALL, DAMAGED_BLOCKS, ERASE, WIPE
-from ...support.counters import Counters
 from ...support.key_ranges import KeyRange, covers, only, union, within
 from ..state import row_kinds as kinds
 from ..state.core import Core
 from ..state.journal import cut_journal_below
 from ..state.lost_timelines import LOST_KEY, also_lost, decode_lost, read_lost, save_lost, timeline_in
 from ..state.receipts import KEYED_KEY
-from ..state.replica_state import MAX_ENTRY
 from ..state.row_kinds import end_of
 from ..state.rows import TimelineMeta, log_key, prefix_end, rows_prefix, task_key, version_of
-from ..state.settings import ReplicaSettings
 from ..state.timeline import Timeline
 from ..state.trim_queue import SWEPT_KEY
-from .adoption import CopiedEngine
+from .adoption import CopiedEngine, core_between_lives
 
 GAPS_KEY: Annotated[bytes, DAMAGED_BLOCKS] = kinds.FACT + b"gaps"
 ROWS_AT_ONCE = 1_000
@@ -94,17 +90,7 @@ def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -
         engine.delete_range(kinds.JOURNAL, end)
         if hides_lags:
             again = [(b"", ABOVE_ALL)]
-    core = Core(
-        replica=0,
-        replicas=1,
-        life=(0, 0, MAX_ENTRY),
-        buckets=buckets,
-        engine=engine,
-        settings=ReplicaSettings(),
-        rng=random.Random(0),
-        wall_us=wall_us,
-        counters=Counters(),
-    )
+    core = core_between_lives(engine, buckets, wall_us)
     for low, high in again:
         _revisit(core, low, high)
     engine.delete(GAPS_KEY)
