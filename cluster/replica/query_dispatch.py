@@ -69,7 +69,7 @@ from .queries.table_changes import changes_of_table
 from .queries.table_items import TableItems
 from .replica import Replica
 from .state.core import Core
-from .state.lost_timelines import may_be_of_table
+from .state.lost_timelines import table_of_all
 
 Answer = tuple[Message, int]
 """A response, and the engine batch that must be durable before it is sent (0: none)."""
@@ -94,7 +94,7 @@ class QueryHandler(NamedTuple):
     `answer`: called as `answer(replica, message, now)`, answers at once. `slices`: called as `slices(replica,
     message)`, answers a slice at a time. `in_restore`: whether it is also answered while the cluster is being restored
     from a backup. `is_vote`: False for slices on which nothing is decided; a replica without peers answers them too.
-    `is_list`: the answer would silently lack a timeline whose rows are lost.
+    `is_list`: an answer in slices would silently lack a timeline whose rows are lost.
     """
 
     answer: Callable[[Replica, Any, float], Answer] | None = None
@@ -110,8 +110,6 @@ def ask(replica: Replica, now: float, reply_id: int, message: Message) -> None:
     replica.enter(now)
     query = QUERIES[type(message)]
     if query.answer is not None:
-        if query.is_list:
-            _require_all_rows(replica.core, message)
         replica.core.subject = b""
         try:
             answer, after = query.answer(replica, message, now)
@@ -143,9 +141,21 @@ def require_data(replica: Replica) -> None:
 
 def _require_all_rows(core: Core, message: Message) -> None:
     """Raise Unavailable if a lost timeline may belong to the table of a query, or to any if it names none."""
-    table = main_table(getattr(message, "table", b""))
-    if any(may_be_of_table(keys, table) for keys in core.quarantine.lost_keys):
-        raise Unavailable(f"replica {core.replica} has lost timelines in a damaged block: see `timetier status`")
+    table, lost = main_table(getattr(message, "table", b"")), _tables_with_losses(core)
+    if lost and (not table or table in map(main_table, lost)):
+        raise _has_lost(core)
+
+
+def _tables_with_losses(core: Core) -> set[bytes]:
+    """Return the tables of the lost timelines. Raises Unavailable if these may belong to any."""
+    tables = set(map(table_of_all, core.quarantine.lost_keys))
+    if b"" in tables:
+        raise _has_lost(core)
+    return tables
+
+
+def _has_lost(core: Core) -> Unavailable:
+    return Unavailable(f"replica {core.replica} has lost timelines in a damaged block: see `timetier status`")
 
 
 def _isolate(core: Core, error: Exception) -> None:
@@ -250,6 +260,16 @@ def _scan(replica: Replica, message: Scan) -> Slices[Answer]:
     return replica.scans.slices(message, owned)
 
 
+def _tables(replica: Replica, message: AskTables, now: float) -> Answer:
+    """List the tables of lost timelines too: their other timelines have to sink."""
+    lost = {table for table in _tables_with_losses(replica.core) if not message.only or table in message.only}
+    answer = replica.scans.tables(message, replica.owned)
+    if lost:
+        answer.names = sorted({*answer.names, *lost})
+        answer.emptied = [table for table in answer.emptied if table not in lost]
+    return answer, 0
+
+
 def _items(replica: Replica, message: AskItems) -> Slices[Answer]:
     replica.require_owned(message.timelines)
     return (yield from TableItems(replica.core, replica.links, message).slices())
@@ -313,11 +333,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
     # the sink, and datasets
-    AskTables: QueryHandler(
-        lambda replica, message, _: (replica.scans.tables(message, replica.owned), 0),
-        priority=Priority.BACKGROUND,
-        is_list=True,
-    ),
+    AskTables: QueryHandler(_tables, priority=Priority.BACKGROUND),
     Scan: QueryHandler(slices=_scan),
     AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message), is_list=True),
     AskItems: QueryHandler(slices=_items),

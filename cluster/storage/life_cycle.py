@@ -68,7 +68,8 @@ class LifeCycle:
 
     `replica`, `engine`: of the current life, None between two lives. `failed`: why there is no life, otherwise empty.
     `votes_allowed`: whether the replica may respond, because its folder is known as formatted. `rejoining`: progress of
-    copying lost data; None if nothing was lost.
+    copying lost data; None if nothing was lost. `is_mending`: there is no life only until a bad block is cut out, or
+    until the next has begun with what was relearned.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class LifeCycle:
         self.engine: DurableEngine | None = None
         self.failed = "not started"
         self.votes_allowed = False
+        self.is_mending = False
         self.keeps_old_engines = False  # their last removal has failed
         self.rejoining: RejoinProgress | None = None
         self.step_of: Callable[[Replica], ReplicaStep]
@@ -120,7 +122,8 @@ class LifeCycle:
             else:
                 self._declare_data_lost("its data folder was emptied, or contains only outdated data")
         except (Corrupt, EngineDamaged) as error:
-            if not (self._may_rejoin or self._bad_blocks.table_to_cut(error)):
+            self.is_mending = bool(self._bad_blocks.table_to_cut(error))
+            if not (self._may_rejoin or self.is_mending):
                 raise
             self.failed = error.message
             self._node.tasks.spawn("reopen", self._reopen(None, error))
@@ -160,6 +163,7 @@ class LifeCycle:
             exc_info=None if expected else error,
         )
         self._node.counters.add("lives_ended_by_errors")
+        self.is_mending = bool(self._bad_blocks.table_to_cut(error))
         self._node.tasks.spawn("reopen", self._reopen(self._end(str(error)), error))
 
     async def renew(self, replica: Replica) -> None:
@@ -174,6 +178,7 @@ class LifeCycle:
             if self.replica is replica:
                 self.end_after_error(error)
         if self.replica is replica:
+            self.is_mending = True
             self._node.tasks.spawn("reopen", self._reopen(self._end("it reopens its database"), None))
 
     def check_folder(self) -> None:
@@ -262,8 +267,8 @@ class LifeCycle:
                 self._open(damage.rows)
             except (Corrupt, EngineDamaged) as error:
                 damage.note(error, self._bad_blocks.table_to_cut(error), self._node.now())
-                self.failed = str(error)
-                if self._may_rejoin and damage.table in ("", uncut):
+                self.failed, self.is_mending = str(error), damage.table not in ("", uncut)
+                if self._may_rejoin and not self.is_mending:
                     reason = await self._reason_to_keep_data(damage.since)
                     if not reason:
                         self._declare_data_lost(str(error))
@@ -273,9 +278,10 @@ class LifeCycle:
             except Exception as error:
                 # Any error may be transient, and a node that gave up would need an operator to notice.
                 self.failed = self._folder_is_gone() if isinstance(error, FolderLost) else str(error)
+                self.is_mending = False
                 logger.warning("%s can't reopen its database yet, and retries: %s", self._node.name, self.failed)
-            is_stuck = damage.has_stayed(self._node.now()) and damage.table in ("", uncut)
-            pause_s = DAMAGED_FOR_S if is_stuck else REOPEN_S
+            pause_s = DAMAGED_FOR_S if damage.has_stayed(self._node.now()) and not self.is_mending else REOPEN_S
+        self.is_mending = False
         self._began()
 
     async def _cut_out(self, damage: _Damage) -> str:

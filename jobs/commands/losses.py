@@ -77,7 +77,7 @@ def _report_text(report: LossReport, *, dry_run: bool) -> str:
         if left.absent:
             lines.append(f"it waits for {one_line(left.absent)}; nothing is accepted before that replica responds")
         else:
-            lines.append("without --dry-run, it goes on with what is left of them" if dry_run else _NO_COPY)
+            lines.append("without --dry-run, it goes on with those of which enough is left" if dry_run else _NO_COPY)
     lines += [f"{node} has NOT told what it has lost: {one_line(why)}" for node, why in report.unknown.items()]
     for node, why in report.stale_caches.items():
         lines.append(f"{node} may still serve what was lost ({one_line(why)}): run `timetier restart {node}`")

@@ -198,3 +198,16 @@ def test_a_store_goes_on_with_what_a_bad_block_has_left(monkeypatch: pytest.Monk
     left = found.pop("o2")
     assert left[-1] == b"next" and 30 <= len(left) <= 40 and set(left[:-1]) < set(values.pop("o2"))
     assert found == values | {"o1": []}
+
+
+@pytest.mark.long
+def test_a_store_opens_without_a_table_whose_footer_is_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(life_cycle, "DAMAGED_FOR_S", 0.5)
+    for owner in ("early", "late"):
+        with local_in_this_process("data", config=SMALL) as store:
+            store.table("t").append(owner, f"the value of {owner}".encode())
+    (table,) = [one for one in Path("data").rglob("*.sst") if b"late" in one.read_bytes()]
+    flip(table, table.stat().st_size - 20)
+    report = json.loads(run("backup rest --from-survivors --json", status=1).splitlines()[-1])
+    assert report["items"] >= 1 and "'early'" in [one["owner"] for one in report["losses"]["unreadable"]]
+    assert [one.name for one in Path("data").rglob("damaged/*.sst")] == [table.name]

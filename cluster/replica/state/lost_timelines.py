@@ -11,7 +11,6 @@ from typing import Annotated
 
 import msgspec
 
-from ...keys import main_table
 from ...messages import DAMAGED_BLOCKS, Lost
 from ...support.key_ranges import KeyRange, union, within, without
 from .engine import Engine
@@ -65,11 +64,11 @@ def with_their_buckets(ranges: Iterable[KeyRange], buckets: int) -> list[KeyRang
     return union(found)
 
 
-def may_be_of_table(keys: KeyRange, table: bytes) -> bool:
-    """Return whether a range may have timelines of a table, or of its large values; b"" stands for any table."""
+def table_of_all(keys: KeyRange) -> bytes:
+    """Return the table that all timelines of a range belong to; b"" if there is no such table."""
     low, high = keys
     place = low[: _BUCKET_BYTES + 1 + int.from_bytes(low[_BUCKET_BYTES:][:1])]
-    return not (table and place < low and high.startswith(place)) or main_table(place[_BUCKET_BYTES + 1 :]) == table
+    return place[_BUCKET_BYTES + 1 :] if place < low and high.startswith(place) else b""
 
 
 def buckets_in(keys: KeyRange, buckets: int) -> range:

@@ -41,6 +41,7 @@ SOME_TABLE = "a table"
 BATCH_BYTES = 1 << 20
 _ALL_TABLES = -1  # as the limit of open files: RocksDB then opens each table at its start
 _ROW_BYTES = 32  # that a row takes beside its key and value
+_MISSING = "No such file or directory"
 _TABLE = re.compile(r"\d+\.sst\b")
 # RocksDB parses the properties of a table before it checks their sum, and then doesn't name the file.
 _OF_PROPERTIES = re.compile("properties unsorted|bad entry in block|bad block contents")
@@ -49,7 +50,12 @@ _Row = tuple[bytes, bytes]
 
 
 def damaged_table(error: str) -> str:
-    """Return the name of the table file that an error of RocksDB is about, or `SOME_TABLE`; "" for none."""
+    """Return the name of the table file that an error of RocksDB is about, or `SOME_TABLE`; "" for none.
+
+    A missing file does not count: it may come back.
+    """
+    if _MISSING in error:
+        return ""
     found = _TABLE.search(error)
     return found[0] if found else SOME_TABLE if _OF_PROPERTIES.search(error) else ""
 
@@ -66,8 +72,8 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
         listed = _tables(folder)
         if table == SOME_TABLE:
             table = _first_that_fails_to_open(folder, listed, [name for name in listed if name not in doomed])
-        if table in doomed or table not in listed or not (folder / table).exists():
-            raise Corrupt(f"{table} can't be cut out of the database")  # a missing one may come back
+        if table in doomed or table not in listed:
+            raise Corrupt(f"{table} is not what is damaged")
         doomed[table] = listed[table]
         try:
             _keep_readable_rows(folder, doomed, open_damaged, check)

@@ -255,10 +255,13 @@ def test_a_single_replica_serves_and_takes_writes_around_a_bad_block(tmp_path: P
         assert await cluster.values("newer") == [b"y"]
         with pytest.raises(Unavailable, match="damaged block"):
             await cluster.table.owners()
+        assert (await cluster.sink(before=10)).rows > 5 * (len(truth) - len(named)), "the other timelines sink"
+        assert await readable(cluster, truth) == set(truth) - named
         assert len(list((cluster.folder / A).glob("engine/damaged/*.sst"))) == 1
 
         assert (await losses(cluster, accepts=True)).ok
         assert not alarm_of(cluster, A)
+        await asyncio.sleep(2)  # for the evictions that had to skip these timelines
         assert set(await cluster.values(HIT[1])) < set(truth[HIT[1]])
 
     play(tmp_path, steps, replicas=1)

@@ -172,10 +172,11 @@ def test_an_interrupted_cut_changes_no_row_and_can_be_repeated(tmp_path: Path, m
 
 def test_a_missing_table_is_not_cut_out_since_it_may_come_back(tmp_path: Path) -> None:
     rows = fill(tmp_path, Random(0))
-    table = largest_tables(tmp_path)[0]
+    table, other = largest_tables(tmp_path)
     away = table.rename(tmp_path / "away")
-    with pytest.raises(Corrupt, match="can't be cut out"):
-        mend(tmp_path)
+    with pytest.raises(Corrupt, match="No such file") as raised:
+        cut_out(tmp_path, other.name, opener(tmp_path, is_damaged=True), lambda: None)
+    assert not damaged_table(str(raised.value))
     away.rename(table)
     assert lost_timelines(tmp_path, rows) == set()
 
