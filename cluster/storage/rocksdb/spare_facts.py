@@ -20,6 +20,7 @@ import msgspec
 from ...messages import DAMAGED_BLOCKS
 from ...replica.state.copy_record import COPY_KEY
 from ...replica.state.journal import JOURNAL_KEY, compared_key
+from ...replica.state.lost_timelines import LOST_KEY, also_lost, decode_lost
 from ...replica.state.row_kinds import FACT, REDIRECT
 from ...replica.state.rows import LEARNING_KEY
 from ...replica.state.trim_queue import SWEPT_KEY
@@ -42,7 +43,7 @@ class SpareFacts:
         """`stored`: the rows of `SPARE_KINDS` in the database, None if they can't be read."""
         self._path = folder / SPARE_FILE
         self._saved = _read(self._path)
-        self.rows = self._saved
+        self.rows = self._saved and _with_unflushed_losses(self._saved)
         if stored is not None:
             self.rows = {name: row for name, row in stored if not name.startswith(_LEFT_OUT)}
         self.committed = self.rows
@@ -74,6 +75,13 @@ class SpareFacts:
                 self._path.unlink()
         else:
             self._saved = rows
+
+
+def _with_unflushed_losses(rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Allow for what came after the last flush: a replica deletes the log of a lost timeline that it relearns."""
+    if not (lost := decode_lost(rows.get(LOST_KEY))):
+        return rows
+    return rows | {LOST_KEY: msgspec.msgpack.encode(also_lost(lost, names=lost.items))}
 
 
 def _read(path: Path) -> dict[bytes, bytes] | None:

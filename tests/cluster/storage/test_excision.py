@@ -16,8 +16,9 @@ import pytest
 from clusters.bad_blocks import flip
 from timetier import Corrupt, Unavailable
 from timetier.cluster.keys import bucket_prefix, item_key
+from timetier.cluster.messages import Lost
 from timetier.cluster.replica.state.engine import EngineDamaged
-from timetier.cluster.replica.state.lost_timelines import read_lost, timeline_in
+from timetier.cluster.replica.state.lost_timelines import read_lost, save_lost, timeline_in
 from timetier.cluster.replica.state.rows import IDENTITY_KEY, life_key, row_key
 from timetier.cluster.storage.rocksdb import excision
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
@@ -151,6 +152,17 @@ def test_facts_in_a_bad_block_come_from_their_spare_copy_or_nothing_is_cut(tmp_p
     flip(tmp_path / SPARE_FILE, 12)
     assert mend(tmp_path) == 1
     assert len(lost_timelines(tmp_path, rows)) < TIMELINES / 6
+
+
+def test_the_spare_copy_does_not_vouch_for_the_votes_of_lost_timelines(tmp_path: Path) -> None:
+    fill(tmp_path, Random(0))
+    table, earlier = largest_tables(tmp_path)[1], (b"\x7f", b"\x80")
+    with closing(opener(tmp_path)()) as engine:
+        save_lost(engine, Lost(items=[earlier]))
+    flip(table, 10)
+    assert mend(tmp_path) == 1
+    with closing(opener(tmp_path)()) as engine:
+        assert earlier in read_lost(engine).votes
 
 
 def test_an_interrupted_cut_changes_no_row_and_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
