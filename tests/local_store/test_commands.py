@@ -18,7 +18,6 @@ from support.local_stores import local_in_this_process
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.connection.local_stores import find_local_store
 from timetier.cluster.placement.topology import TablePolicy
-from timetier.cluster.storage import life_cycle
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import erase
 from timetier.jobs.commands.common import run_command
@@ -167,8 +166,7 @@ def test_a_window_that_is_no_longer_allowed_does_not_stop_a_restore() -> None:
 
 
 @pytest.mark.long
-def test_a_store_goes_on_with_what_a_bad_block_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(life_cycle, "DAMAGED_FOR_S", 0.5)
+def test_a_store_goes_on_with_what_a_bad_block_has_left() -> None:
     random = Random(0)
     values = {f"o{number}": [random.randbytes(1_000) for _ in range(40)] for number in range(5)}
     config = SMALL | {"tables": {"t": {"timestamp_unit": "s"}}}
@@ -201,8 +199,7 @@ def test_a_store_goes_on_with_what_a_bad_block_has_left(monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-def test_a_store_opens_without_a_table_whose_footer_is_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(life_cycle, "DAMAGED_FOR_S", 0.5)
+def test_a_store_opens_without_a_table_whose_footer_is_damaged() -> None:
     for owner in ("early", "late"):
         with local_in_this_process("data", config=SMALL) as store:
             store.table("t").append(owner, f"the value of {owner}".encode())

@@ -20,7 +20,6 @@ from timetier.cluster.messages import Lost
 from timetier.cluster.replica.state.engine import EngineDamaged
 from timetier.cluster.replica.state.lost_timelines import read_lost, save_lost, timeline_in
 from timetier.cluster.replica.state.rows import IDENTITY_KEY, life_key, row_key
-from timetier.cluster.storage.rocksdb import excision
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.excision import cut_out, damaged_table
 from timetier.cluster.storage.rocksdb.garbage import END
@@ -40,14 +39,14 @@ def opener(folder: Path, *, create: bool = False, is_damaged: bool = False) -> C
     return partial(RocksEngine, folder, create=create, is_damaged=is_damaged, cache_mb=8, write_buffer_mb=16)
 
 
-def fill(folder: Path, random: Random) -> Rows:
+def fill(folder: Path, random: Random, value_bytes: int = 100) -> Rows:
     """Write two tables, of which the second replaces and deletes rows of the first, and some rows in the log."""
     names = [
         row_key(bucket_prefix(number) + b"\x01t\x01o", item_key(at), 1)
         for number in range(TIMELINES)
         for at in range(5)
     ]
-    rows = {name: random.randbytes(100) for name in names} | FACTS | {life_key(1): b"the first life"}
+    rows = {name: random.randbytes(value_bytes) for name in names} | FACTS | {life_key(1): b"the first life"}
     engine = opener(folder, create=True)()
     for name, row in rows.items():
         engine.put(name, row)
@@ -165,9 +164,8 @@ def test_the_spare_copy_does_not_vouch_for_the_votes_of_lost_timelines(tmp_path:
         assert earlier in read_lost(engine).votes
 
 
-def test_an_interrupted_cut_changes_no_row_and_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(excision, "BATCH_BYTES", 50_000)
-    rows = fill(tmp_path, Random(0))
+def test_an_interrupted_cut_changes_no_row_and_can_be_repeated(tmp_path: Path) -> None:
+    rows = fill(tmp_path, Random(0), value_bytes=1_000)  # more than one batch of a cut
     table = largest_tables(tmp_path)[1]
     flip(table, 20_000)
 
