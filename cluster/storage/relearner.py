@@ -64,7 +64,8 @@ class Relearner:
             logger.warning("%s: an operator accepts what is left of its lost timelines", self._node.name)
             self._accepted_below = message.accept_below
             self.resume()
-        return LossList(is_busy=True) if self._left is None else self._left
+        left = self._left  # it names nothing if the pass had to leave out buckets that move
+        return left if left is not None and (left.count or left.buckets) else LossList(is_busy=True)
 
     def subjects(self, replica: Replica) -> list[str]:
         """Return the first timelines and buckets that stay lost for now."""

@@ -15,6 +15,7 @@ from timetier.cluster.messages import PUT, Value
 from timetier.cluster.replica.state import row_kinds as kinds
 from timetier.cluster.replica.state.row_kinds import end_of
 from timetier.cluster.replica.upkeep.gaps import note_gaps
+from timetier.cluster.storage import relearner
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.version import CLUSTER_VERSION
 
@@ -133,5 +134,21 @@ def test_a_learner_has_lost_what_its_peer_has_lost(tmp_path: Path) -> None:
         await asyncio.sleep(30)
         lost = {node: owners_in(left.timelines) for node, left in (await losses(cluster)).lost.items()}
         assert lost == {A: {"o"}, C: {"o"}}
+
+    play(tmp_path, steps)
+
+
+def test_there_is_no_all_clear_while_lost_timelines_wait_for_a_move(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relearner, "_moving", lambda replica: replica.relearning.lost.items)
+
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        await cluster.table.put("o", 1, b"x")
+        await lose(cluster, A, kinds.ITEM)
+        await cluster.start(A)
+        await asyncio.sleep(HEALED_S)
+        assert list((await losses(cluster)).unknown) == [A]
 
     play(tmp_path, steps)
