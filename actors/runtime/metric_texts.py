@@ -149,6 +149,7 @@ _STORAGE = {
     "purges": "times when the node has erased from its files all that was deleted",
     "erased_until_s": "what was deleted before this time is in no file of the node, in seconds since 1970",
     "remains_deleted": "rows and ranges of rows deleted that have moved to other groups",
+    "links_looked_up": "links to cold blocks that were looked up on disk for a single timeline",
     "links_parsed": "links to cold blocks that were read into memory",
     "rows_evicted": "rows deleted after they had sunk",
     "rows_expired": "rows deleted after they had expired",

@@ -11,13 +11,14 @@ older timestamp have expired) and `fence` (written to make pending conditional w
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ..errors import ProtocolError
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP, item_key, timeline_hash
 from ..placement.cold_rebalancing import BY_THE_MAP
 from ..support.lazy_numpy import np, npt
@@ -27,8 +28,11 @@ FORMAT = 1
 RECORDS_AT = MIN_TIMESTAMP
 FENCE_KEY = item_key(RECORDS_AT, b"fence")
 HORIZON_PREFIX = b"horizon/"
-MAX_LINK_BYTES = 8 << 20  # encoded: 16 bytes for each owner, 32 if it is carried
+MAX_LINK_BYTES = 8 << 20  # encoded: 17 bytes for each owner, 33 if it is carried
+MAX_COUNT = 255  # in `Link.counts`, where it stands for any greater number too
 _OBJECT_BYTES = 500  # in memory, of a link or a block without columns
+
+LINK_HINTS = Gate(5)  # not waited for: they only save reads, and an earlier release ignores or drops them
 
 _first_owner, _last_owner = attrgetter("first_owner"), attrgetter("last_owner")
 
@@ -48,6 +52,7 @@ class Block(msgspec.Struct, array_like=True, frozen=True):
 
     `offset`, `length`: the encapsulated IPC message (metadata and body) in the file; `crc`: its CRC32C.
     `low`, `high`: every row has low <= item key < high. `first_owner`, `last_owner`: inclusive range of owners.
+    `file_block_bytes`: of all blocks of the file, so that links alone show whether it has a dead one; 0 if unknown.
     """
 
     file: str
@@ -59,6 +64,7 @@ class Block(msgspec.Struct, array_like=True, frozen=True):
     high: bytes
     first_owner: bytes
     last_owner: bytes
+    file_block_bytes: Annotated[int, LINK_HINTS] = 0
 
 
 class Carried(msgspec.Struct, array_like=True, frozen=True):
@@ -92,7 +98,7 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     an owner only after it has itself applied that timeline up to `needed_version`; before that it may not know
     which version of an item is the newest.
 
-    `blocks`: in the order of their rows.
+    `blocks`: in the order of their rows. They may be in several files, but those of one owner are in one.
     `owners`: sorted uint64 hashes (`keys.timeline_hash`) of all owners in the blocks. `versions`: int64,
     parallel: the chosen version of that timeline at which this run read it, 0 if it did not (then the owner is
     in `carried`). `written_before`: microseconds since 1970. `cold_group`: the one with the blocks; links of earlier
@@ -101,6 +107,8 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
 
     `emptied`: a bit for each of `owners` (the lowest of each byte first), set if all its rows were deleted, so that it
     is only listed for its rules; b"" if none is set, None in links of earlier versions, which don't record it.
+    `counts`: a byte for each of `owners`, the number of its rows; 0 if unknown, b"" if all are.
+    `clean_to`: owners' hashes, each with a version up to which no entry hides a row that the blocks have of it.
     """
 
     format: int
@@ -121,6 +129,8 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     cold_group: int = BY_THE_MAP
     later: list[tuple[int, int]] = []
     emptied: bytes | None = None
+    counts: Annotated[bytes, LINK_HINTS] = b""
+    clean_to: Annotated[list[tuple[int, int]], LINK_HINTS] = []
 
     @property
     def key(self) -> bytes:
@@ -131,15 +141,39 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
     def nbytes(self) -> int:
         """Approximate size in memory, which is more than that of its encoding."""
         columns = 2 * (len(self.owners) + sum(len(part.owners) for part in self.carried))
-        return columns + _OBJECT_BYTES * (1 + len(self.blocks) + len(self.carried))
+        return columns + len(self.counts) + _OBJECT_BYTES * (1 + len(self.blocks) + len(self.carried))
 
     def without_owners(self) -> Link:
         """Return the link without its owners, which take nearly all of its memory: enough to locate its blocks."""
-        return msgspec.structs.replace(self, owners=b"", versions=b"", carried=[], later=[], emptied=b"")
+        return msgspec.structs.replace(
+            self, owners=b"", versions=b"", carried=[], later=[], emptied=b"", counts=b"", clean_to=[]
+        )
+
+    def with_file_sizes(self, block_bytes: Mapping[str, int]) -> Link:
+        """Return the link with `file_block_bytes` in its blocks that lie in these files."""
+        replace = msgspec.structs.replace
+        blocks = [replace(b, file_block_bytes=block_bytes.get(b.file, b.file_block_bytes)) for b in self.blocks]
+        return replace(self, blocks=blocks)
 
     def owner_hashes(self) -> npt.NDArray[np.uint64]:
         """Return the sorted hashes of the owners in the blocks: uint64[n]."""
         return np.frombuffer(self.owners, dtype="<u8")
+
+    def estimated_counts(self) -> npt.NDArray[np.uint8]:
+        """Return `estimated_count` of each of `owners`, but 0 for those without rows: uint8[n]."""
+        size = len(self.owners) // 8
+        counts = np.frombuffer(self.counts or bytes(size), np.uint8).copy()
+        counts[counts == 0] = self._mean_count()
+        if self.emptied:
+            counts[np.unpackbits(np.frombuffer(self.emptied, np.uint8), count=size, bitorder="little") > 0] = 0
+        return counts
+
+    def estimated_count(self, owner_hash: int) -> int:
+        """Return the number of rows of an owner that has any: 1 to `MAX_COUNT`, the mean of all if it is unknown."""
+        return (self.counts and self.counts[_index_of(self.owners, owner_hash)]) or self._mean_count()
+
+    def _mean_count(self) -> int:
+        return min(MAX_COUNT, max(1, 8 * self.rows // max(8, len(self.owners))))
 
     def version_of(self, owner_hash: int) -> int:
         """Return the version at which this run read the owner with this hash.

@@ -122,7 +122,7 @@ class StorageConfig(Section):
         default=defaults.STORAGE_LINK_CACHE_MB,
         ge=1,
         le=1_048_576,
-        description="MiB of links to cold blocks that a node keeps in memory, 16 to 32 bytes per owner and window; "
+        description="MiB of links to cold blocks that a node keeps in memory, 17 to 33 bytes per owner and window; "
         "those of the bucket in use stay even if they are more",
     )
     version_cache_mb: StrictInt = Field(

@@ -67,7 +67,8 @@ class Capacity:
 
     def _cache_shortages(self, replica: Replica) -> Iterator[str]:
         config, versions = self._node.config, replica.core.versions
-        if (links_mb := math.ceil(replica.links.needed_bytes() / (1 << 20))) > config.link_cache_mb:
+        links_mb = math.ceil(replica.links.needed_bytes() / (1 << 20))
+        if links_mb > config.link_cache_mb and not replica.links.has_directories:
             yield (
                 f"its links to cold blocks take at least {links_mb:,} MiB: raise storage.link_cache_mb from "
                 f"{config.link_cache_mb} to {_rounded_up(1.25 * links_mb)}"

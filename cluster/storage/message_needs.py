@@ -28,12 +28,12 @@ from ..messages import (
     unpack_u32,
 )
 from ..replica.replica import Replica
-from ..replica.state.needs import Need, Part
+from ..replica.state.needs import BUCKET_LINKS, Need, Part
 from ..replica.state.rows import TimelineMeta
 from ..replica.state.sink_bounds import table_prefix_of
 from ..timelines.request_stamps import any_keyed, is_keyed
 
-_LINKS = 1_000  # of a bucket
+_WINDOWS = 16  # of a timeline
 
 
 def _meta(replica: Replica, key: bytes) -> TimelineMeta | None:
@@ -59,10 +59,17 @@ def _check(replica: Replica, message: Check) -> Iterator[Need]:
         elif meta is None or meta.chosen != have[at]:
             yield Need(key, Part.CHANGES, count=limits[at], version=have[at], meta=meta)
     if linked := replica.core.summaries.known:
-        for bucket in dict.fromkeys([bucket_of(key) for key in message.timelines if table_prefix_of(key) in linked]):
-            if not replica.links.holds(bucket):
-                system = system_timeline(bucket)
-                yield Need(system, Part.OLDEST, count=_LINKS, meta=_meta(replica, system))
+        yield from _links(replica, [key for key in message.timelines if table_prefix_of(key) in linked])
+
+
+def _links(replica: Replica, timelines: list[bytes]) -> Iterator[Need]:
+    timelines = [key for key in timelines if not replica.links.holds(bucket_of(key))]
+    systems = dict.fromkeys([system_timeline(bucket_of(key)) for key in timelines])
+    if replica.links.has_directories:
+        yield from _absent(replica, systems)
+        yield from (Need(key, Part.LINKS, count=_WINDOWS) for key in timelines)
+    else:
+        yield from (Need(system, Part.OLDEST, count=BUCKET_LINKS, meta=_meta(replica, system)) for system in systems)
 
 
 def _versions(replica: Replica, message: AskVersions) -> Iterator[Need]:

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from ..messages import NO_BALLOT
 from ..replica.queries.reads import MAX_PROBED_VERSIONS, RECORDS_BY_KEY
+from ..replica.state.link_directory import decode_head, entries_in, head_key, owner_hash_of, shard_key_of, window_key
 from ..replica.state.needs import Need, Part
 from ..replica.state.request_ids import FEW_ENTRIES
 from ..replica.state.row_kinds import RECEIPT_INDEX
@@ -26,6 +27,7 @@ from ..replica.state.rows import (
     row_key,
     rows_prefix,
 )
+from ..replica.state.sink_bounds import table_prefix_of
 from ..replica.upkeep.old_entries import SHORT_LOG
 
 MOST_BYTES = 1 << 20  # of the items of one need, as far as their size is known
@@ -54,6 +56,8 @@ class Blocks(Protocol):
 
 def load(blocks: Blocks, needs: Sequence[Need]) -> None:
     """Load the blocks for some needs, with as few calls as possible: each has to get the interpreter back."""
+    _load_links(blocks, [need for need in needs if need.part is Part.LINKS])
+    needs = [need for need in needs if need.part is not Part.LINKS]
     reads = [_Reads(need, meta) for need, meta in zip(needs, _metas(blocks, needs), strict=True) if meta is not None]
     names = [log_key(one.need.timeline, entry) for one in reads for entry in one.entries]
     records = iter(blocks.get_many(names) if names else ())
@@ -65,6 +69,19 @@ def load(blocks: Blocks, needs: Sequence[Need]) -> None:
         blocks.get_many(rows[at : at + _ROWS_AT_ONCE])
     if seeks := seeks + [name for one in reads for name in one.seeks]:
         blocks.seek_many(seeks)
+
+
+def _load_links(blocks: Blocks, needs: Sequence[Need]) -> None:
+    """Load the rows of directories: the heads, by these the shards, and by those the windows."""
+    rows = blocks.get_many([head_key(table_prefix_of(need.timeline)) for need in needs]) if needs else []
+    known = [(need, head) for need, head in zip(needs, map(decode_head, rows), strict=True) if head is not None]
+    shards = blocks.get_many([shard_key_of(need.timeline, head) for need, head in known]) if known else []
+    windows: dict[bytes, None] = {}
+    for (need, _), shard in zip(known, shards, strict=True):
+        starts = sorted({entry[0] for entry in entries_in(shard or b"", owner_hash_of(need.timeline))})
+        windows.update({window_key(table_prefix_of(need.timeline), start): None for start in starts[-need.count :]})
+    if windows:
+        blocks.get_many(list(windows))
 
 
 def first_read(need: Need) -> tuple[bytes, bool]:
@@ -82,6 +99,8 @@ def first_read(need: Need) -> tuple[bytes, bool]:
             return log_key(need.timeline, need.meta.chosen), False
         case Part.RECEIPT:
             return RECEIPT_INDEX + need.timeline + need.key, False
+        case Part.LINKS:
+            return head_key(table_prefix_of(need.timeline)), False
         case _:
             return meta_key(need.timeline), False
 

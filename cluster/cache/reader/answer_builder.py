@@ -139,7 +139,7 @@ class AnswerBuilder:
         return bool(paused)
 
     def ahead(self) -> list[LinkRef]:
-        """Return blocks that are likely to be needed after these."""
+        """Return the blocks that the pending ranges are likely to need in all, each once."""
         refs = {(ref.file, ref.offset): ref for merged_range in self.pending for ref in merged_range.ahead()}
         return list(refs.values())
 

@@ -16,7 +16,7 @@ from ...keys import split_timeline
 from ...messages import POINT, BlockBytes, BlockRead, Check, Checked, Links, Message, unpack_i64, unpack_u32
 from ...scripting.effects import Call
 from ..pages.page import TimelineRows
-from .block_reader import MAX_PARALLEL_BLOCKS, BlockReader
+from .block_reader import BlockReader, read_together
 from .merged_range import MergedRange
 from .requests import Row, TimelineRead
 
@@ -45,9 +45,14 @@ class BlockPrefetcher:
         for links in answer.links:
             slot, row = rows[links.index]
             owner = split_timeline(slot.timeline)[2]
-            needed = links.refs if row.want == POINT else _range_of(owner, row, answer, links).needed()
+            if row.want == POINT:
+                refs = read_together(links.refs, ())
+            else:
+                merged_range = _range_of(owner, row, answer, links)
+                needed = merged_range.needed()
+                refs = read_together(needed, merged_range.ahead()) if needed else []
             left_s = max([read.deadline for read in slot.reads]) - self._clock()
-            for ref in needed[:MAX_PARALLEL_BLOCKS]:
+            for ref in refs:
                 if (call := self._blocks.first_call(ref, owner, left_s)) is not None:
                     calls.append(call)
         return calls

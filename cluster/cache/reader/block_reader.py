@@ -28,7 +28,8 @@ from .read_timeouts import ReadTimeouts
 NO_TURN = "timed out in this node's queue of block reads"
 """Reason of a failed call for which no other node is to blame (see `shared_block_reads.py`)."""
 
-MAX_PARALLEL_BLOCKS = 4
+MAX_PARALLEL_BLOCKS = 16
+_AHEAD_BYTES = 4 << 20  # encoded, of the blocks that are read at once, unless they are surely needed
 _LARGE_BYTES = 256 << 10  # a block of this size is slow to decode
 _MISSING = "missing"  # `reason` of a cold node's Corrupt: the file does not exist there
 
@@ -129,12 +130,9 @@ class BlockReader:
         every copy is damaged, Unavailable at the deadline (monotonic seconds), or if no caller waits any more.
         """
         blocks = []
-        if ahead and self.routing.topology.cold_placements:  # in an object store, a wrong guess costs money
-            ahead = [ref for ref in ahead if self.routing.topology.prefix_of(self._group_of(ref)) is None]
         for first in range(0, len(refs), MAX_PARALLEL_BLOCKS):
-            attempts = [self._attempt(ref, owner) for ref in refs[first : first + MAX_PARALLEL_BLOCKS]]
-            room = MAX_PARALLEL_BLOCKS - len(attempts)
-            attempts += [self._attempt(ref, owner, ahead=True) for ref in ahead[:room]]
+            part = refs[first : first + MAX_PARALLEL_BLOCKS]
+            attempts = [self._attempt(ref, owner, ahead=ref not in part) for ref in read_together(part, ahead)]
             yield from self._read_some(attempts, deadline, wanted, on_delay)
             blocks += [(attempt.ref, attempt.block) for attempt in attempts if attempt.block is not None]
         return blocks
@@ -253,6 +251,18 @@ class BlockReader:
             if not attempt.away:
                 raise damaged(attempt.ref)
         attempt.tried = attempt.dead = attempt.away = attempt.missing = attempt.damaged = 0
+
+
+def read_together(needed: Sequence[LinkRef], ahead: Sequence[LinkRef]) -> list[LinkRef]:
+    """Return the blocks to read side by side: those that are needed, then the likely ones for which there is room."""
+    found = list(needed[:MAX_PARALLEL_BLOCKS])
+    size = sum(ref.length for ref in found)
+    for ref in (ref for ref in ahead if ref not in needed):
+        size += ref.length
+        if len(found) == MAX_PARALLEL_BLOCKS or size > _AHEAD_BYTES:
+            break
+        found.append(ref)
+    return found
 
 
 def damaged(ref: LinkRef) -> Corrupt:

@@ -99,10 +99,9 @@ class MergedRange:
         self._visible: list[TimelineRows] = []  # merged, newest first
         self._found = 0  # rows in `_visible`
         self._held = len(hot)  # those, plus the rows that are not merged yet
-        self._pulled = 0  # rows taken from blocks
+        self._last_rows = 0  # taken from the last block
         self._hidden = 0  # rows that merging has dropped
         self._pause_at = HIDDEN_AT_ONCE
-        self._windows: set[int] = set()  # windows from which rows were taken
         self._low = max(floor, timestamp_floor(horizon))
         self._sources: list[_Source] = []
         for ref in refs:
@@ -134,20 +133,19 @@ class MergedRange:
         self.is_paused, self._pause_at = False, self._hidden + HIDDEN_AT_ONCE
 
     def ahead(self) -> list[LinkRef]:
-        """Return blocks of the windows after the one that is `needed`, as far as they are likely to be needed.
+        """Return the unread blocks that it will take to meet the limit, by the rows that their links expect.
 
-        The expected items per window are estimated from the windows so far; at most twice as many windows are read.
+        Before cluster version 5 they expect none. Then a block counts for as many as the last one had.
         """
-        seen = len(self._windows)
-        missing, found = self._limit - self._held, self._pulled
-        if not seen or missing <= 0:
-            return []
-        windows = min(2 * seen, -(-missing * seen // found) if found else 2 * seen)
-        newest: dict[int, _Source] = {}
+        missing = self._limit - self._held
+        found = []
         for source in sorted(self._sources, key=lambda source: source.edge, reverse=True):
+            if missing <= 0:
+                break
             if source.block is None:
-                newest.setdefault(source.ref.window_start, source)
-        return [ref for source in list(newest.values())[1:windows] for ref in self._overlapping(source)]
+                found.append(source.ref)
+            missing -= source.ref.rows or self._last_rows or missing
+        return found
 
     def _overlapping(self, first: _Source) -> list[LinkRef]:
         """Return an unread block, and those of its window that overlap it in time."""
@@ -197,8 +195,7 @@ class MergedRange:
         source.edge = self._edge(source.ref, keys[-1]) if len(keys) == want else b""
         if not source.edge:
             self._sources.remove(source)
-        self._windows.add(source.ref.window_start)
         if keys:
+            self._last_rows = len(keys)
             self._held += len(keys)
-            self._pulled += len(keys)
             self._cold.append(_Rows(TimelineRows(keys, bytes((PUT,)) * len(keys), values, versions, written)))

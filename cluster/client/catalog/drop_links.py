@@ -78,6 +78,8 @@ def without_blocks(link: Link, versions: Mapping[int, int]) -> Link:
         carried=[],
         later=[],
         emptied=b"\xff" * -(-len(hashes) // 8),
+        counts=b"",
+        clean_to=[],
     )
 
 

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...keys import bucket_of, is_system, system_timeline
+from ...keys import bucket_of, bucket_prefix, is_system, system_timeline
 from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from ...timelines.erasures import joined
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.held_tails import TRANSFER_TAILS
+from ..state.link_directory import head_key
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
     VERSION_BYTES,
@@ -31,6 +32,7 @@ from ..state.rows import (
     task_key,
     version_of,
 )
+from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import take_slice
 from ..state.timeline import IncomingState, Timeline
 from .acceptor import Acceptor
@@ -253,6 +255,8 @@ class CatchUp:
             self.core.summaries.invalidate(bucket_of(key))
             self.core.summaries.replaced.add(bucket_of(key))
             self.core.summaries.horizon_moved(bucket_of(key))
+            for table in self.core.summaries.tables_of(bucket_of(key)):  # a mended state may have the same version
+                engine.delete(head_key(table_prefix(bucket_prefix(bucket_of(key)), table)))
             for version in sorted({incoming.version, *incoming.link_versions}):
                 engine.put(task_key(key, version), b"")
                 self.core.tasks_due.append((key, version))

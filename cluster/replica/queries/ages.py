@@ -236,7 +236,8 @@ def _add_links(sums: _Sums, links: TableLinks, edges: list[int]) -> None:
         raw_left, rows_left = link.raw_bytes, link.rows
         sums.sizes.blocks += len(link.blocks)
         hashes = len(link.owners) + sum(len(part.owners) for part in link.carried)
-        sums.sizes.timelines += hashes + hashes // 4 + _LINKED_BLOCK_BYTES * len(link.blocks)  # versions compress well
+        stored = hashes + hashes // 4 + _LINKED_BLOCK_BYTES * len(link.blocks)  # versions compress well
+        sums.sizes.timelines += 2 * stored  # once more in the directory of links
         for block in link.blocks:
             low, high = split_item_key(block.low)[0], split_item_key(block.high)[0] + 1
             raw = raw_left * block.rows // rows_left if rows_left else 0  # links have only total raw bytes

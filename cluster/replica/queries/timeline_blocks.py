@@ -10,9 +10,17 @@ from operator import attrgetter
 
 from ...blocks.link import Link
 from ...blocks.visible import visible_blocks
-from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, split_item_key, split_timeline, timestamp_floor
+from ...keys import (
+    MAX_TIMESTAMP,
+    MIN_TIMESTAMP,
+    is_parts_table,
+    split_item_key,
+    split_timeline,
+    timeline_hash,
+    timestamp_floor,
+)
 from ...messages import LinkRef
-from ..state.link_index import TableLinks
+from ..state.link_index import NO_LINKS, OwnerLinks
 from ..state.timeline import Timeline
 
 MAX_LINKS = 64  # blocks listed for one range, unless more of them overlap
@@ -23,17 +31,19 @@ _high_of = attrgetter("high")
 class TimelineBlocks:
     """The blocks that may hold visible items of a timeline. Spans are [low, high) of item keys, b"" = no bound."""
 
-    __slots__ = ("_links", "_owner", "_timeline", "horizon")
+    __slots__ = ("_links", "_owner", "_tells_rows", "_timeline", "horizon")
 
-    def __init__(self, links: TableLinks, timeline: Timeline) -> None:
+    def __init__(self, links: OwnerLinks, timeline: Timeline, *, tells_rows: bool = False) -> None:
+        """`tells_rows`: set `LinkRef.rows`."""
         self.horizon = links.horizon
         self._links = links
-        self._owner = split_timeline(timeline.key)[2] if links.links else b""
+        self._owner = split_timeline(timeline.key)[2] if links is not NO_LINKS else b""
         self._timeline = timeline
+        self._tells_rows = tells_rows
 
     def within(self, low: bytes, high: bytes) -> list[LinkRef]:
         """Return all blocks of a span, newest window first."""
-        return [ref for refs in self._by_window(low, high) for ref in refs] if self._links.links else []
+        return [ref for refs in self._by_window(low, high) for ref in refs] if self._links is not NO_LINKS else []
 
     def may_hold(self, low: bytes, high: bytes) -> bool:
         """Return whether a span has any block."""
@@ -42,7 +52,7 @@ class TimelineBlocks:
     def newest(self, low: bytes, high: bytes) -> tuple[list[LinkRef], bytes]:
         """Return the newest blocks of a span, and the key down to which these are all."""
         found: list[LinkRef] = []
-        for refs in self._by_window(low, high) if self._links.links else ():
+        for refs in self._by_window(low, high) if self._links is not NO_LINKS else ():
             for ref in sorted(refs, key=_high_of, reverse=True):
                 if len(found) >= MAX_LINKS and ref.high < min(found[0].high, high or found[0].high):
                     return found, ref.high
@@ -66,14 +76,17 @@ class TimelineBlocks:
         if high and low >= high:
             return
         first = split_item_key(low)[0] if low else MIN_TIMESTAMP
-        links = self._links.overlapping(first, split_item_key(high)[0] if high else MAX_TIMESTAMP)
-        for link in reversed(links) if oldest_first else links:
+        if not self._links.may_reach(first):
+            return
+        last = split_item_key(high)[0] if high else MAX_TIMESTAMP
+        for link in self._links.overlapping(first, last, oldest_first=oldest_first):
             if refs := self._refs_of(link, low, high):
                 yield refs
 
     def _refs_of(self, link: Link, low: bytes, high: bytes) -> list[LinkRef]:
         timeline = self._timeline
         blocks, version = visible_blocks(link, self._owner, low, high, wiped=timeline.wiped, erasures=timeline.erasures)
+        count = link.estimated_count(timeline_hash(link.table, self._owner)) if blocks and self._tells_rows else 0
         return [
             LinkRef(
                 link.bucket,
@@ -88,6 +101,7 @@ class TimelineBlocks:
                 link.cold_group,
                 version,
                 is_parts_table(link.table),
+                block.rows if count and block.first_owner == block.last_owner else min(count, block.rows),
             )
             for block in blocks
         ]

@@ -1,6 +1,8 @@
 """The cold links of a bucket, as one replica has applied them: a cache of parsed links, bounded in bytes.
 
 A large bucket has hundreds of megabytes of links, so after a change only the links that the log names are parsed.
+Work on a whole bucket fills the cache. Work on one timeline uses what is there, and else `link_directory.py`;
+if the cache has room for the bucket, maintenance then reads it.
 """
 
 from __future__ import annotations
@@ -10,14 +12,16 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from ...blocks.link import HORIZON_PREFIX, RECORDS_AT, Link, decode_link, encode_link
 from ...blocks.needed_versions import NeededVersions
 from ...errors import ProtocolError
-from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_prefix, split_item_key, system_timeline
+from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, bucket_prefix, split_item_key, system_timeline
 from ...messages import DELETE
 from .bucket_summaries import NO_SUMMARY, TableSummary
 from .core import Core
+from .link_directory import DirectoryLinks, Head, decode_head, head_key, owner_hash_of
 from .rows import (
     VERSION_BYTES,
     decode_record,
@@ -29,11 +33,13 @@ from .rows import (
     rows_prefix,
     version_of,
 )
-from .sink_bounds import table_prefix
+from .sink_bounds import table_prefix, table_prefix_of
 from .timeline import Timeline
 
 HORIZON_BYTES = 8
 ANSWER_LINK_BYTES = 4 << 20  # all links of a large bucket would not fit into a frame
+NO_ENTRY = 0  # of a task for a system timeline that only reads its links, and writes their directories
+_MOST_DUE = 256  # tasks, beyond which none of these is added: maintenance may be stopped
 _BUCKET_BYTES = 1_000  # in memory, without its links
 
 _Row = tuple[bytes, int, bytes]  # item key, version, row
@@ -51,9 +57,24 @@ def is_record(bucket: int, key: bytes, value: bytes) -> bool:
     return link.bucket == bucket and link.key == key and link.window_start < link.window_end
 
 
+class OwnerLinks(Protocol):
+    """The links of a table in a bucket as far as they concern one timeline: other owners may be missing."""
+
+    horizon: int
+
+    def needed_version(self, timeline: bytes) -> int:
+        """Return the greatest `Link.needed_version` of the timeline, 0 for none."""
+
+    def overlapping(self, low_timestamp: int, high_timestamp: int, *, oldest_first: bool = False) -> Iterable[Link]:
+        """Return the links whose window overlaps [low, high], newest window first."""
+
+    def may_reach(self, timestamp: int) -> bool:
+        """Return False if it is known without a look-up that no block has an item of this time or later."""
+
+
 @dataclass(slots=True)
 class TableLinks:
-    """Links of one table in one bucket, oldest window first, with the entry that wrote each."""
+    """Links of one table in one bucket, oldest window first, with the entry that wrote each. It is an `OwnerLinks`."""
 
     starts: list[int] = field(default_factory=list)
     links: list[Link] = field(default_factory=list)
@@ -72,12 +93,22 @@ class TableLinks:
             found.append(encode_link(link))
         return found
 
-    def overlapping(self, low_timestamp: int, high_timestamp: int) -> list[Link]:
-        """Return the links whose window overlaps [low, high], newest window first."""
+    def needed_version(self, timeline: bytes) -> int:
+        return self.needed.of(owner_hash_of(timeline)) if self.links else 0
+
+    def overlapping(self, low_timestamp: int, high_timestamp: int, *, oldest_first: bool = False) -> list[Link]:
         first = end = bisect_left(self.starts, high_timestamp + 1)
         while first and self.links[first - 1].window_end > low_timestamp:
             first -= 1
-        return self.links[first:end][::-1]
+        return self.links[first:end] if oldest_first else self.links[first:end][::-1]
+
+    def may_reach(self, timestamp: int) -> bool:
+        return bool(self.links) and timestamp < self.links[-1].window_end
+
+    def newest_sunk(self) -> int:
+        """Return a timestamp that no item in a block exceeds."""
+        blocks = next((link.blocks for link in reversed(self.links) if link.blocks), [])
+        return max([split_item_key(block.high)[0] for block in blocks], default=MIN_TIMESTAMP - 1)
 
     def sunk_before(self) -> int:
         """Return a timestamp from which on no link allows a row to be evicted."""
@@ -100,11 +131,15 @@ NO_LINKS = TableLinks()
 
 
 class LinkIndex:
-    """Parsed links by bucket. `nbytes`: their memory, at most `link_cache_bytes` or that of one bucket."""
+    """Parsed links by bucket. `nbytes`: their memory, at most `link_cache_bytes` or that of one bucket.
+
+    `has_directories`: whether the cluster version allows them.
+    """
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.nbytes = 0
+        self.has_directories = False
         self._buckets: OrderedDict[int, BucketLinks] = OrderedDict()
         self._sizes: dict[int, int] = {}  # of the buckets with links, when each was last in memory
 
@@ -150,6 +185,35 @@ class LinkIndex:
         """Return the links of one table in a bucket."""
         return self.of_bucket(bucket).tables.get(table, NO_LINKS)
 
+    def of_owner(self, timeline: bytes) -> OwnerLinks:
+        """Return the links that concern one timeline. Use them within this step."""
+        place, bucket, summaries = table_prefix_of(timeline), bucket_of(timeline), self.core.summaries
+        if place not in summaries.known and bucket not in summaries.stale:
+            return NO_LINKS
+        head = self._head(bucket, place)
+        return self.of_table(bucket, place[5:]) if head is None else DirectoryLinks(self.core, timeline, head)
+
+    def all_of_owner(self, timeline: bytes) -> list[Link]:
+        """Return the links of all windows that concern one timeline, and perhaps of others."""
+        return list(self.of_owner(timeline).overlapping(MIN_TIMESTAMP, MAX_TIMESTAMP))
+
+    def _head(self, bucket: int, place: bytes) -> Head | None:
+        """Return the head of a table's directory; None if the caller is to use the bucket's links instead."""
+        if not self.has_directories or bucket in self._buckets or bucket not in self.core.owned:
+            return None
+        system = self.core.timeline(system_timeline(bucket))
+        head = decode_head(self.core.engine.get(head_key(place)))
+        head = head if head is not None and head.version == system.chosen else None
+        if head is None or self.nbytes + head.bucket_bytes <= self.core.settings.link_cache_bytes:
+            self._ask_for_task(bucket)
+        return head
+
+    def _ask_for_task(self, bucket: int) -> None:
+        """Have maintenance read the links of a bucket into memory, and write the directories that are missing."""
+        task, due = (system_timeline(bucket), NO_ENTRY), self.core.tasks_due
+        if bucket not in self.core.summaries.stale and len(due) < _MOST_DUE and task not in due:  # a stale one has one
+            due.append(task)
+
     def summary(self, bucket: int, table: bytes) -> TableSummary:
         """Return horizon and oldest window of one table in a bucket; read its links only if they may have changed."""
         if bucket in self.core.summaries.stale:
@@ -162,8 +226,8 @@ class LinkIndex:
             return MIN_TIMESTAMP - 1
         known = self.core.summaries.newest_sunk.setdefault(bucket, {})
         if table not in known:
-            blocks = next((link.blocks for link in reversed(self.of_table(bucket, table).links) if link.blocks), [])
-            known[table] = max([split_item_key(block.high)[0] for block in blocks], default=MIN_TIMESTAMP - 1)
+            head = self._head(bucket, table_prefix(bucket_prefix(bucket), table))
+            known[table] = self.of_table(bucket, table).newest_sunk() if head is None else head.newest_sunk
         return known[table]
 
     def refresh(self, bucket: int) -> None:

@@ -16,6 +16,7 @@ from .rows import TimelineMeta, meta_key, prefix_end
 
 TIMELINES_AT_ONCE = 32  # that work in slices announces
 MAX_ANNOUNCED = 8 * TIMELINES_AT_ONCE  # several tasks may share a slice
+BUCKET_LINKS = 1_000  # the items of a system timeline that are read ahead
 _ITEMS_AHEAD = 2_000  # of each timeline of a walk
 
 
@@ -29,6 +30,7 @@ class Part(Enum):
     CHANGES = auto()  # the entries after `version` with their items; if the log lacks them, the newest `count` items
     RECEIPT = auto()  # whether the request with the id `key` was applied
     VISIT = auto()  # those of `upkeep/old_entries.py`
+    LINKS = auto()  # its entries in the directory of links, and its newest `count` windows; not the timeline itself
     NAMES = auto()  # the meta rows from this key on, which need not be that of a timeline
 
 

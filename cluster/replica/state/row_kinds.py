@@ -15,6 +15,7 @@ from typing import Annotated
 from ...gates import Gate
 
 LOG_ARCHIVE = Gate(4)
+LINK_DIRECTORY = Gate(5)
 
 
 class Trait(enum.Flag):
@@ -47,6 +48,8 @@ TASK = _kind(b"C", Trait.OF_BUCKET)
 SINK_BOUNDS = _kind(b"Q", Trait.OF_BUCKET)
 # `B bucket`: a summary of the bucket's links, see `bucket_summaries.py`.
 SUMMARY = _kind(b"B", Trait.OF_BUCKET)
+# `D bucket table ...`: the table's links, arranged for look-ups of one owner, see `link_directory.py`.
+DIRECTORY: Annotated[bytes, LINK_DIRECTORY] = _kind(b"D", Trait.OF_BUCKET | Trait.HOLDS_ITEMS)
 # `V timeline`: it was wiped once. `W timeline`: and blocks still hold its items. See `wipes.py`.
 WIPED = _kind(b"V", Trait.OF_BUCKET | Trait.COUNTED)
 HELD = _kind(b"W", Trait.OF_BUCKET)

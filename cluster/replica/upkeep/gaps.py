@@ -10,7 +10,7 @@ derive by itself. No life begins between the two.
 | items, receipts | their timelines are lost, but the replica still knows its votes |
 | staged rows, redirects | the same for each timeline with a redirect |
 | tasks, summaries, marks of wipes and expiry | the tasks of their buckets run again |
-| bounds for the sink | deleted: the sink scans again |
+| bounds for the sink, directories of links | deleted for their buckets, and derived again when they are needed |
 | journal | cut: peers compare all timelines, and so do clients |
 | queue of visits | all timelines are visited |
 | facts | taken from their spare copy, except for those of journal and queue |
@@ -64,7 +64,7 @@ def note_gaps(engine: CopiedEngine, gaps: Sequence[KeyRange], facts: Mapping[byt
     save_lost(engine, also_lost(decode_lost(facts.get(LOST_KEY)), items=items, votes=votes, names=names))
     open_gaps = _hit(gaps, kinds.JOURNAL)
     open_gaps += [(kind, end_of(kind)) for kind in (*_OF_STAGING, kinds.TRIM_QUEUE, kinds.FACT) if _hit(gaps, kind)]
-    for kind in (kinds.SINK_BOUNDS, *_OF_TASKS):
+    for kind in (kinds.SINK_BOUNDS, kinds.DIRECTORY, *_OF_TASKS):
         whole_buckets = [(low[:_BUCKET_END], prefix_end(high[:_BUCKET_END])) for low, high in _hit(gaps, kind)]
         open_gaps += within(whole_buckets, kind, end_of(kind))
     earlier = _decoder.decode(facts[GAPS_KEY]) if GAPS_KEY in facts else []
@@ -79,7 +79,7 @@ def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -
     again = union(keys for kind in _OF_TASKS for keys in _timelines(gaps, kind))
     for low, high in again:  # without its summary, a bucket's horizons count as new, and are swept for
         _delete(engine, kinds.SUMMARY + low, kinds.SUMMARY + high)
-    for low, high in _hit(gaps, kinds.SINK_BOUNDS, kinds.WIPED, kinds.HELD):
+    for low, high in _hit(gaps, kinds.SINK_BOUNDS, kinds.DIRECTORY, kinds.WIPED, kinds.HELD):
         _delete(engine, low, high)
     if _hit(gaps, *_OF_STAGING):
         _delete(engine, kinds.REDIRECT, end_of(kinds.REDIRECT))

@@ -4,6 +4,7 @@
   logs go by age: `old_entries.py`);
 * clear: deletes rows that a WIPE or an ERASE hides;
 * evict: deletes exactly the rows that a committed cold link holds, by the rule in `Link` (most: `plain_evictions.py`);
+* look-ups: brings the directory of a bucket's links up to date (`directory_writer.py`);
 * expire: deletes rows below a retention horizon; see `state/expiry.py`, which has its own records on disk.
 
 Evictions and clearings are *tasks*, recorded on disk when their entry is accepted (`C` rows), so a crash does not lose
@@ -36,12 +37,12 @@ from ...keys import (
     timeline_hash,
     timestamp_floor,
 )
-from ...messages import NO_BALLOT
+from ...messages import DELETE, NO_BALLOT
 from ...timelines.request_stamps import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import Engine
-from ..state.link_index import LinkIndex
+from ..state.link_index import NO_ENTRY, LinkIndex
 from ..state.needs import ScanNeeds
 from ..state.oldest_rows import oldest_rows
 from ..state.row_kinds import EXPIRY, ITEM, TASK, end_of
@@ -66,6 +67,7 @@ from ..state.rows import (
 from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import SliceBudget
 from ..state.timeline import Timeline
+from .directory_writer import update_directories
 from .plain_evictions import PlainEvictions
 
 logger = logging.getLogger(__name__)
@@ -219,10 +221,13 @@ class Maintenance:
             # link is chosen.
             self.core.save_meta(timeline)
             bucket = bucket_of(key)
-            yield from self._evict_bucket(bucket, entry, now)
-            yield from self._check_wipes(bucket)
-            self.links.refresh(bucket)
-            self.core.summaries.settled(bucket)
+            if entry != NO_ENTRY:
+                yield from self._evict_bucket(bucket, entry, now)
+                yield from self._check_wipes(bucket)
+                self.links.refresh(bucket)
+                self.core.summaries.settled(bucket)
+            if self.links.has_directories and entry in (NO_ENTRY, self.core.timeline(key).chosen):
+                yield from update_directories(self.core, self.links, bucket)
         elif key in self.core.held_versions:
             yield False
         else:
@@ -241,8 +246,7 @@ class Maintenance:
         """Record a timeline's wipe and deleted spans for as long as links hold rows of it; see `wipes.py`."""
         timeline = self.core.timeline(key)
         if timeline.cleared:
-            bucket, table, _ = split_timeline(key)
-            self.core.wipes.note(key, timeline.wiped, timeline.erasures, self.links.of_table(bucket, table).links)
+            self.core.wipes.note(key, timeline.wiped, timeline.erasures, self.links.all_of_owner(key))
         else:
             self.core.wipes.clear(key)  # of a state that was replaced
 
@@ -448,7 +452,8 @@ class Maintenance:
         self.core.is_half_written = True
         self.core.archive.add(timeline, list(records.values()), first_kept - 1)
         for name, record in records.items():
-            if record.keys and log_entry(name) == timeline.checked + 1:
+            leaves_tombstone = DELETE in record.kinds and is_system(key)  # for `old_entries.py`, as no sink takes it
+            if record.keys and log_entry(name) == timeline.checked + 1 and not leaves_tombstone:
                 timeline.checked += 1
             timeline.written = last_write(timeline.written, record, self.core.wall_us())
             if not keep_ids:

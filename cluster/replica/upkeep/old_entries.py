@@ -262,6 +262,8 @@ class OldEntries:
                 last = gone = timeline.floor  # the log no longer has the keys of these entries
                 for rows in self._rows(key):
                     self._delete_among(timeline, rows, last)
+                    if is_system(key):  # no record will tell of its tombstones
+                        self._drop_tombstones(key, rows, last)
                     yield
                     timeline = self._ahead.timeline(key)
             elif records:
@@ -353,19 +355,22 @@ class OldEntries:
             timeline = self._ahead.timeline(key)
             if not last or self._is_in_blocks(timeline):
                 return
-            links = self._links.of_table(*split_timeline(key)[:2]).links
+            links = self._links.all_of_owner(key)
             timeline.wiped = max(timeline.wiped, last - 1)
             timeline.written = max(timeline.written, written)
             timeline.erasures = tuple(one for one in timeline.erasures if one.version > timeline.wiped)
             core.save_meta(timeline)
             core.wipes.note(key, timeline.wiped, timeline.erasures, links)
         for rows in self._rows(key):
-            doomed = [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]
-            if doomed:
-                core.links_dropped += is_system(key)
-                self._write(self._ahead.timeline(key), doomed)
-                core.counters.add("tombstones_dropped", len(doomed))
+            self._drop_tombstones(key, rows, last)
             yield
+
+    def _drop_tombstones(self, key: bytes, rows: list[_Row], last: int) -> None:
+        """Delete the tombstones up to entry `last` among rows of whole items, whose hidden rows are gone."""
+        if doomed := [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]:
+            self._core.links_dropped += is_system(key)
+            self._write(self._ahead.timeline(key), doomed)
+            self._core.counters.add("tombstones_dropped", len(doomed))
 
     def _last_below_live(self, timeline: Timeline, last: int) -> Generator[None, None, int]:
         """Return the last entry up to `last` that has left a deletion, and before which no row is needed; else 0."""
@@ -389,11 +394,11 @@ class OldEntries:
 
     def _is_in_blocks(self, timeline: Timeline) -> bool:
         """Return whether blocks may hold items of a timeline, or lack some that this replica considers live."""
-        bucket, table, owner = split_timeline(timeline.key)
+        _, table, owner = split_timeline(timeline.key)
         owner_hash = timeline_hash(table, owner)
         return any(
             link.blocks_of(owner) or link.needed_version(owner_hash) > timeline.chosen
-            for link in self._links.of_table(bucket, table).links
+            for link in self._links.all_of_owner(timeline.key)
         )
 
     # ---- log records

@@ -97,6 +97,18 @@ def test_early_reads_leave_half_of_the_calls_to_others_and_their_blocks_take_bou
     virtual_time.run(main())
 
 
+def test_a_prefetched_block_is_not_taken_for_another_one_of_the_same_owner() -> None:
+    async def main() -> None:
+        network = MemoryNetwork()
+        Node(network).gate.set()
+        reads = SharedBlockReads(network.carrier("cache"))
+        reads.prefetch([early(1)])
+        await settled()
+        assert await reads.call(NODE, question(2), 5.0) == BlockBytes(b"2")
+
+    virtual_time.run(main())
+
+
 def test_a_failed_prefetch_is_not_kept() -> None:
     async def main() -> None:
         network = MemoryNetwork()

@@ -292,7 +292,9 @@ class ModelGroup:
         data = builder.finish()
         for node in self.cold:
             node.files[file] = bytearray(data)
-        refs = [LinkRef(bucket, start, 1, b.file, b.offset, b.length, b.crc, b.low, b.high) for b in blocks]
+        refs = [
+            LinkRef(bucket, start, 1, b.file, b.offset, b.length, b.crc, b.low, b.high, rows=b.rows) for b in blocks
+        ]
         window = Window(start, version, refs)
         self.windows.setdefault(timeline, {})[start] = window
         return window

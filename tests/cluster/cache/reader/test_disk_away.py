@@ -151,9 +151,9 @@ def test_a_failing_object_store_is_named_and_its_nodes_are_not_suspected() -> No
     assert all(reading.suspicion.is_clean(node) for node in reading.order) and len(reading.asked) < 30
 
 
-def test_blocks_are_read_ahead_on_disks_but_not_in_an_object_store() -> None:
+def test_blocks_are_read_ahead_on_disks_and_in_an_object_store() -> None:
     in_store = replace(topology(), cold_placements=(ColdPlacement(0, 1, ObjectPrefix("s3://b/p")),))
     guess = LinkRef(1, 50, FORMAT, "b", ENTRY.offset, ENTRY.length, ENTRY.crc, b"", b"\xff")
-    for shape, reads in ((topology(), 2), (in_store, 1)):
+    for shape in (topology(), in_store):
         reading = Reading(lambda replica, turn: GOOD, shape=shape, ahead=[guess])
-        assert len(reading.run()) == len(reading.asked) == reads
+        assert len(reading.run()) == len(reading.asked) == 2

@@ -169,7 +169,17 @@ def test_a_page_of_items_that_are_far_apart_reads_several_blocks_at_once_and_no_
     page = bench.page(limit=20)
     assert [item.timestamp for item in page.items.unpacked()] == [at * WINDOW for at in range(39, 19, -1)]
     assert len(bench.sent(BlockRead)) == 20
-    assert bench.world.now - began < 9 * 0.0005, "a round trip takes half a millisecond, and one goes to the versions"
+    assert bench.world.now - began < 4 * 0.0005, "a round trip takes half a millisecond, and one goes to the versions"
+
+
+def test_blocks_are_read_side_by_side_also_if_their_links_expect_no_rows() -> None:
+    bench = ModelReader()
+    sparse(bench, [1] * 40)
+    for window in bench.world.windows[T].values():
+        window.refs[0].rows = 0
+    began = bench.world.now
+    assert len(bench.page(limit=20).items.unpacked()) == len(bench.sent(BlockRead)) == 20
+    assert bench.world.now - began < 5 * 0.0005
 
 
 @pytest.mark.parametrize("harm", ["damaged", "missing", "away"])

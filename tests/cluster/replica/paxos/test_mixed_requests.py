@@ -64,6 +64,13 @@ def test_a_condition_on_an_item_conflicts_only_with_what_touches_it(between: tup
     assert list(answer(group, request(9, (DELETE, item_key(5)), since=1)).outcomes) == [outcome]
 
 
+def test_a_condition_on_an_item_does_not_move_past_a_write_of_that_item() -> None:
+    group = ScriptedGroup(7)
+    for number in range(2):
+        answer(group, request(number, (PUT, item_key(5))))
+    assert list(answer(group, request(9, (DELETE, item_key(5)), since=1)).outcomes) == [CONFLICT]
+
+
 def test_a_log_that_can_not_tell_is_no_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
     group, message = ScriptedGroup(7), request(2, (PUT, item_key(5)), since=0)
     answer(group, request(1, (PUT, item_key(1))))
