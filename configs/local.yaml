@@ -32,7 +32,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   prepare_backoff_ms: 5       # first back-off after a conflict of two writers; random, doubles each time
   accept_timeout_ms: 200      # time-out of a proposer for its peers' responses, longer if they are slow
   engine_write_buffer_mb: 32  # data that RocksDB buffers in memory before it writes a sorted file
-  link_cache_mb: 256          # links to cold blocks in memory, 16 to 32 bytes per owner and window
+  link_cache_mb: 256          # links to cold blocks in memory, 17 to 33 bytes per owner and window
   version_cache_mb: 16        # version cache per node, 25 bytes per timeline; it saves lookups in RocksDB
   version_cache_dir: /dev/shm # shared memory for that cache, so that it stays warm when the process restarts
   rejoin_files_from_mb: 16    # MiB of data from which a replica that lost them copies files; null = always rows
@@ -84,12 +84,13 @@ sink:                         # the job that moves old items to the cold tier
   # advanced
   block_rows: 4096            # maximum number of rows in a block
   block_kb: 256               # maximum KiB of a block's rows before encoding; a larger row gets its own block
-  file_mb: 64                 # size after which the sink starts a new file
+  file_mb: 64                 # MiB of a full file; one with many small owners is full earlier, from a 128th of that
   min_block_kb: 64            # KiB of old rows that a window needs before it sinks, or sinks again; 0 = no minimum
   max_wait: 7d                # maximum time after cold_after that rows wait for their bucket's turn and min_block_kb
   min_live_share: 0.5         # minimum live share of a cold file; below it, live blocks are rewritten; 0 = never
   rewrite_mb: 1024            # maximum size of live blocks that one run rewrites for that reason
   merge_files: 8              # number of small files of similar size, table and cold group that are merged into one
+  merge_windows: true         # merge old windows into ones that are 3, 12 and 48 times as long
   orphan_grace: 10m           # how long a cold file is kept after its last block was replaced, or after its run crashed
   rest: 0                     # without effect: the nodes throttle the sink
 

@@ -7,7 +7,7 @@ zones: {names: [a, b, c]}
 storage: {groups: 3}          # each zone is first, second and third choice once: load is even, also without one zone
 cache: {nodes: 3, budget_mb: 1024}
 cold: {groups: 3}
-sink: {every: 24h, file_mb: 256}
+sink: {every: 24h}
 network: {tcp_host: auto}
 dashboard: {host: 0.0.0.0}
 default_table: {cold_after: 30d}

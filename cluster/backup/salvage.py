@@ -160,11 +160,13 @@ class Salvage:
                 self._added.setdefault(keys[bisect_left(keys, key) - 1], []).append(state)
 
     def _without_gone(self, link: Link) -> Link | None:
-        """Return None if all blocks are gone: the link would only evict rows that the survivor still has."""
+        """Return None if all blocks are gone. If some are, it evicts nothing: the survivor may have their rows."""
         blocks = [block for block in link.blocks if block.file not in self._gone]
         if len(blocks) == len(link.blocks):
             return link
-        return replace(link, blocks=blocks, rows=sum(block.rows for block in blocks)) if blocks else None
+        carried = [replace(rule, event_before=link.window_start) for rule in link.carried]
+        kept = replace(link, blocks=blocks, rows=sum(block.rows for block in blocks), carried=carried)
+        return replace(kept, event_before=link.window_start) if blocks else None
 
     def _names_in_blocks(self, links: list[Link], hashes: Set[int]) -> dict[bytes, int]:
         """Return those of the hashes whose owners have rows in blocks, by the keys of their timelines."""
@@ -249,13 +251,15 @@ def _without_owners(link: Link, hashes: Set[int]) -> Link:
         stays = ~np.isin(owners, leaving)
         return replace(part, owners=owners[stays].tobytes(), versions=versions[stays].tobytes())
 
+    stays = ~np.isin(link.owner_hashes(), leaving)
+    counts = link.counts and np.frombuffer(link.counts, np.uint8)[stays].tobytes()
     emptied = link.emptied
     if emptied:
         bits = np.unpackbits(np.frombuffer(emptied, np.uint8), count=len(link.owner_hashes()), bitorder="little")
-        emptied = np.packbits(bits[~np.isin(link.owner_hashes(), leaving)], bitorder="little").tobytes()
+        emptied = np.packbits(bits[stays], bitorder="little").tobytes()
     carried = [kept for part in link.carried if (kept := without(part)).owners]
     later = [one for one in link.later if one[0] not in hashes]
-    return replace(without(link), carried=carried, later=later, emptied=emptied)
+    return replace(without(link), carried=carried, later=later, emptied=emptied, counts=counts)
 
 
 def _is_whole(items: TableItems, timeline: bytes, head: Head) -> bool:

@@ -20,6 +20,7 @@ from __future__ import annotations
 import itertools
 import json
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from struct import Struct, calcsize
 from typing import Any, Literal, NamedTuple
 
@@ -45,6 +46,7 @@ SCHEMA = pa.schema(
         ("written", pa.int64()),
     ]
 )
+PARTIAL = 0  # the generation, in a file's index, of blocks whose window has others in other files
 MAX_BLOCK_BYTES = 32 << 20  # limit of an encoded block; half of a frame's
 BLOCK_RAW_BYTES = defaults.SINK_BLOCK_KB << 10  # of a block's rows before encoding: a read of one decodes them all
 
@@ -94,6 +96,42 @@ class FileIndex(NamedTuple):
     blocks: list[IndexEntry]
 
 
+class EncodedBlock(NamedTuple):
+    """A block and its bytes. `block.file` is "" if it is in no file yet."""
+
+    block: Block
+    data: bytes
+
+
+def encode_blocks(rows: Rows, bucket: int, block_rows: int, block_bytes: int) -> list[EncodedBlock]:
+    """Encode rows of one window, sorted by (owner, key), as blocks of at most so many rows and raw bytes.
+
+    Raises InvalidRequest if the rows are not sorted, or one of them is too large for a block.
+    """
+    found = []
+    for low, high in rows.cuts(block_rows, block_bytes):
+        part = rows.part(low, high)
+        try:
+            data = message_of(batch_of(part, SCHEMA))
+        except ValueError as error:
+            raise InvalidRequest(f"bucket {bucket}: {error}") from None
+        if len(data) > MAX_BLOCK_BYTES:
+            raise InvalidRequest(f"bucket {bucket}: a block has {len(data)} bytes; make blocks smaller")
+        block = Block(
+            file="",
+            offset=0,
+            length=len(data),
+            crc=checksum(data),
+            rows=len(part),
+            low=min(part.keys),
+            high=max(part.keys) + b"\x00",  # the next greater byte string
+            first_owner=part.owners[0],
+            last_owner=part.owners[-1],
+        )
+        found.append(EncodedBlock(block, data))
+    return found
+
+
 class FileBuilder:
     """Collects blocks of one table and one cold group, and creates a file from them.
 
@@ -132,51 +170,24 @@ class FileBuilder:
 
         Raises InvalidRequest if the rows are not sorted, or one of them is too large for a block.
         """
-        blocks = []
-        for low, high in rows.cuts(block_rows, block_bytes):
-            part = rows.part(low, high)
-            try:
-                batch = batch_of(part, self._schema)
-            except ValueError as error:
-                raise InvalidRequest(f"bucket {bucket}: {error}") from None
-            message = message_of(batch)
-            if len(message) > MAX_BLOCK_BYTES:
-                raise InvalidRequest(f"bucket {bucket}: a block has {len(message)} bytes; make blocks smaller")
-            crc = checksum(message)
-            self.entries.append(
-                IndexEntry(bucket, window_start, window_end, generation, len(part), self.size, len(message), crc)
-            )
-            self._messages.append(message)
-            block = Block(
-                file=self.file,
-                offset=self.size,
-                length=len(message),
-                crc=crc,
-                rows=len(part),
-                low=min(part.keys),
-                high=max(part.keys) + b"\x00",  # the next greater byte string
-                first_owner=part.owners[0],
-                last_owner=part.owners[-1],
-            )
-            self.size += len(message)
-            blocks.append(block)
-        return blocks
+        place = {"bucket": bucket, "window_start": window_start, "window_end": window_end, "generation": generation}
+        encoded = encode_blocks(rows, bucket, block_rows, block_bytes)
+        return [self.add_encoded(data, block, **place) for block, data in encoded]
 
-    def take_back(self, blocks: list[Block]) -> None:
-        """Remove the last blocks, as returned by `add`."""
-        if blocks:
-            del self.entries[-len(blocks) :], self._messages[-len(blocks) :]
-            self.size = blocks[0].offset
+    @property
+    def block_bytes(self) -> int:
+        """Size of the blocks so far."""
+        return self.size - self.entries[0].offset if self.entries else 0
 
     def add_encoded(
         self, message: bytes, block: Block, *, bucket: int, window_start: int, window_end: int, generation: int
     ) -> Block:
-        """Add a block of another file of this format unchanged. Returns the block for a link."""
+        """Add an encoded block, such as one of another file of this format. Returns the block for a link."""
         entry = IndexEntry(bucket, window_start, window_end, generation, block.rows, self.size, len(message), block.crc)
         self.entries.append(entry)
         self._messages.append(message)
         self.size += len(message)
-        return msgspec.structs.replace(block, file=self.file, offset=entry.offset)
+        return msgspec.structs.replace(block, file=self.file, offset=entry.offset, file_block_bytes=0)
 
     def finish(self) -> bytes:
         """Return the file. Raises Corrupt if Arrow can't read it."""
@@ -257,9 +268,9 @@ class DecodedBlock:
             self._written[first:last].tolist()[::-1],
         )
 
-    def owners(self) -> set[bytes]:
-        """Return the owners that have rows."""
-        return set(self._owner_at.part(0, self.rows))
+    def owners(self) -> Counter[bytes]:
+        """Return the owners that have rows, with the number of these."""
+        return Counter(self._owner_at.part(0, self.rows))
 
     def raw_bytes(self) -> int:
         """Return `Rows.raw_bytes` of all rows, without converting them."""

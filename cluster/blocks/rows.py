@@ -6,9 +6,9 @@ It works on whole columns, since the sink's speed is limited by the work that Py
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import compress, islice
 from operator import lt
 from typing import Any
 
@@ -53,6 +53,16 @@ class Rows:
         """Return rows low .. high-1."""
         cut = slice(low, high)
         return Rows(self.owners[cut], self.keys[cut], self.values[cut], self.versions[cut], self.written[cut])
+
+    def only(self, keep: Sequence[bool]) -> Rows:
+        """Return the rows whose flag in `keep` is set."""
+        return Rows(
+            list(compress(self.owners, keep)),
+            list(compress(self.keys, keep)),
+            list(compress(self.values, keep)),
+            list(compress(self.versions, keep)),
+            list(compress(self.written, keep)),
+        )
 
     def raw_bytes(self) -> int:
         """Return the size of owners, keys and values before encoding."""

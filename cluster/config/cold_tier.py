@@ -15,10 +15,12 @@ from pydantic import (
 )
 
 from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
+from ..gates import Gate
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section
+from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .scheduled import ScheduledSection
 
+_MERGE_KEY = Gate(5)
 _FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads", "scrub_every")
 
 
@@ -150,7 +152,10 @@ class SinkConfig(ScheduledSection):
         description="maximum KiB of a block's rows before encoding; a larger row gets its own block",
     )
     file_mb: StrictInt = Field(
-        default=defaults.SINK_FILE_MB, ge=1, le=4_096, description="MiB after which the sink starts a new file"
+        default=defaults.SINK_FILE_MB,
+        ge=1,
+        le=4_096,
+        description="MiB of a full file; one with many small owners is full earlier, from a 128th of that",
     )
     orphan_grace: Duration = Field(
         default=defaults.SINK_ORPHAN_GRACE_S,
@@ -177,13 +182,17 @@ class SinkConfig(ScheduledSection):
         default=defaults.SINK_REWRITE_MB,
         ge=0,
         le=1_048_576,
-        description="maximum MiB of live blocks rewritten per run",
+        description="maximum MiB of live blocks rewritten per run; merges of old windows get as much again, plus "
+        "three times what has sunk",
     )
     merge_files: StrictInt = Field(
         default=defaults.SINK_MERGE_FILES,
         ge=2,
         le=1_000,
         description="number of small files of similar size that are merged, per table and cold group",
+    )
+    merge_windows: StrictBool = gated_key(
+        _MERGE_KEY, default=True, description="merge old windows into ones that are 3, 12 and 48 times as long"
     )
     rest: Seconds = Field(
         default=0.0, ge=0, le=100, description="accepted, and without effect: the nodes throttle the sink"

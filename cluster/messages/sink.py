@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.erasures import Erasures
 from .base import Erased, Message, Part
+
+MERGED_WINDOWS = Gate(5)  # also for windows in several files
 
 
 class Scan(Message):
@@ -18,7 +23,7 @@ class Scan(Message):
     links older than `expire_before`, and a horizon that is older by at least `expire_step`; table's unit), if a
     timeline was wiped that its blocks still contain, and with `all_links` whenever it has links. `with_links`: False if
     the caller has the bucket's links from an earlier response. If both cut-offs are `MIN_TIMESTAMP`, the replica need
-    not look at rows, even for expired ones.
+    not look at rows, even for expired ones. `every_timeline`: list those without eligible rows too.
     """
 
     bucket: int
@@ -31,6 +36,7 @@ class Scan(Message):
     expire_step: int = 1
     all_links: bool = True
     with_links: bool = True
+    every_timeline: Annotated[bool, MERGED_WINDOWS] = False
 
 
 class Scanned(Message):

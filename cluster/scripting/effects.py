@@ -11,7 +11,7 @@ a clock, and runs alike under asyncio (`drive.py`), in the simulator and in a un
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -77,3 +77,32 @@ Script = Generator[list[Call] | Sleep, Any, T]
 """Yields a list of calls (sent in parallel) and is sent the list of their results (`Message` or `CallFailed`, in
 the same order; a `Failure` message is passed on as it is); or yields a `Sleep` and is sent the current time in seconds
 (monotonic)."""
+
+
+def side_by_side(scripts: Sequence[Script[T]]) -> Script[list[T]]:
+    """Run scripts in step, sending the calls of all together, and return their results. The first error ends them all.
+
+    One that sleeps does so when no other has calls left, so its pause may be longer than it has asked for.
+    """
+    results: dict[int, T] = {}
+    effects: dict[int, list[Call] | Sleep] = {}
+    inputs: dict[int, Any] = dict.fromkeys(range(len(scripts)))
+    try:
+        while True:
+            for at, value in inputs.items():
+                try:
+                    effects[at] = scripts[at].send(value)
+                except StopIteration as stop:
+                    results[at] = stop.value
+                    effects.pop(at, None)
+            if not effects:
+                return [results[at] for at in range(len(scripts))]
+            if calling := {at: effect for at, effect in effects.items() if isinstance(effect, list)}:
+                answers = iter((yield [call for calls in calling.values() for call in calls]))
+                inputs = {at: [next(answers) for _ in calls] for at, calls in calling.items()}
+            else:
+                pause_s = max(effect.seconds for effect in effects.values() if isinstance(effect, Sleep))
+                inputs = dict.fromkeys(effects, (yield Sleep(pause_s)))
+    finally:
+        for script in scripts:
+            script.close()

@@ -169,7 +169,7 @@ class _BlockMover:
         """Copy the misplaced blocks of a bucket. Raises Fenced, Unavailable, Corrupt, ProtocolError."""
         run = self._run
         ((version, links),) = (yield from versioned_links(run, [bucket])).values()
-        pending = PendingLinks(bucket, version, [], [])
+        pending = PendingLinks(bucket, version)
         group = run.view.routing.cold_group_of(bucket)
         links = [link for link in links if link.table == task.table]
         for at, link in enumerate(links):
@@ -177,7 +177,7 @@ class _BlockMover:
                 continue
             later = filter(self._is_misplaced, links[at + 1 : at + STORE_BLOCKS_AT_ONCE])
             data = yield from fetch_blocks(run, link, later)
-            self._writer.add_copy(task, group, pending, link, data)
+            self._writer.add_copy(task, group, pending, link, dict(zip(link.blocks, data, strict=True)))
             self.report.moved_bytes += sum(map(len, data))
             following = yield from self._writer.flush_if_full(task, group, pending)
             if following is None:

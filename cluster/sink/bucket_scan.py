@@ -242,6 +242,7 @@ def _scan_page(
         expire_step=horizon_step(policy),
         all_links=all_links,
         with_links=with_links,
+        every_timeline=task.every_timeline,
     )
     floors: dict[bytes, int] = {}
     attempts = 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 
 import msgspec
@@ -24,7 +24,7 @@ from ..messages import (
     FileWritten,
     unpack_i64,
 )
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
 from ..scripting.slow_nodes import FACTOR, MARGINS_S
 from ..scripting.view import View
 from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
@@ -186,33 +186,45 @@ def copy_to_node(
     raise error
 
 
-def copy_to_store(run: SinkRun, group: int, file: str, data: bytes) -> Script[None]:
-    """Write a file to an object store. Returns when a node has read it back. Raises Fenced, Unavailable."""
+def copy_to_store(run: SinkRun, group: int, files: Mapping[str, bytes]) -> Script[None]:
+    """Write a few files to an object store, side by side. Returns when a node has read them back.
+
+    Raises Fenced, Unavailable.
+    """
     tokens = yield from tokens_for(run, group)
     if not tokens:
         raise give_up(run, group)
-    crc, reasons = checksum(data), []
-    node, may_be_put = "", False
+    left, reasons = list(files), list[str]()
+    for attempt in range(attempts_of(run)):
+        node = yield from node_for(run, group, attempt)
+        yield from run.epoch.check()
+        failures = yield from side_by_side([_put(run, node, tokens, file, files[file]) for file in left])
+        reasons += filter(None, failures)
+        left = [file for file, failure in zip(left, failures, strict=True) if failure]
+        if not left:
+            return
+    raise give_up(run, group, reasons)
+
+
+def _put(run: SinkRun, node: str, tokens: list[str], file: str, data: bytes) -> Script[str]:
+    """Have a node put a file into the object store. Return why that has failed, "" if it has not. Raises Fenced."""
+    may_be_put = False
 
     def call(piece: FileWrite) -> Call:
         nonlocal may_be_put
         may_be_put = piece.last
         return patient_call(run, node, msgspec.structs.replace(piece, tokens=tokens), len(data) if piece.last else 0)
 
-    for attempt in range(attempts_of(run)):
-        node = yield from node_for(run, group, attempt)
-        yield from run.epoch.check()
-        try:
-            if (yield from _copy(call, file, 0, data, crc, run.epoch.number, run.settings)):
-                run.stores.doubt_us = run.time_us()
-            return
-        except VersionConflict as conflict:
-            raise Fenced(f"fenced: {conflict.message}") from None
-        except TimeTierError as error:
-            reasons.append(error.message)
+    try:
+        if (yield from _copy(call, file, 0, data, checksum(data), run.epoch.number, run.settings)):
+            run.stores.doubt_us = run.time_us()
+    except VersionConflict as conflict:
+        raise Fenced(f"fenced: {conflict.message}") from None
+    except TimeTierError as error:
         if may_be_put:
             run.stores.doubt_us = run.time_us()
-    raise give_up(run, group, reasons)
+        return error.message
+    return ""
 
 
 def _copy(

@@ -7,6 +7,7 @@ A round that begins at time T has three steps, which may take several runs (`era
    of these, and of rows that are read after T.
 2. *Files.* Any dead block may have such a value, also one that was replaced long before the deletion. So the live
    blocks of each file with a dead block are copied to a new file. After that links only name files without such values.
+   Links have the size of all blocks of their files, so a file without a dead block is not read.
 3. *Removal.* The round ends when every disk of every cold node lists only files that links name, or have named since
    step 2, and has no partial file. What else is found becomes garbage (`garbage.py`).
 
@@ -16,7 +17,7 @@ In an object store a PUT without a known outcome may take effect later, even aft
 a listing that begins `orphan_grace` after the last such PUT of the time before it, in a purge too. A file that turns up
 later still is removed by the next round.
 
-A round is due half of `erase_within` after the previous one began, so the cold tier is rewritten at most twice in that
+A round is due half of `erase_within` after the previous one began, so a file is rewritten at most twice in that
 time, however often something is deleted. Each run rewrites `rewrite_bytes`, and more if the first two steps would
 otherwise take longer than an eighth of that time.
 
@@ -29,20 +30,20 @@ A *purge* (`purge_all`) does a whole round at once, and has the storage and cach
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
 import msgspec
 
-from ..blocks.block import decode_block
 from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..blocks.link import Link
+from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
-from ..keys import is_parts_table
+from ..keys import MIN_TIMESTAMP, is_parts_table, timestamp_floor
 from ..messages import DELETE, DISK_CACHES, Purge, Purged
 from ..node_names import in_tiers
 from ..placement.topology import TablePolicy
@@ -51,9 +52,11 @@ from ..support.backoff import Backoff
 from ..timelines.heads import MANIFEST_TIMESTAMP
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, versioned_links
-from .file_writer import FileWriter, PendingLinks
+from .file_writer import FileWriter, LinkChange, PendingLinks
 from .garbage import GarbageCollector
-from .hidden_rows import suspect_links, without_hidden
+from .hidden_rows import Suspect, as_cleaned, suspect_links, without_hidden
+from .long_windows import split_at_horizon
+from .merge import OldBlock, old_blocks, to_rewrite
 from .plan import CutOffs, WindowPlan, expired_links, rewrite_step
 from .run import SinkRun, TableSink
 from .storage_calls import strong_links
@@ -65,7 +68,7 @@ _WORK_SHARE = 1 / 8
 
 _BUCKETS_PER_STEP = 256  # their files are linked before the round continues
 _BUCKETS_AT_ONCE = 4  # their links are in memory together, and may be large
-_FILES_PER_STEP = 64
+_FILES_PER_STEP = 256
 _SKIPPED_CHARS = 300
 
 PURGE_GRACE_S = 5.0  # in place of `orphan_grace`: a read whose file is gone starts over with the present links
@@ -246,18 +249,15 @@ class ColdErasure:
         if not expired and not suspects:
             return
         group = self._cold_group(facts.bucket)
-        pending = PendingLinks(facts.bucket, facts.system_version, [], [(DELETE, link.key, b"") for link in expired])
+        pending = PendingLinks(facts.bucket, facts.system_version, [(DELETE, link.key, b"") for link in expired])
         for link in expired:
             pending.replaced.update(run.files_of(link))
-        for at, link in enumerate(suspects):
+        needed = [self._to_read(suspect, facts.horizon, group) for suspect in suspects]
+        for at, (suspect, link) in enumerate(zip(suspects, needed, strict=True)):
             try:
-                data = yield from fetch_blocks(run, link, suspects[at + 1 : at + STORE_BLOCKS_AT_ONCE], singly=True)
+                data = yield from fetch_blocks(run, link, needed[at + 1 : at + STORE_BLOCKS_AT_ONCE], singly=True)
                 self._spent += sum(map(len, data))
-                blocks = [decode_block(encoded, link.format).all_rows() for encoded in data]
-                old, rows = without_hidden(link, blocks, facts)
-                if len(rows) == sum(map(len, blocks)):
-                    continue
-                self._writer.add_window(task, group, pending, WindowPlan(old.window_start, old.window_end, old), rows)
+                self._erase_window(task, group, pending, facts, suspect, old_blocks(link, data))
             except (Corrupt, TooLarge) as error:
                 self._skip(link.bucket, link.window_start, error)
                 continue
@@ -267,16 +267,49 @@ class ColdErasure:
             pending = following
         yield from self._writer.add(task, group, pending)
 
+    @staticmethod
+    def _to_read(suspect: Suspect, horizon: int, group: int) -> Link:
+        """Return the link with only the blocks that are to be checked: all, if it may be split."""
+        return (
+            suspect.link if suspect.has_expired_rows else to_rewrite(suspect.link, suspect.owners, (), horizon, group)
+        )
+
+    def _erase_window(
+        self,
+        task: TableSink,
+        group: int,
+        pending: PendingLinks,
+        facts: HiddenRows,
+        suspect: Suspect,
+        read: Sequence[OldBlock],
+    ) -> None:
+        """Add a window without the hidden rows of some of its blocks. Raises TooLarge."""
+        run, writer = self._run, self._writer
+        old, rows = without_hidden(suspect.link, [one.decoded.all_rows() for one in read], facts)
+        old = as_cleaned(old, suspect.owners)
+        if len(rows) == sum(one.block.rows for one in read):
+            pending.changes.append(LinkChange([old]))
+            return
+        windows = [WindowPlan(old.window_start, old.window_end, old)]
+        if suspect.has_expired_rows and run.may_rearrange and not is_parts_table(task.table):
+            windows = split_at_horizon(old, task.policy, run.settings, facts.horizon)
+        parts = [rows] if len(windows) == 1 else [_within(rows, window) for window in windows]
+        new = [writer.encode(task, group, old.bucket, *pair, read) for pair in zip(windows, parts, strict=True)]
+        writer.replace(task, pending, [old], new)
+
     # ------------------------------------------------------------ files with dead blocks
 
     def _rewrite_files(self, hurry: bool) -> Script[None]:
         run = self._run
         named = yield from linked_files(run)
         names = sorted(named)
-        for start in range(bisect_right(names, self._round.file), len(names), _FILES_PER_STEP):
-            if not hurry and self._may_defer((1 + start / len(names)) / 2):
+        unsure = [
+            name for name in names if name > self._round.file and named[name].live_bytes != named[name].block_bytes
+        ]
+        for start in range(0, len(unsure), _FILES_PER_STEP):
+            part, spent = unsure[start : start + _FILES_PER_STEP], self._spent
+            if not hurry and self._may_defer((1 + bisect_left(names, part[0]) / len(names)) / 2):
                 return
-            part, spent = names[start : start + _FILES_PER_STEP], self._spent
             yield from self._rewrite_part({name: named[name] for name in part})
             self._advance(file=part[-1])
             if self._spent > spent:
@@ -289,37 +322,45 @@ class ColdErasure:
         found = yield from read_footers(self._run, {name: file.group for name, file in named.items()})
         if len(found) < len(named):
             raise Unavailable(f"no cold node describes {min(named.keys() - found.keys())}")
-        by_table: dict[bytes, tuple[set[str], set[int]]] = {}
-        for name, footer in found.items():
-            if footer is not None and named[name].live_bytes < footer.block_bytes:
-                files, buckets = by_table.setdefault(named[name].table, (set(), set()))
-                files.add(name)
-                buckets.update(footer.buckets)
-        for table, (files, buckets) in sorted(by_table.items()):
+        for table in sorted({file.table for file in named.values()}):
+            footers = {name: one for name, one in found.items() if one is not None and named[name].table == table}
+            with_dead = {name for name, footer in footers.items() if named[name].live_bytes < footer.block_bytes}
+            whole = {name: footer.block_bytes for name, footer in footers.items() if name not in with_dead}
+            buckets = sorted({bucket for footer in footers.values() for bucket in footer.buckets})
             task = self._task(table)
-            yield from self._write_and_link(task, self._copy_live(task, files, sorted(buckets)))
-            self._garbage.rewrite |= files
+            yield from self._write_and_link(task, self._copy_live(task, with_dead, whole, buckets))
+            self._garbage.rewrite |= with_dead
 
-    def _copy_live(self, task: TableSink, files: Collection[str], buckets: Sequence[int]) -> Script[None]:
+    def _copy_live(
+        self, task: TableSink, files: Collection[str], whole: Mapping[str, int], buckets: Sequence[int]
+    ) -> Script[None]:
+        """Copy the live blocks of `files`. Give the links to `whole` files the size of their blocks."""
         run = self._run
         for part in _parts(buckets):
             for bucket, (version, links) in (yield from versioned_links(run, part)).items():
                 group = self._cold_group(bucket)
-                pending: PendingLinks | None = PendingLinks(bucket, version, [], [])
-                live = [link for link in links if any(block.file in files for block in link.blocks)]
-                for at, link in enumerate(live):
-                    if pending is None:
-                        break
+                pending = PendingLinks(bucket, version)
+                live = []
+                for link in links:
+                    sized = link.with_file_sizes(whole)
+                    if any(block.file in files for block in link.blocks):
+                        live.append(sized)
+                    elif sized != link:
+                        pending.changes.append(LinkChange([sized]))
+                needed = [to_rewrite(link, (), files, MIN_TIMESTAMP, group) for link in live]
+                for at, (link, to_copy) in enumerate(zip(live, needed, strict=True)):
                     try:
-                        data = yield from fetch_blocks(run, link, live[at + 1 : at + STORE_BLOCKS_AT_ONCE])
+                        data = yield from fetch_blocks(run, to_copy, needed[at + 1 : at + STORE_BLOCKS_AT_ONCE])
                     except Corrupt as error:
                         self._skip(bucket, link.window_start, error)
                         continue
-                    self._writer.add_copy(task, group, pending, link, data)
+                    self._writer.add_copy(task, group, pending, link, dict(zip(to_copy.blocks, data, strict=True)))
                     pending.rewritten_bytes += sum(map(len, data))
                     self._spent += sum(map(len, data))
-                    pending = yield from self._writer.flush_if_full(task, group, pending)
-                if pending is not None:
+                    if (following := (yield from self._writer.flush_if_full(task, group, pending))) is None:
+                        break
+                    pending = following
+                else:
                     yield from self._writer.add(task, group, pending)
 
     # ------------------------------------------------------------ files that no link names
@@ -343,6 +384,11 @@ class ColdErasure:
             self._advance(step=ENDED)
             if not last.skipped:
                 self._state = msgspec.structs.replace(self._state, erased_us=last.began_us)
+
+
+def _within(rows: Rows, window: WindowPlan) -> Rows:
+    low, high = timestamp_floor(window.start), timestamp_floor(window.end)
+    return rows.only([low <= key < high for key in rows.keys])
 
 
 def _is_of_dead_parts(link: Link) -> bool:

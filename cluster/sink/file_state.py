@@ -84,11 +84,12 @@ class InspectedFile:
 
 @dataclass(slots=True)
 class LinkedFile:
-    """A file that links name. `live_bytes`: of the blocks that they name."""
+    """A file that links name. `live_bytes`: of the blocks that they name; `block_bytes`: of all, 0 if unknown."""
 
     table: bytes
     group: int
     live_bytes: int = 0
+    block_bytes: int = 0
 
 
 def is_own(name: str) -> bool:
@@ -221,7 +222,9 @@ def linked_files(run: SinkRun) -> Script[dict[str, LinkedFile]]:
         for link in (link for its in links.values() for link in its):
             groups = run.files_of(link)
             for block in link.blocks:
-                named.setdefault(block.file, LinkedFile(link.table, groups[block.file])).live_bytes += block.length
+                file = named.setdefault(block.file, LinkedFile(link.table, groups[block.file]))
+                file.live_bytes += block.length
+                file.block_bytes = max(file.block_bytes, block.file_block_bytes)
     return named
 
 

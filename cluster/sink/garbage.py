@@ -16,7 +16,8 @@ been noted: no reader uses it, and it is removed as soon as it is too old to bel
 that, the current epoch is announced to all cold nodes, so that nothing of that run can arrive any more. The run's
 prefix is dropped only when all of the nodes accepted the epoch and no doubtful file is left.
 
-`compare_all` is for when the record is incomplete: it compares all files with all links. In an object store a file
+A run remembers all its notes, even if the record has no room for them. So only if it does not end is the record
+incomplete. `compare_all` is for that case: it compares all files with all links. In an object store a file
 may also turn up after its run was dropped, or after it was removed (`object_calls.py`). So there the comparison is made
 once a week, and once after each time of doubt. It costs one request for 1,000 files, and reading the links.
 
@@ -42,7 +43,7 @@ from ..client.types import Page, to_pages
 from ..errors import TimeTierError, VersionConflict
 from ..keys import item_key, parts_table
 from ..messages import DELETE
-from ..scripting.effects import Script
+from ..scripting.effects import Script, Sleep
 from ..support import formatting
 from .file_state import (
     InspectedFile,
@@ -58,13 +59,13 @@ from .file_state import (
 )
 from .object_calls import greet_stores
 from .run import SinkRun
-from .run_record import Leaks, LostFile, SmallFile, UncleanRun
+from .run_record import Leaks, LostFile, RunRecord, SmallFile, UncleanRun
 from .storage_calls import current_versions
 
 _JUDGED_AT_ONCE = 64
 _REMOVED_AT_ONCE = 100
 _COMPARE_EVERY_US = 7 * 86_400_000_000
-_SMALL_SHARE = 4  # of a full file's size: a file below a quarter of it is small
+_SMALL_SHARE = 0.25  # of a full file: one with less is small
 
 _NOTES_PER_PAGE = 500
 
@@ -131,16 +132,15 @@ class GarbageCollector:
         fresh = [file for file in files if file not in self._lost]
         for file in fresh:
             self._lost[file] = LostFile(file, files[file], now_us, epoch=epoch)
-        if fresh:
+        if fresh and not self._run.epoch.record.overflowed:  # else it says already that notes are missing
             yield from self._run.epoch.write(lost=list(self._lost.values()))
-            self._overflowed |= self._run.epoch.record.overflowed
         else:
             yield from self._run.epoch.check()
 
-    def note_linked(self, file: str, table: bytes, group: int, size: int) -> None:
-        """Record that all links of a file of this run are written."""
+    def note_linked(self, file: str, table: bytes, group: int, size: int, fullness: float) -> None:
+        """Record that all links of a file of this run are written. `fullness`: see `FileBatch`."""
         self._lost.pop(file, None)
-        if size < self._run.settings.file_bytes // _SMALL_SHARE:
+        if fullness < _SMALL_SHARE:
             self._small[file] = SmallFile(file, table.decode(), group, size)
 
     def end(self) -> Script[None]:
@@ -150,9 +150,19 @@ class GarbageCollector:
             waiting = [file for file in self._lost.values() if not file.dead_us]
             yield from self._judge(waiting)
             yield from self._remove_dead()
+            yield from self._remove_overflow()
         gone = self.rewrite - {name for name, file in self._lost.items() if not file.dead_us}
         run.report.rewritten_files = len(gone)
         run.report.waiting_files = sum(file.dead_us > 0 for file in self._lost.values())
+
+    def _remove_overflow(self) -> Script[None]:
+        """Wait out the grace if there are more dead files than the record holds: each later run would forget some."""
+        run = self._run
+        dead_us = [file.dead_us for file in self._lost.values() if file.dead_us]
+        if dead_us and RunRecord(lost=list(self._lost.values())).bounded().overflowed:
+            left_s = (max(dead_us) - run.time_us()) / 1e6 + run.settings.orphan_grace_s
+            yield Sleep(max(0.0, left_s) + run.settings.back_off_s)
+            yield from self._remove_dead()
 
     def changes(self) -> dict[str, object]:
         """Return the new values of the record's fields."""

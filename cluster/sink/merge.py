@@ -4,20 +4,23 @@ Of two rows of one item the greater version wins. Tombstones, rows that their ti
 horizon are left out. Most owners are only in the blocks, or only in the storage tier, or have only younger items there:
 their rows are taken as whole columns. Rows are compared one by one only where an owner's old and new rows interleave.
 
-A window of a large bucket has hundreds of blocks, and a deletion or a late item changes only one of them. The others
-are copied as they are (`split_blocks`), which costs a fraction of merging and encoding them again.
+A window of a large bucket has hundreds of blocks, and a deletion or a late item changes only one of them. Those in
+other files stay there, unread (`to_rewrite`). Those in the same file are copied as they are (`split_blocks`), which
+costs a fraction of merging and encoding them again.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import compress, pairwise
 from types import MappingProxyType
 from typing import NamedTuple
 
-from ..blocks.block import DecodedBlock
-from ..blocks.link import Block
+import msgspec
+
+from ..blocks.block import DecodedBlock, decode_block
+from ..blocks.link import Block, Link
 from ..blocks.rows import Rows
 from ..keys import timeline_hash, timestamp_floor
 from ..messages import PUT
@@ -124,12 +127,32 @@ def _add(merged: Rows, owner: bytes, span: _OwnerRows, wiped: int, floor: bytes)
 
 
 class OldBlock(NamedTuple):
-    """A block of the previous generation. `data`: encoded. `owners`: those with rows in it."""
+    """A block of the previous generation. `data`: encoded. `owners`: those with rows in it, and the number of these."""
 
     block: Block
     data: bytes
     decoded: DecodedBlock
-    owners: set[bytes]
+    owners: Mapping[bytes, int]
+
+
+def old_blocks(link: Link, encoded: Sequence[bytes]) -> list[OldBlock]:
+    """Decode the blocks of a link. Raises Corrupt."""
+    decoded = [decode_block(data, link.format) for data in encoded]
+    return [OldBlock(*parts, parts[-1].owners()) for parts in zip(link.blocks, encoded, decoded, strict=True)]
+
+
+def to_rewrite(link: Link, owners: Iterable[bytes], files: Collection[str], horizon: int, cold_group: int) -> Link:
+    """Return the link with only the blocks that its next generation has to write again, in the given cold group.
+
+    These are all blocks in `files`, and in any file with expired rows or the place of one of `owners`, whose rows
+    change. Erasure would copy the rest of such a file anyway.
+    """
+    if not link.blocks or link.cold_group != cold_group or link.emptied is None:
+        return link
+    ends, floor = [block.last_owner for block in link.blocks[:-1]], timestamp_floor(horizon)
+    touched = {link.blocks[bisect_left(ends, owner)].file for owner in owners}
+    touched.update(block.file for block in link.blocks if block.file in files or block.low < floor)
+    return msgspec.structs.replace(link, blocks=[block for block in link.blocks if block.file in touched])
 
 
 def split_blocks(
@@ -145,10 +168,10 @@ def split_blocks(
         return [], []
     deleted = {owner for owner, up_to in wiped.items() if up_to} | erasures.keys()
     changed = {timeline.owner for timeline, _, _ in window.parts}
-    for owner in (owner for old in blocks for owner in old.owners & deleted):
+    for owner in (owner for old in blocks for owner in old.owners.keys() & deleted):
         if link.holds_deleted(timeline_hash(link.table, owner), wiped.get(owner, 0), erasures.get(owner, ())):
             changed.add(owner)
-    groups = _groups(blocks)
+    groups = [blocks[span] for span in owner_groups([old.block for old in blocks])]
     ends = [group[-1].block.last_owner for group in groups[:-1]]
     touched = {bisect_left(ends, owner) for owner in changed}  # a new owner between two groups joins the second
     floor, most_rows = timestamp_floor(horizon), max(old.block.rows for old in blocks)
@@ -164,22 +187,18 @@ def split_blocks(
     return kept, rows
 
 
-def _groups(blocks: Sequence[OldBlock]) -> list[list[OldBlock]]:
+def owner_groups(blocks: Sequence[Block]) -> list[slice]:
     """Split blocks wherever two neighbours have no owner in common."""
-    groups: list[list[OldBlock]] = []
-    for old in blocks:
-        if not groups or groups[-1][-1].block.last_owner != old.block.first_owner:
-            groups.append([])
-        groups[-1].append(old)
-    return groups
+    cuts = [at for at, (one, other) in enumerate(pairwise(blocks), 1) if one.last_owner != other.first_owner]
+    return [slice(low, high) for low, high in pairwise([0, *cuts, len(blocks)]) if low < high]
 
 
-def in_order(rows: Rows, kept: Sequence[OldBlock]) -> Iterator[Rows | OldBlock]:
-    """Yield kept blocks, and the merged rows between them, by owner."""
+def in_order(rows: Rows, kept: Iterable[Block]) -> Iterator[Rows | Block]:
+    """Yield the blocks that are kept, given in order, and the merged rows between them, by owner."""
     low = 0
-    for old in kept:
-        high = bisect_right(rows.owners, old.block.first_owner, lo=low)
+    for block in kept:
+        high = bisect_right(rows.owners, block.first_owner, lo=low)
         yield rows.part(low, high)
-        yield old
+        yield block
         low = high
     yield rows.part(low, len(rows)) if low else rows

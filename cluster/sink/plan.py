@@ -52,14 +52,15 @@ first and the last instant of int64 stay in the storage tier: links can't repres
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from ..blocks.link import FORMAT, Block, Carried, Link
+from ..blocks.link import FORMAT, MAX_COUNT, Block, Carried, Link
 from ..errors import ProtocolError
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_keys_timestamps, split_item_key, split_timeline, timeline_hash
 from ..messages import Scanned, unpack_i64, unpack_u32
@@ -68,6 +69,8 @@ from ..timelines.erasures import Erasures
 
 MAX_CARRIED = 8
 HORIZON_STEP_S = 600  # a step costs a write in each bucket, which a frequent sink should not pay in every run
+
+_NONE: Mapping[Any, int] = MappingProxyType({})
 
 
 class CutOffs(NamedTuple):
@@ -110,6 +113,11 @@ class WindowPlan:
     old: Link | None
     parts: list[tuple[ScannedTimeline, int, int]] = field(default_factory=list)
     due: bool = False
+
+    @property
+    def rows(self) -> int:
+        """Number of the rows that it takes from the storage tier."""
+        return sum(high - low for _, low, high in self.parts)
 
     @property
     def generation(self) -> int:
@@ -285,10 +293,13 @@ def make_link(
     raw_bytes: int,
     blocks: list[Block],
     cold_group: int,
+    counts: Mapping[bytes, int] = _NONE,
+    unread: Mapping[int, int] = _NONE,
 ) -> Link:
     """Return the link of the window's next generation, which `blocks` hold in a cold group.
 
-    `owners`: those with rows in the blocks. `raw_bytes`: of these rows.
+    `owners`: those with rows in the blocks. `raw_bytes`: of all rows. `counts`: the number of rows of each of `owners`,
+    if known. `unread`: the same by hash, 0 if unknown, for further owners, whose blocks stay as they are.
     """
     event_before = min(cut_offs.event_before, window.end)  # selects the same rows, with fewer distinct cut-offs
     written_before = cut_offs.written_before
@@ -314,6 +325,7 @@ def make_link(
         elif kept:
             carried.append((rule.event_before, rule.written_before, kept))
     owners_column, versions_column = _columns({**known, **own})
+    with_rows = {**unread, **{timeline_hash(table, owner): counts.get(owner, 0) for owner in owners}}
     return Link(
         format=FORMAT,
         bucket=bucket,
@@ -332,15 +344,31 @@ def make_link(
         carried=[Carried(event, written, *_columns(part)) for event, written, part in _folded(carried)],
         cold_group=cold_group,
         later=_later(window, table, own),
-        emptied=_emptied(owners_column, table, owners),
+        emptied=_emptied(owners_column, with_rows),
+        counts=_counts(owners_column, with_rows),
+        clean_to=_clean_to(window, table, with_rows),
     )
 
 
-def _emptied(owners: bytes, table: bytes, with_rows: Collection[bytes]) -> bytes:
+def _emptied(owners: bytes, with_rows: Collection[int]) -> bytes:
     """Return the bits of the owners (hashes) that are not `with_rows`, b"" if all are."""
-    present = np.array([timeline_hash(table, owner) for owner in with_rows], dtype="<u8")
-    absent = ~np.isin(np.frombuffer(owners, "<u8"), present)
+    absent = ~np.isin(np.frombuffer(owners, "<u8"), np.array(list(with_rows), dtype="<u8"))
     return np.packbits(absent, bitorder="little").tobytes() if absent.any() else b""
+
+
+def _counts(owners: bytes, counts: Mapping[int, int]) -> bytes:
+    if not any(counts.values()):
+        return b""
+    return bytes([min(MAX_COUNT, counts.get(owner, 0)) for owner in memoryview(owners).cast("Q")])
+
+
+def _clean_to(window: WindowPlan, table: bytes, with_rows: Collection[int]) -> list[tuple[int, int]]:
+    """Return what still holds of `Link.clean_to`: rows that were read at a version may be hidden by any later one."""
+    found = {owner: version for owner, version in window.old.clean_to if owner in with_rows} if window.old else {}
+    for timeline, low, high in window.parts if found else ():
+        if low < high and (owner_hash := timeline_hash(table, timeline.owner)) in found:
+            found[owner_hash] = min(timeline.version, found[owner_hash])
+    return sorted(found.items())
 
 
 def _later(window: WindowPlan, table: bytes, versions: dict[int, int]) -> list[tuple[int, int]]:
@@ -434,7 +462,7 @@ def split_waiting(
             now.append(window)
         else:
             waiting += 1
-            rows += sum(high - low for _, low, high in window.parts)
+            rows += window.rows
     return now, WaitingRows(waiting, rows)
 
 

@@ -46,6 +46,9 @@ class SinkReport:
     waiting_files: int = 0  # files whose last block is gone, but that are not yet old enough to be removed
     rewritten_files: int = 0  # files whose last live blocks this run has rewritten
     rewritten_bytes: int = 0  # size of these blocks
+    merged_windows: int = 0  # old windows that were merged into longer ones
+    merged_bytes: int = 0  # size of the blocks of these longer ones
+    unmerged_buckets: int = 0  # buckets that later runs are to search for such windows
     missing_copies: int = 0  # missing copies of linked files, found by a comparison of all files (`check_files`)
     # No cold file has a value that was deleted, replaced or had expired before this time. Seconds since 1970; 0 if the
     # time is unknown.

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from ..blocks.link import Link
 from ..errors import TimeTierError, Unavailable
-from ..messages import Message
+from ..messages import MERGED_WINDOWS, Message
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -25,13 +25,14 @@ class TableSink:
     """One table to sink, and up to which cut-offs.
 
     `wait_limit`: rows older than these cut-offs do not wait for a window to fill (`SinkSettings.min_block_bytes`);
-    None: no row waits.
+    None: no row waits. `every_timeline`: see `Scan`.
     """
 
     table: bytes
     policy: TablePolicy
     cut_offs: CutOffs
     wait_limit: CutOffs | None = None
+    every_timeline: bool = False
 
 
 class StoreFailed(Unavailable):
@@ -92,6 +93,11 @@ class SinkRun:
     collected_us: int | None = None
     uncollected: str = ""
     unconfirmed_us: int | None = None
+
+    @property
+    def may_rearrange(self) -> bool:
+        """Whether the cluster version allows windows to be merged, and to lie in several files."""
+        return MERGED_WINDOWS.is_open(self.view.routing.topology.cluster_version)
 
     def time_us(self) -> int:
         """Return microseconds since 1970."""

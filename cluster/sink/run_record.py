@@ -21,11 +21,12 @@ The record also lists what the next run has to check, so that it need not compar
 - `chunk_search`: the last step done in the search for chunks of earlier releases (`chunk_search.py`), 0 for none.
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
 - `turns`: by period in milliseconds, when each turn was last completed, or 0 (`turns.py`).
+- `merges`: the buckets that are yet to be searched for windows to merge (`window_merger.py`).
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
@@ -34,7 +35,8 @@ from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
-from ..messages import PUT, SINK_TURNS
+from ..gates import Gate
+from ..messages import MERGED_WINDOWS, PUT, SINK_TURNS
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .settings import SinkSettings
@@ -97,6 +99,15 @@ class Leaks(msgspec.Struct, frozen=True):
     compared_us: int = 0
 
 
+class MergeSearch(msgspec.Struct, frozen=True):
+    """The buckets `low` .. `high` - 1 are yet to be searched. `began_us`: when the last search of all buckets began."""
+
+    gate: ClassVar[Gate] = MERGED_WINDOWS
+    began_us: int = 0
+    low: int = 0
+    high: int = 0
+
+
 class RunRecord(msgspec.Struct, frozen=True):
     """What the last run did, and what it left to the next. Times: microseconds since 1970, by the run's clock."""
 
@@ -117,6 +128,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     chunk_search: int = 0
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
     turns: Annotated[dict[int, list[int]] | msgspec.UnsetType, SINK_TURNS] = msgspec.UNSET
+    merges: Annotated[MergeSearch | msgspec.UnsetType, MERGED_WINDOWS] = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -140,6 +152,7 @@ class RunRecord(msgspec.Struct, frozen=True):
             chunk_search=self.chunk_search,
             leaks=self.leaks,
             turns=self.turns,
+            merges=self.merges,
         )
         return successor.bounded()
 
@@ -267,15 +280,14 @@ def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_sear
     """Have the next run compare all files with all links, because files will arrive that no run has written.
 
     They may have deleted values, so a round of erasure is due, too, and the names of files that were dead. So are all
-    turns, and the search for chunks after the step `chunk_search`. A run that is still active is fenced. `now_us`:
-    microseconds since 1970. Raises Unavailable, ProtocolError.
+    turns, the search for windows to merge, and that for chunks after the step `chunk_search`. A run that is still
+    active is fenced. `now_us`: microseconds since 1970. Raises Unavailable, ProtocolError.
     """
     record, _ = yield from read_record(view, settings)
     # Unless the next run does so anyway:
     is_new = (record.state, record.full, record.lost, record.erasure) == (CLEAN, True, [], ErasureRounds())
-    if record.chunk_search != chunk_search or record.turns or not is_new:
+    if record.chunk_search != chunk_search or record.turns or record.merges or not is_new:
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
-        yield from epoch.write(
-            state=CLEAN, full=True, lost=[], erasure=ErasureRounds(), chunk_search=chunk_search, turns=msgspec.UNSET
-        )
+        due = {"erasure": ErasureRounds(), "turns": msgspec.UNSET, "merges": msgspec.UNSET}
+        yield from epoch.write(state=CLEAN, full=True, lost=[], chunk_search=chunk_search, **due)

@@ -4,13 +4,14 @@
 2. Remove what is garbage according to the record of earlier runs, and choose files to be rewritten (`garbage.py`).
 3. Delete what the tables' policies don't keep (`auto_delete.py`). For each table, storage group and bucket with work to
    do: scan the eligible rows on one replica and make sure that the snapshot is strong (`bucket_scan.py`), plan
-   (`plan.py`), merge with the blocks that get a next generation, and add blocks to the file of the bucket's cold group;
+   (`plan.py`), merge with the blocks that get a next generation, and add blocks to files of the bucket's cold group;
    `file_writer.py` copies and links files. A scheduled run moves the rows of only some buckets (`turns.py`).
 4. For each table with retention: give its horizon to the buckets that had no work (`horizons.py`).
 5. Convert values in the old format of chunks (`chunk_migration.py`). Delete the parts of large values that no item
    needs, and sink the others as in step 3 (`large_values.py`).
-6. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
-7. Judge the files that lost blocks, and record how the run ended.
+6. Merge old windows into longer ones (`window_merger.py`).
+7. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
+8. Judge the files that lost blocks, and record how the run ended.
 
 The storage nodes evict by themselves what a chosen link covers.
 
@@ -26,7 +27,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ..blocks.block import decode_block
 from ..blocks.link import Link, horizon_key
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import MIN_TIMESTAMP, is_internal, main_table, timeline_key
@@ -46,7 +46,7 @@ from .garbage import GarbageCollector, take_dropped_files
 from .hidden_rows import after_deletions
 from .horizons import spread_horizon
 from .large_values import collect_parts
-from .merge import OldBlock, merge_window, split_blocks
+from .merge import OldBlock, merge_window, old_blocks, split_blocks, to_rewrite
 from .plan import (
     CutOffs,
     WindowPlan,
@@ -63,6 +63,7 @@ from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
 from .settings import SinkSettings
 from .storage_calls import deletions
 from .turns import Cadence, Turns
+from .window_merger import WindowMerger
 
 __all__ = ["SinkProgress", "SinkReport", "TableSink", "sink"]
 
@@ -122,6 +123,7 @@ class _Sinker:
         self.garbage = GarbageCollector(run)
         self.writer = FileWriter(run, self.garbage)
         self.turns = Turns(run)
+        self.merger = WindowMerger(run, self.writer)
         self.buckets_done = 0
         self.now_us: int | None = None  # the earliest `ScannedBucket.now_us` so far
         self.scanned_from: dict[int, int] = {}  # storage group by bucket, for the current table
@@ -155,6 +157,8 @@ class _Sinker:
             yield from run.timed("chunks", migrate_chunks(run, purge=purge))
             for task in (yield from run.timed("parts", collect_parts(run, erase_within_s, purge=purge))):
                 yield from self._sink_table(task)
+            if not self.failed and not self.writer.refused:
+                yield from run.timed("merge", self.merger.keep_up(has_no_blocks=self.garbage.was_empty))
             if erase_within_s:
                 erasure = ColdErasure(run, self.garbage, self.writer, erase_within_s)
                 yield from run.timed("erase", purge_all(run, self.garbage, erasure) if purge else erasure.keep_up())
@@ -193,7 +197,7 @@ class _Sinker:
         """Record how the run has ended."""
         run = self.run
         state = UNCLEAN if run.unclean else CLEAN
-        changes = self.garbage.changes() | self.turns.changes()
+        changes = self.garbage.changes() | self.turns.changes() | self.merger.changes()
         try:
             yield from run.epoch.write(state=state, ended_us=run.time_us(), **changes)
         except TimeTierError as error:
@@ -311,21 +315,22 @@ class _Sinker:
         cold_group = run.view.routing.cold_group_of(bucket)
         horizon = next_horizon(scanned.horizon, task.policy, scanned.now_us)
         expired = expired_links(scanned.links, horizon)
-        pending = PendingLinks(bucket, scanned.system_version, [], [(DELETE, link.key, b"") for link in expired])
+        pending = PendingLinks(bucket, scanned.system_version, [(DELETE, link.key, b"") for link in expired])
         for link in expired:
             pending.replaced.update(run.files_of(link))
         if horizon != scanned.horizon:  # first, so that no link is deleted before what it covers has expired
-            pending.mutations.insert(0, (PUT, horizon_key(task.table), horizon.to_bytes(8, "little", signed=True)))
+            pending.expiry.insert(0, (PUT, horizon_key(task.table), horizon.to_bytes(8, "little", signed=True)))
         wiped = {timeline.owner: timeline.wiped for timeline in scanned.timelines}
         erasures = {timeline.owner: timeline.erasures for timeline in scanned.timelines if timeline.erasures}
         windows = self._windows(task, scanned, horizon)
         if cold_group in self.writer.refused:  # no file can be written, but items still expire
             run.unlinked.add(bucket)
             windows = []
+        needed = [self._to_read(window, horizon, cold_group) for window in windows]
         for at, window in enumerate(windows):
             try:
-                later = [other.old for other in windows[at + 1 : at + STORE_BLOCKS_AT_ONCE] if other.old is not None]
-                blocks = yield from run.timed("read blocks", self._old_blocks(window, later))
+                later = list(filter(None, needed[at + 1 : at + STORE_BLOCKS_AT_ONCE]))
+                blocks = yield from run.timed("read blocks", self._old_blocks(needed[at], later))
                 owners = set[bytes]().union(*[old.owners for old in blocks])
                 others = yield from run.timed("scan", self._deletions(task, bucket, owners - wiped.keys()))
                 wiped |= {owner: up_to for owner, (up_to, _) in others.items()}
@@ -333,11 +338,16 @@ class _Sinker:
                 kept, old_rows = split_blocks(window, blocks, wiped, horizon, erasures)
                 rows = merge_window(window, old_rows, wiped, horizon, erasures)
                 window.old = window.old and after_deletions(window.old, wiped, erasures)
-                self.writer.add_window(task, cold_group, pending, window, rows, kept)
+                new = self.writer.encode(task, cold_group, bucket, window, rows, blocks, kept)
             except TimeTierError as error:
                 run.unlinked.add(bucket)
                 run.add_error(f"bucket {bucket}, window {window.start} is skipped", error)
                 continue
+            self.writer.replace(task, pending, [window.old] if window.old else [], [new])
+            pending.rows += window.rows
+            pending.rewritten_bytes += sum(len(old.data) for old in blocks if old.block.file in self.garbage.rewrite)
+            if window.old is None:
+                self.merger.note(task, new.link)
             following = yield from self.writer.flush_if_full(task, cold_group, pending)
             if following is None:
                 return
@@ -359,16 +369,15 @@ class _Sinker:
             self.run.report.waiting_rows += waiting.rows
         return windows
 
-    def _old_blocks(self, window: WindowPlan, following: Sequence[Link]) -> Script[list[OldBlock]]:
-        found: list[OldBlock] = []
-        if window.old is None:
-            return found
-        encoded = yield from fetch_blocks(self.run, window.old, following, singly=True)
-        for block, data in zip(window.old.blocks, encoded, strict=True):
-            decoded = decode_block(data, window.old.format)
-            old = OldBlock(block, data, decoded, decoded.owners())
-            found.append(old)
-        return found
+    def _to_read(self, window: WindowPlan, horizon: int, cold_group: int) -> Link | None:
+        """Return the window's link with only the blocks that have to be written again, None if it has no link."""
+        owners = [timeline.owner for timeline, _, _ in window.parts]
+        return window.old and to_rewrite(window.old, owners, self.garbage.rewrite, horizon, cold_group)
+
+    def _old_blocks(self, link: Link | None, following: Sequence[Link]) -> Script[list[OldBlock]]:
+        if link is None:
+            return []
+        return old_blocks(link, (yield from fetch_blocks(self.run, link, following, singly=True)))
 
     def _deletions(self, task: TableSink, bucket: int, owners: set[bytes]) -> Script[dict[bytes, tuple[int, Erasures]]]:
         """Return up to which version, and in which spans, these owners' timelines are wiped. Raises Unavailable."""

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..errors import InvalidRequest, ProtocolError, Unavailable
-from ..keys import MIN_TIMESTAMP, is_internal, item_key, system_timeline
+from ..keys import MIN_TIMESTAMP, is_internal, is_parts_table, item_key, split_item_key, system_timeline
 from ..messages import (
     POINT,
     PUT,
@@ -236,16 +236,27 @@ class _NotServed(Unavailable):
 
 def _read_links_of(node: str, timeline: bytes, version: int, settings: SinkSettings) -> Script[list[Link]]:
     links: list[Link] = []
-    before = b""
+    before, first_version = b"", 0
     while True:
         (answer,) = yield [Call(node, _links_query(timeline, before), settings.call_timeout_s)]
         found, floor = _links_in(node, answer, version)
+        if not before:
+            first_version = unpack_i64(answer.chosen)[0]
+        elif _has_later_window(answer, first_version):  # it may have been merged with those read so far, or split
+            links, before = [], b""
+            continue
         links += found
         if not floor:
             return links
         if before and floor >= before:
             raise ProtocolError(f"{node}: reading the links makes no progress")
         before = floor
+
+
+def _has_later_window(page: Checked, version: int) -> bool:
+    """Return whether a page of a system timeline has a link of items that was written after a version."""
+    later = [key for key, entry in zip(page.keys, unpack_i64(page.versions), strict=True) if entry > version]
+    return any(not is_record(key) and not is_parts_table(split_item_key(key)[1]) for key in later)
 
 
 def _links_query(timeline: bytes, before: bytes) -> Check:

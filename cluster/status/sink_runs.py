@@ -47,6 +47,9 @@ class SinkFigures(TypedDict, total=False):
     waiting_files: int
     rewritten_files: int
     rewritten_bytes: int
+    merged_windows: int  # since 0.7
+    merged_bytes: int  # since 0.7
+    unmerged_buckets: int  # since 0.7
     missing_copies: int
     erased_before: float
     erasure_overdue_s: float

@@ -31,13 +31,15 @@ _COUNT_LABELS = {
     "idle_timelines": "timelines deleted by the table's idle_after",
     "converted_values": "large values of an earlier release converted",
     "removed_chunked_values": "replaced or abandoned large values of an earlier release removed",
+    "merged_windows": "old windows merged into longer ones",
+    "unmerged_buckets": "buckets whose old windows a later run may merge",
     "rewritten_files": "cold files rewritten",
     "removed_files": "cold files removed",
     "orphans_removed": "of these, left behind by crashed runs",
     "waiting_files": "cold files to be removed by a later run",
     "missing_copies": "missing copies of cold files",
 }
-_BYTES_OF = {"rewritten_files": "rewritten_bytes", "removed_files": "removed_bytes"}
+_BYTES_OF = {"merged_windows": "merged_bytes", "rewritten_files": "rewritten_bytes", "removed_files": "removed_bytes"}
 
 
 @click.command()

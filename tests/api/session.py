@@ -232,7 +232,8 @@ class Session:
         self._sinks += 1
         policy, now_us = policy_of(table), (START_S + self.model.day * DAY_S) * 1_000_000
         cut_offs = chosen_cut_offs(policy, now_us, before=before, by_event_time=before is not None)
-        settings = SinkSettings(block_rows=self.cluster.shape.block_rows, file_bytes=1 << 18, orphan_grace_s=0)
+        block_rows = self.cluster.shape.block_rows
+        settings = SinkSettings(block_rows=block_rows, file_bytes=1 << 18, orphan_grace_s=0, merge_every_s=0)
         tasks = [TableSink(table.encode(), policy, cut_offs)]
         script = sink(self.client.view, tasks, run=f"run-{self._sinks}", now_us=now_us, settings=settings)
         report = self.loop.run(drive(script, self.client.carrier))

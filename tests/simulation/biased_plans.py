@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import permutations, product
+from itertools import islice, permutations, product
 from random import Random
 
 from timetier.cluster.keys import timeline_hash
@@ -232,6 +232,39 @@ def sinks(seed: int) -> Plan:
     operations = _operations(random, shape, 80, kinds)
     kinds_of_faults = ["crash", "isolate", "one-way cut", "pause", "sink", "sink", "sink"]
     return Plan(seed, shape, operations, _faults_and_sinks(random, 24, kinds_of_faults, shape))
+
+
+def merges(seed: int) -> Plan:
+    """Plans with many runs of the sink, in short windows that are merged, for several owners of one bucket.
+
+    Backups are taken meanwhile, cold disks are full, and replicas have to look links up on disk.
+    """
+    planners: list[Planner] = [sinks, erasures, retention, datasets, stalled_sinks, drops, moves, cold_moves, objects]
+    plan, random = planners[seed % len(planners)](seed), stream(seed, "merges")
+    first = plan.shape.owners[0]
+    names = (f"mate-{number}" for number in range(100 * BUCKETS))
+    mates = tuple(islice((name for name in names if _bucket_of(name) == _bucket_of(first)), 2))
+    shape = replace(plan.shape, merges=True, owners=plan.shape.owners + mates, cold_after_us=100_000)
+    shape = replace(shape, window_us=random.choice([250_000, 500_000]), block_rows=random.choice([1, 2, 5]))
+    if planners[seed % len(planners)] is retention:
+        shape = replace(shape, retention_us=random.choice([3_000_000, 4_000_000]))
+    operations = []
+    for one in plan.operations:
+        mate = random.choice([first, *mates])
+        operations.append(replace(one, owners=tuple(mate if name == first else name for name in one.owners)))
+    fills = [_fill(len(operations) + at, replace(shape, owners=(name,)), _KEYS[:5]) for at, name in enumerate(mates)]
+    more = [Fault(0, 0.25, "sink"), Fault(0, 0.7, "sink")]
+    for kind, times, nodes in (("sink", 2, [""]), ("backup", 2, [""]), ("forget links", 30, shape.storage_nodes())):
+        more += [Fault(0, random.uniform(0.5, shape.duration_s), kind, random.choice(nodes)) for _ in range(times)]
+    if not shape.has_objects and random.random() < 0.5:
+        at_s = random.choice([fault.at_s for fault in [*plan.faults, *more] if fault.kind == "sink"])
+        more.append(Fault(0, at_s + random.uniform(0, 0.1), "full disk", random.choice(COLD_NODES), lasts_s=0.5))
+    more = [replace(fault, number=len(plan.faults) + at) for at, fault in enumerate(more)]
+    return Plan(seed, shape, [*fills, *operations], [*plan.faults, *more])
+
+
+def _bucket_of(owner: str) -> int:
+    return timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS
 
 
 def old_entries(seed: int) -> Plan:
@@ -1133,6 +1166,7 @@ PLANS: dict[str, Planner] = {
     "turns": turns,
     "batches": batches,
     "sinks": sinks,
+    "merges": merges,
     "old entries": old_entries,
     "erasures": erasures,
     "keep last": keep_last,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cached_property
 
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import TimeTierError
@@ -18,6 +19,7 @@ from .environment.network import NetworkConditions
 from .environment.object_store import REFUSALS, RELIABLE, StoreConditions
 from .mixed_world import MixedWorld
 from .plan import BAD_NODE_FAULTS, Fault, stream
+from .workloads.backups import Backups
 from .workloads.keyed_drops import KeyedDrop
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
@@ -151,6 +153,19 @@ class Faults:
         name = f"sink-{fault.number}"
         purge = stream(self._world.plan.seed, f"{name} purges").random() < PURGE_SHARE
         self._workload.jobs.run_sink(name, fault.lasts_s or PURGE_S * purge, purge=purge, stall_s=fault.amount)
+
+    def _back_up(self, fault: Fault) -> None:
+        self._workload.jobs.start(f"backup-{fault.number}", lambda store, random, _: self._backups.take(store, random))
+
+    def _forget_links(self, fault: Fault) -> None:
+        """Empty a replica's cache of links, as other buckets would."""
+        if found := self._world.replica(fault.node):
+            for bucket in list(found[0].links._buckets):
+                found[0].links._forget(bucket)
+
+    @cached_property
+    def _backups(self) -> Backups:
+        return Backups(self._world)
 
     def _drop(self, fault: Fault) -> None:
         self._workload.jobs.drop_table(f"drop-{fault.number}", killed_after_s=fault.lasts_s)
@@ -508,6 +523,8 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "lose cold": Faults._lose_cold,
     "fail cold disk": Faults._fail_cold_disk,
     "sink": Faults._sink,
+    "backup": Faults._back_up,
+    "forget links": Faults._forget_links,
     "cold dataset": Faults._cold_dataset,
     "scale": Faults._scale,
     "dying mover": Faults._dying_mover,

@@ -75,6 +75,7 @@ class Shape:
     idle_after_us: int = 0  # 0: no timeline is deleted as idle
     time_bound_us: int = 0  # the table's `max_ahead` and `max_behind`
     exact_clocks: bool = False  # all clocks are right but for the faults "set clock", so that times can be checked
+    merges: bool = False  # the sink merges old windows, and cuts them into several files
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
     contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
 

@@ -258,7 +258,7 @@ class SinkScans:
                     return answer, key, walk.oldest
                 answer = self._begin(bucket, message.table)
                 continue
-            if rows or timeline.rest or walk.is_held(key):
+            if rows or timeline.rest or walk.is_listed(key):
                 if answer.links is None:
                     answer.links = self.links.of_table(bucket, message.table)
                 answer.add(pinned, rows)
@@ -297,7 +297,8 @@ class _Skip:
 class _Walk:
     """The timelines of a table in a bucket that must be examined, in order.
 
-    These are the ones with a row that is old enough, and those that were wiped while blocks still hold their rows.
+    These are the ones with a row that is old enough, and those that are listed even without one: if they were wiped
+    while blocks still hold their rows, or if the request asks for every timeline.
     `oldest`: least timestamp of the rows of the timelines passed so far.
     """
 
@@ -308,8 +309,8 @@ class _Walk:
         self._at = max(ITEM + cursor, ITEM + place)
         self._end = prefix_end(ITEM + place)
         self._ahead = ScanNeeds(self._core.upcoming, self._core.engine, place, timestamp_floor(message.event_before))
-        self._held_at = cursor
-        self._held: bytes | None = None
+        self._listed_at = cursor
+        self._listed: bytes | None = None
         sink_bounds = self._core.sink_bounds
         self.oldest = self._event = self._written = self._first = MAX_TIMESTAMP
         may_step = summary.horizon <= message.expire_before - message.expire_step
@@ -322,7 +323,7 @@ class _Walk:
         """Add timelines with few old rows to the answer, many in a slice. Stop before anything that `next` must see."""
         core, stop = self._core, timestamp_floor(self._message.event_before)
         low = timestamp_floor(max(answer.summary.horizon, MIN_TIMESTAMP + 1))
-        while not self._covered and self._at < self._end:
+        while not self._covered and self._at < self._end and not self._message.every_timeline:
             if answer.timelines and (answer.size >= limit_bytes or work.is_enough):
                 return
             yield from self._ahead.before(self._at[1:])
@@ -345,7 +346,7 @@ class _Walk:
                     if answer.links is None:
                         answer.links = self._links.of_table(answer.bucket, self._message.table)
                     answer.add(PinnedTimeline(core, old.timeline, system, old.timeline.chosen), rows)
-                    self._held_at = old.timeline.key + b"\x00"
+                    self._listed_at = old.timeline.key + b"\x00"
             self._at = following
             if work.done(some.cost):
                 yield
@@ -371,8 +372,14 @@ class _Walk:
     def next(self, work: _Work) -> Slices[bytes | None]:
         """Return the next timeline, None at the end. It stays the same until `passed` is called."""
         with_rows = None if self._covered else (yield from self._next_with_rows(work))
-        self._held = self._core.wipes.next(self._place, self._held_at)
-        keys = [key for key in (self._held, with_rows) if key is not None]
+        if self._message.every_timeline:
+            if work.done(2 * _SEEK_ROWS):
+                yield
+            metas = self._core.engine.scan(META + max(self._listed_at, self._place), prefix_end(META + self._place))
+            self._listed = next((name[1:] for name, _ in metas), None)
+        else:
+            self._listed = self._core.wipes.next(self._place, self._listed_at)
+        keys = [key for key in (self._listed, with_rows) if key is not None]
         return min(keys, default=None)
 
     def _next_with_rows(self, work: _Work) -> Slices[bytes | None]:
@@ -393,13 +400,13 @@ class _Walk:
             self._event, self.oldest = min(self._event, first), min(self.oldest, first)  # its other rows are younger
             self._at = prefix_end(rows_prefix(key))
 
-    def is_held(self, key: bytes) -> bool:
-        """Return whether blocks hold wiped rows of a timeline."""
-        return key == self._held
+    def is_listed(self, key: bytes) -> bool:
+        """Return whether a timeline is listed even without eligible rows."""
+        return key == self._listed
 
     def passed(self, key: bytes, timeline: _Timeline) -> None:
         """Advance past a timeline."""
-        self._held_at = key + b"\x00"
+        self._listed_at = key + b"\x00"
         self._at = max(self._at, prefix_end(rows_prefix(key)))
         young = timeline.next_timestamp()
         self._event, self._written = min(self._event, young), min(self._written, timeline.written)
@@ -408,7 +415,7 @@ class _Walk:
 
     def leave_out(self, key: bytes) -> None:
         """Advance past a timeline that was not read. Such a scan gives no bound."""
-        self._held_at = key + b"\x00"
+        self._listed_at = key + b"\x00"
         self._at = max(self._at, prefix_end(rows_prefix(key)))
         self._scan = 0
 

@@ -89,6 +89,7 @@ def test_totals_are_those_of_du_before_and_after_a_sink_and_a_deletion(tmp_path:
 
             for n in range(20, 60):
                 await tiers.table.delete_timeline(f"o{n}")
+            await tiers.storage.quiesce()
             await tiers.sink(NOW_US - 30 * DAY_US, "second")
             found = await look(tiers)
             assert found.cold.items == pytest.approx(old / 3, rel=0.1)

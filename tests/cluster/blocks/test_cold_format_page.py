@@ -20,7 +20,7 @@ from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import large
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
-from timetier.cluster.blocks.block import FileBuilder, decode_block, read_index
+from timetier.cluster.blocks.block import PARTIAL, FileBuilder, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows as BlockRows
 from timetier.cluster.keys import item_key
@@ -44,7 +44,7 @@ def sunk(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Rows]:
     import dataclasses
 
     folder = tmp_path_factory.mktemp("cold")
-    keep_old = dataclasses.replace(SMALL_BLOCKS, orphan_grace_s=3600)
+    keep_old = dataclasses.replace(SMALL_BLOCKS, orphan_grace_s=3600, merge_windows=())
     rows: Rows = {}
     with tiers_in_thread(folder) as tiers:
         table = tiers.table()
@@ -91,8 +91,24 @@ def run_program(folder: Path, source: list[Path], *options: str) -> tuple[int, s
     return done.returncode, done.stderr, found
 
 
-def test_the_reader_in_the_page_has_eighty_lines_at_the_most() -> None:
-    assert len(program().splitlines()) <= 80
+@pytest.mark.medium
+def test_the_reader_in_the_page_returns_each_item_of_merged_and_partly_written_windows_once(tmp_path: Path) -> None:
+    blocks = [
+        (0, 10, 2, b"alice", 3, 1),
+        (10, 20, 4, b"alice", 13, 2),
+        (10, 20, 4, b"bob", 14, 1),
+        (0, 20, PARTIAL, b"alice", 3, 1),
+        (0, 20, PARTIAL, b"alice", 13, 7),  # the file with the rest of the merged window was never written
+        (20, 30, 5, b"alice", 23, 3),
+        (20, 30, PARTIAL, b"bob", 24, 2),
+    ]
+    for number, (start, end, generation, owner, timestamp, version) in enumerate(blocks):
+        builder = FileBuilder(f"{number}.arrow", table=b"t", per_second=1, cold_group=0, run="r")
+        rows = BlockRows([owner], [item_key(timestamp)], [b"%d" % version], [version], [0])
+        builder.add(rows, bucket=7, window_start=start, window_end=end, generation=generation, block_rows=9)
+        (tmp_path / builder.file).write_bytes(builder.finish())
+    newest = {(owner, timestamp, b""): b"%d" % version for *_, owner, timestamp, version in blocks}
+    assert run_program(tmp_path, [tmp_path]) == (0, "", newest)
 
 
 @pytest.mark.long

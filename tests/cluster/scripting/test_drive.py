@@ -12,7 +12,7 @@ from timetier.cluster.carriers.base import CallError, Carrier
 from timetier.cluster.errors import InvalidRequest, TooLarge
 from timetier.cluster.messages import MAX_FRAME_BYTES, BlockBytes, Failure, FileList, Message, Ping
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
+from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep, side_by_side
 
 
 class Echo:
@@ -193,3 +193,31 @@ def test_a_silent_node_keeps_its_call_while_the_kernel_says_that_it_has_work(at_
     carrier: Any = Starved(3.0, at_work=at_work)
     answer = virtual_time.run(drive(script(), carrier))
     assert answer == BlockBytes(b"a") if at_work else isinstance(answer, CallFailed)
+
+
+def test_scripts_side_by_side_send_their_calls_together_and_end_with_the_first_error() -> None:
+    ended = []
+
+    def script(name: str, pauses: bool) -> Script[list[object]]:
+        try:
+            if pauses:
+                yield Sleep(1.0)
+            answers = yield [Call(name, Ping(), 1.0)] * len(name)
+            if "error" in answers:
+                raise ValueError(name)
+            return list(answers)
+        finally:
+            ended.append(name)
+
+    together = side_by_side([script("a", False), script("b", True), script("cc", False)])
+    assert next(together) == [Call(name, Ping(), 1.0) for name in ("a", "cc", "cc")]
+    assert together.send([1, 2, 3]) == Sleep(1.0)
+    together.send(0.0)
+    with pytest.raises(StopIteration) as stop:
+        together.send([4])
+    assert stop.value.value == [[1], [4], [2, 3]]
+    together = side_by_side([script("d", False), script("e", True)])
+    next(together)
+    with pytest.raises(ValueError, match="d"):
+        together.send(["error"])
+    assert ended[-2:] == ["d", "e"]

@@ -17,6 +17,7 @@ def test_after_a_crash_at_any_step_everything_is_readable_and_the_next_run_leave
     assert {row.accident for row in rows} == set(ACCIDENTS)
     done = {row.what for row in rows}
     assert {"write the record", "check the epoch", "write links", "fence buckets", "remove files"} <= done
+    assert "write merged links" in done
     assert {f"copy to cold-0-{replica}, last piece" for replica in range(3)} <= done
     orphans = [row for row in ended if row.orphans]
     assert orphans, "some crashes leave files that were never linked, and the next run counts them"
@@ -36,7 +37,8 @@ def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_
 def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(
     s3_server: S3Server,
 ) -> None:
-    steps = ("PutMarker", "fence buckets", "remove files", "copy to cold-0-0, last piece", "write links")
+    steps = ["PutMarker", "fence buckets", "remove files", "copy to cold-0-0, last piece"]
+    steps += ["write links", "write merged links"]
     rows = list(crash_matrix(every=3, minio=s3_server, only=steps))
     assert [row for row in rows if row.wrong] == []
     assert ({row.what for row in rows}, {row.accident for row in rows}) == (set(steps), set(ACCIDENTS))

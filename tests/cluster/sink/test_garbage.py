@@ -315,7 +315,8 @@ def test_garbage_that_the_record_has_no_room_for_goes_all_the_same(
         await world.start()
         monkeypatch.setattr(run_record, "MAX_LOST", 3)
         for run in range(20):  # more often than files may go
-            await run_at(world, run / 10, settings=GRACE)
+            # The run waits out this grace in vain, as the clock of the model stands still meanwhile.
+            await run_at(world, run / 10, settings=replace(GRACE, orphan_grace_s=0.2))
         assert names(world) == set()
 
     with_world(tmp_path, body)

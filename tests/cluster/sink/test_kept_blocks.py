@@ -52,8 +52,9 @@ def test_kept_blocks_and_merged_rows_are_what_merging_all_gives(seed: int) -> No
     horizon = 1 if seed % 10 == 0 else MIN_TIMESTAMP
     kept, others = split_blocks(window, blocks, wiped, horizon, {})
     found = Rows()
-    for part in in_order(merge_window(window, others, wiped, horizon), kept):
-        found.extend(part if isinstance(part, Rows) else part.decoded.all_rows())
+    rows_of = {old.block: old.decoded.all_rows() for old in kept}
+    for part in in_order(merge_window(window, others, wiped, horizon), rows_of):
+        found.extend(part if isinstance(part, Rows) else rows_of[part])
     assert found == merge_window(window, [old.decoded.all_rows() for old in blocks], wiped, horizon)
     assert all(old.decoded.raw_bytes() == old.decoded.all_rows().raw_bytes() for old in blocks)
 

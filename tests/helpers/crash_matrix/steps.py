@@ -2,8 +2,8 @@
 
 A run is a script that yields its effects one by one. So it can be ended, or held, after each of them, and its messages
 can be delivered later. The run does everything that a run can do: sink rows, merge late writes, deletes and a wipe,
-remove and rewrite files. After each accident the next run must restore a correct state: every item is found, its blocks
-verified; only files that links refer to are left; no error occurred.
+merge old windows, remove and rewrite files. After each accident the next run must restore a correct state: every item
+is found, its blocks verified; only files that links refer to are left; no error occurred.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fakes.object_world import MinioWorld
 from fakes.sink_world import SETTINGS, SinkWorld, Stepper, UnsyncedFiles
 from servers.minio_server import S3Server
 from timetier.cluster.keys import bucket_of, is_system, timeline_key
-from timetier.cluster.messages import AskVersions, FileRemove, FileWrite, Write
+from timetier.cluster.messages import DELETE, AskVersions, FileRemove, FileWrite, Write
 from timetier.cluster.scripting.effects import Call, Sleep
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.sink.run_record import run_timeline
@@ -34,7 +34,8 @@ PAUSED = "paused"  # it resumes after the next run
 BESIDE = "beside"  # it continues immediately, concurrently with another run
 ACCIDENTS = (ENDED, LATE, MIDST, PAUSED, BESIDE)
 
-_SETTINGS = replace(SETTINGS, min_live_share=0.7, merge_files=3, scan_bytes=3_000, piece_bytes=8_000)
+_BEFORE = replace(SETTINGS, min_live_share=0.7, merge_files=3, scan_bytes=3_000, piece_bytes=8_000)
+_SETTINGS = replace(_BEFORE, merge_windows=(3,), merge_every_s=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +184,10 @@ async def _wrong(world: SinkWorld, run: Stepper, following: SinkReport, *, besid
         return f"{world.hot_rows()} rows have not sunk"
     if not wiped_owner_is_gone(world):
         return "rows that were wiped are still in a block"
+    if len({(link.bucket, link.window_start // 150) for link in world.storage.all_links()}) < len(
+        world.storage.all_links()
+    ):
+        return "old windows are not merged"
     if world.file_names() != _named(world):
         return f"garbage is left: {sorted(world.file_names() - _named(world))}"
     return ""
@@ -192,11 +197,11 @@ async def _prepare(world: SinkWorld) -> None:
     """Prepare a cluster with work of every kind, after a run that has crashed."""
     storage = world.storage
     world.load(4, 12)
-    await world.run(settings=_SETTINGS)
+    await world.run(settings=_BEFORE)
     for at in range(6):
         storage.put(b"owner-2", 3 + 9 * at, b"between", 2)
-    await world.run(settings=_SETTINGS)  # it replaces blocks
-    crashed = Stepper(world.script(settings=_SETTINGS), world.network.carrier("crashed"))
+    await world.run(settings=_BEFORE)  # it replaces blocks
+    crashed = Stepper(world.script(settings=_BEFORE), world.network.carrier("crashed"))
     storage.put(b"owner-0", 2, b"late", 3)
     while describe(crashed.effect) != "write links":
         await crashed.step()
@@ -227,6 +232,8 @@ def describe(effect: list[Call] | Sleep, buckets: int = BUCKETS) -> str:
     if isinstance(message, Write):
         if not is_system(message.timelines[0]):
             return "write the record"
+        if DELETE in message.kinds:
+            return "write merged links"
         return "fence buckets" if message.if_version == b"\xff" * len(message.if_version) else "write links"
     if isinstance(message, FileWrite):
         return f"copy to {node}" + (", last piece" if message.last else "")

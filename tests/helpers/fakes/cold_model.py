@@ -315,7 +315,7 @@ class StorageModel:
             later = [item[:8] for item in list(rows)[self.part_rows :] if item[:8] > min(rows)[:8]]
             if later:
                 rows = {item: row for item, row in rows.items() if item < later[0]}
-            if rows or wiped:
+            if rows or wiped or (message.every_timeline and stored.version):
                 found.append((key, stored, rows))
                 size += sum(len(k) + len(r[2]) for k, r in rows.items())
             if later:

@@ -33,7 +33,15 @@ from fakes.cold_model import POLICY, TABLE, StorageModel, is_data, topology, vie
 from fakes.memory_network import MemoryNetwork
 
 SETTINGS = SinkSettings(
-    block_rows=8, file_bytes=4_000, orphan_grace_s=0, scan_bytes=300, piece_bytes=1_000, attempts=2, back_off_s=0.001
+    block_rows=8,
+    file_bytes=4_000,
+    owner_bytes=0,
+    orphan_grace_s=0,
+    scan_bytes=300,
+    piece_bytes=1_000,
+    attempts=2,
+    back_off_s=0.001,
+    merge_windows=(),  # so that a test knows which windows there are
 )
 CUT = CutOffs(1_000, MAX_TIMESTAMP)
 

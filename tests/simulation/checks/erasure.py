@@ -32,12 +32,14 @@ class ErasureChecks:
         self._of_round: dict[int, Versions] = {}  # those of the run that began it, by its `began_us`
         self._erased: Versions = {}  # those of the last round that has ended
         self._erased_us = 0
-        self._linked: dict[tuple[int, int], set[tuple[bytes, bytes, int]]] = {}  # rows, by bucket and window
+        self._linked: dict[tuple[int, bytes], set[tuple[bytes, bytes, int]]] = {}  # rows, by bucket and table
 
     def link(self, link: Link, read: Callable[[Link, Block], DecodedBlock | None], horizon: int) -> None:
         """Check a new link: a replica that may answer by it knows what has replaced each row that it lacks."""
-        place = link.bucket, link.window_start
-        before = self._linked.pop(place, set())
+        linked = self._linked.setdefault((link.bucket, link.table), set())
+        low, high = timestamp_floor(link.window_start), timestamp_floor(link.window_end)
+        before = {row for row in linked if low <= row[1] < high}  # of several windows, if it merges them
+        linked -= before
         rows: set[tuple[bytes, bytes, int]] = set()
         for block in link.blocks:
             decoded = read(link, block)
@@ -45,7 +47,7 @@ class ErasureChecks:
                 return
             its = decoded.all_rows()
             rows.update(zip(its.owners, its.keys, its.versions, strict=True))
-        self._linked[place] = rows
+        linked |= rows
         for owner, key, version in sorted(before - rows):
             timeline = timeline_key(link.table, owner, BUCKETS)
             history, needed = self._truth.of(timeline), link.needed_version(timeline_hash(link.table, owner))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -104,12 +105,23 @@ class SinkChecks:
         for file in before:
             if file not in self._names:
                 self._unnamed_at[file] = self._world.loop.now
+        self._check_windows(system, links)
         for link in links:
             place = system, link.window_start, link.generation, link.run
             if place not in self._known:
                 self._known.add(place)
                 self._no_wiped_rows(link, read)
                 self.erasure.link(link, read, self._world.checks.expiry.horizon(system, self._truth.of(system).version))
+
+    def _check_windows(self, system: bytes, links: list[Link]) -> None:
+        """Check that windows never overlap, and that each owner of a window is in one file."""
+        for one, other in pairwise(sorted(links, key=lambda link: (link.table, link.window_start))):
+            if one.table == other.table and one.window_end > other.window_start:
+                self._report("windows never overlap", f"{show_timeline(system)}: {one.window_start} has the next one")
+        for link in links:
+            self._world.counters["windows in several files"] += len({block.file for block in link.blocks}) > 1
+            if any(a.last_owner == b.first_owner and a.file != b.file for a, b in pairwise(link.blocks)):
+                self._report("an owner's blocks are in one file", f"{show_timeline(system)}: {link.window_start}")
 
     def file_removed(self, node: str, path: Path) -> None:
         """Check a file that a cold node removes: no reader may need it."""
@@ -155,6 +167,8 @@ class SinkChecks:
         """Check that a run does not copy rows that were wiped before it began."""
         began_s = self._began_s.get(link.run, -math.inf)
         for block in link.blocks if self._wiped else []:
+            if not block.file.startswith(link.run + "-") and len({one.file for one in link.blocks}) > 1:
+                continue  # it has stayed in its file
             decoded = read(link, block)
             rows = decoded.all_rows() if decoded is not None else None
             columns = zip(rows.owners, rows.keys, rows.versions, strict=True) if rows is not None else ()

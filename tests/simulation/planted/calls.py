@@ -76,6 +76,7 @@ BUGS = [
         "a condition on an item moves only past entries that leave the item alone",
         [Edit("EntryValues._move_condition", "and not any(map(item.is_touched_by, records))", "")],
         plans="batches",
+        schedule="test_a_condition_on_an_item_does_not_move_past_a_write_of_that_item",
     ),
     Bug(
         "feed of an unproven page",

@@ -164,6 +164,7 @@ BUGS = [
             )
         ],
         plans="late links",
+        schedule="test_a_prefetched_block_is_not_taken_for_another_one_of_the_same_owner",
     ),
     # ---- cold datasets
     Bug(

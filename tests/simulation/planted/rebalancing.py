@@ -220,13 +220,13 @@ BUGS = [
     Bug(
         "links moved before their blocks",
         "a link names a group only when all its nodes have the blocks",
-        [Edit("FileWriter._copy", "for node in nodes:", "for node in nodes[:1]:")],
+        [Edit("FileWriter._copy_to_disks", "for node in nodes:", "for node in nodes[:1]:")],
         plans="cold moves",
     ),
     Bug(
         "old files not noted",
         "files that have lost their blocks to another group are removed in the end",
-        [Edit("FileWriter.add_copy", "pending.replaced.update(self._run.files_of(link))", "pass")],
+        [Edit("FileWriter.add_copy", "pending, [link], [", "pending, [], [")],
         plans="cold moves",
         schedule="test_the_files_that_a_move_has_emptied_leave_their_old_group",
     ),

@@ -93,7 +93,7 @@ BUGS = [
     Bug(
         "linked before all copies",
         "a link is written when all cold nodes have the file",
-        [Edit("FileWriter._copy", "for node in nodes:", "for node in nodes[:-1]:")],
+        [Edit("FileWriter._copy_to_disks", "for node in nodes:", "for node in nodes[:-1]:")],
         plans="sinks",
     ),
     Bug(
@@ -154,7 +154,7 @@ BUGS = [
     Bug(
         "replaced file not noted",
         "a file that loses its blocks is noted before it does",
-        [Edit("FileWriter.add_window", "pending.replaced.update(self._run.files_of(window.old))", "pass")],
+        [Edit("FileWriter.replace", "if file not in files}", "if False}")],
         plans="sinks",
     ),
     Bug(
@@ -166,13 +166,13 @@ BUGS = [
     Bug(
         "rewritten file loses rows",
         "a rewrite keeps each row that is alive",
-        [Edit("_Sinker._old_blocks", "found.append(old)", "found[:] = [old]")],
+        [Edit("_Sinker._write_windows", "window, old_rows, wiped", "window, old_rows[-1:], wiped")],
         plans="sunk deletions",
     ),
     Bug(
         "erased row forgets what hid it",
         "a link without a replaced row makes replicas wait for the entry that replaced it",
-        [Edit("without_hidden", "if entry:", "if False:")],
+        [Edit("without_hidden", "if entry:", "if False:"), Edit("as_cleaned", ", later=sorted(later.items())", "")],
         plans="sinks",
     ),
     Bug(
@@ -187,8 +187,8 @@ BUGS = [
         [
             Edit(
                 "ColdErasure._copy_live",
-                "pending, link, data)",
-                "pending, msgspec.structs.replace(link, blocks=link.blocks[1:]), data[1:])",
+                "pending, link, dict(",
+                "pending, msgspec.structs.replace(link, blocks=link.blocks[1:]), dict(",
             )
         ],
         plans="sinks",
@@ -202,7 +202,92 @@ BUGS = [
     Bug(
         "erasure leaves replaced rows",
         "a round takes rows out of blocks whose tombstone or newer value has not sunk",
-        [Edit("suspect_links", "at in with_items or ", "")],
+        [Edit("suspect_links", "hiding[at][owner] = version", "pass")],
         plans="sunk deletions",
+    ),
+    Bug(
+        "file with a dead block counts as whole",
+        "a link has the size of all blocks of its file, not only of its own",
+        [
+            Edit(
+                "ColdErasure._rewrite_files",
+                "named[name].live_bytes != named[name].block_bytes",
+                "not named[name].block_bytes",
+            )
+        ],
+        plans="sinks",
+    ),
+    Bug(
+        "blocks count as clean for good",
+        "a later deletion has an owner's blocks checked again",
+        [
+            Edit(
+                "suspect_links",
+                "entry > clean.get(timeline_hash(link.table, one), 0)",
+                "timeline_hash(link.table, one) not in clean",
+            )
+        ],
+        schedule="test_a_round_reads_no_file_for_deletions_that_it_has_erased_but_erases_later_ones",
+    ),
+    # ---- merged windows, and windows in several files
+    Bug(
+        "merged links deleted without their file",
+        "if a disk is full, the links of old windows stay",
+        [
+            Edit(
+                "PendingLinks.without_files",
+                "self.expiry, replaced",
+                "self.expiry, [LinkChange([], one.deleted) for one in self.changes], replaced",
+            ),
+            Edit(
+                "FileWriter._flush",
+                "if pending.expiry]",
+                "if pending.expiry or any(one.deleted for one in pending.changes)]",
+            ),
+        ],
+        schedule="test_no_link_goes_if_a_full_disk_refuses_the_merged_window",
+    ),
+    Bug(
+        "merge written in two entries",
+        "one entry writes the merged link and deletes the others",
+        [
+            Edit(
+                "_writes",
+                "steps.append([*puts, *[(DELETE, link.key, b'') for link in change.deleted]])",
+                "steps += [puts, *[[(DELETE, link.key, b'')] for link in change.deleted]]",
+            ),
+            Edit("_writes", "> _WRITE_BYTES", "> 0"),
+        ],
+        plans="merges",
+    ),
+    Bug(
+        "merged link evicts late rows",
+        "a merge takes the late rows that its rules cover",
+        [Edit("merged_window", "[*with_rows, ", "[")],
+        plans="merges",
+    ),
+    Bug(
+        "merged without a rule for each owner",
+        "windows are merged only if the scan has listed all their owners",
+        [Edit("merged_window", "read != owners or ", "")],
+        schedule="test_nothing_is_merged_by_the_scan_of_a_replica_that_omits_timelines",
+    ),
+    Bug(
+        "split window loses rows",
+        "each row of a window that is split goes into one of its parts",
+        [Edit("_within", "low <= key < high", "low <= key < timestamp_floor(window.start + 100)")],
+        schedule="test_with_a_retention_windows_are_merged_and_split_again_as_they_expire",
+    ),
+    Bug(
+        "owners of other files count as deleted",
+        "a link keeps the owners of the blocks that stay in their files",
+        [Edit("FileWriter.encode", "others = _other_owners(old, read)", "pass")],
+        plans="merges",
+    ),
+    Bug(
+        "outdated directory of links",
+        "a directory counts only at the version of its system timeline",
+        [Edit("LinkIndex._head", " and head.version == system.chosen", "")],
+        schedule="test_a_directory_is_not_used_once_its_links_have_changed",
     ),
 ]

@@ -1,22 +1,26 @@
-"""Backups beside the collectors of large values: the product's `take_backup`, into one folder in memory."""
+"""Backups beside the sink and the collectors of large values: the product's `take_backup`, into memory."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from random import Random
 from typing import Any
 
 import pyarrow.fs
-from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.reader import ColdSource, find_backup
+from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.take import BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import Then
 from timetier.cluster.errors import Unavailable
+from timetier.cluster.keys import timeline_key, timestamp_floor
 from timetier.cluster.messages import Dump, Message
 from timetier.cluster.sink.settings import SinkSettings
 
 from ...helpers.fakes.memory_files import MemoryFiles
 from ..checks.large_values import PARTS, check_backed_up_values
+from ..plan import BUCKETS, TABLE
 from ..world import World
 
 
@@ -35,16 +39,34 @@ class Backups:
         name = f"backup-{self._begun}"
         calls = SinkSettings(scan_bytes=random.choice([1, 1, 1_000, 1 << 20]), call_timeout_s=0.3, back_off_s=0.05)
         carrier: Any = _SlowBeforeParts(store.carrier, random)
+        before = {key: history.version for key, history in world.checks.truth.timelines.items()}
         try:
             report = await take_backup(store.view, carrier, self._target, name, settings=BackupSettings(calls=calls))
         except Unavailable as error:
             world.trace.note(name, f"gives up: {error}")
             return
         values = check_backed_up_values(self._target, find_backup(self._target, name), world.report)
+        if world.plan.shape.merges:
+            self._check_items(name, before)
         world.trace.note(name, f"has {values} large values")
         world.counters["backups"] += 1
         world.counters["large values in backups"] += values
         world.counters["buckets that a backup read again"] += report.buckets_again
+
+    def _check_items(self, name: str, before: dict[bytes, int]) -> None:
+        """Check that a restore of the table would give each timeline as it was at some time during the backup."""
+        world, manifest = self._world, find_backup(self._target, name)
+        source, found = ColdSource(self._target, manifest, None), dict[bytes, dict[bytes, bytes]]()
+        with closing(source), closing(TableItems(self._target, manifest, source, [TABLE.encode()], None)) as items:
+            while timelines := items.next_timelines():
+                found |= {timeline: dict(items.items(timeline)) for timeline in timelines}
+        for owner in world.plan.shape.owners:
+            key = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+            history, floor = world.checks.truth.of(key), timestamp_floor(world.checks.expiry.horizon_of(key))
+            restored = {item: value for item, value in found.get(key, {}).items() if item >= floor}
+            states = [history.items(version) for version in range(before.get(key, 0), history.version + 1)]
+            if restored not in [{item: row.value for item, row in one.items() if item >= floor} for one in states]:
+                world.report("a backup has each timeline as it was", f"{name} has {restored} of {owner}")
 
 
 class _SlowBeforeParts:

@@ -133,6 +133,7 @@ class Jobs:
         report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
         self.sink_reports.append(report)
+        world.counters["merged windows"] += report.merged_windows
         world.checks.all_links()
 
     def _sink_settings(self, random: Any) -> SinkSettings:
@@ -140,7 +141,9 @@ class Jobs:
         owners = [*shape.owners, OWNER] if shape.has_large_values else shape.owners
         return SinkSettings(
             block_rows=shape.block_rows,
-            file_bytes=2_000,
+            file_bytes=1_000 if shape.merges else 2_000,
+            merge_windows=(2, 4, 12) if shape.merges else (),
+            merge_every_s=0.0,
             orphan_grace_s=self._world.checks.sinks.grace_s,
             scan_bytes=shape.scan_bytes,
             piece_bytes=700,
