@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import google_crc32c
 
@@ -39,9 +39,13 @@ from .format import ColdFile
 
 _PIECE_BYTES = 2 << 20
 _OBJECT_PIECE_BYTES = 8 << 20  # each is a request that costs money
+SMALL_FILE_BYTES = 8 << 20  # the copy of such a file takes mostly round trips and flushes
+_FILES_AT_ONCE = 8
 _ATTEMPTS = 3
 _PAUSE_S = 0.5
 _LAST_PIECE_TIMEOUT_FACTOR = 6  # answered only after an fsync and reading the whole file again
+
+F = TypeVar("F")
 
 RateLimiter = Callable[[int], Awaitable[None]]
 """Called with the number of bytes transferred; returns when more may follow."""
@@ -57,6 +61,29 @@ def rate_limiter(bytes_per_s: float, now: Callable[[], float]) -> RateLimiter:
             await asyncio.sleep(wait_s)
 
     return limiter
+
+
+async def copy_each(files: Sequence[F], copy: Callable[[F], Awaitable[None]], is_small: Callable[[F], bool]) -> None:
+    """Copy large files one after the other, then small ones side by side.
+
+    The first error is raised when the copies under way have ended: their threads can't be stopped.
+    """
+    for file in files:
+        if not is_small(file):
+            await copy(file)
+    waiting = [file for file in reversed(files) if is_small(file)]
+    errors: list[Exception] = []
+
+    async def work() -> None:
+        while waiting and not errors:
+            try:
+                await copy(waiting.pop())
+            except Exception as error:
+                errors.append(error)
+
+    await asyncio.gather(*[work() for _ in range(min(len(waiting), _FILES_AT_ONCE))])
+    if errors:
+        raise errors[0]
 
 
 @contextmanager
@@ -130,6 +157,7 @@ class ColdTier:
         self._limiter = limiter
         self._patience_s = max_wait_s
         self._listed: dict[str, dict[str, int]] = {}  # size by file, for each node that was asked
+        self._listing = asyncio.Lock()
 
     def nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
@@ -276,7 +304,9 @@ class ColdTier:
 
     async def _list(self, node: str) -> dict[str, int]:
         """Return the size of each file that a node has; asks each node only once."""
-        if node not in self._listed:
+        async with self._listing:
+            if node in self._listed:
+                return self._listed[node]
             found: dict[str, int] = {}
             cursor, more = "", True
             while more:
@@ -287,7 +317,7 @@ class ColdTier:
                 more = answer.more and bool(answer.names) and answer.names[-1] > cursor
                 cursor = answer.names[-1] if answer.names else cursor
             self._listed[node] = found
-        return self._listed[node]
+            return found
 
     async def _size(self, node: str, file: str) -> int:
         """Return the size of a file by reading one byte of it; 0 if it is missing."""

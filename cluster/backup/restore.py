@@ -21,6 +21,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any, Protocol, TypeVar
 
 from ..carriers.base import CallError, Carrier
@@ -58,9 +59,9 @@ from ..sink.ownership import NotOwner, claim_prefix, tokens_while_closed
 from ..sink.run_record import Fenced, compare_all_next
 from ..sink.settings import SinkSettings
 from ..support.backoff import Backoff
-from .cold_files import ColdTier, RateLimiter, rate_limiter
+from .cold_files import SMALL_FILE_BYTES, ColdTier, RateLimiter, copy_each, rate_limiter
 from .data_time import time_to_expect, warning_of
-from .format import Manifest, has_plain_groups
+from .format import ColdFile, Manifest, has_plain_groups
 from .group_restore import hold_groups, release_groups, remove_held_groups
 from .link_rewriter import FILE_BYTES, LinkRewriter
 from .policies import PolicyPlan, SetPolicy
@@ -359,11 +360,15 @@ class _RestoreRun:
         routing = self.view.routing
         if routing.topology.cold_shape != self.manifest.cold_shape or not has_plain_groups(routing.topology):
             return LinkRewriter(routing, self.manifest, source, self.cold, self.limiter, self.settings.file_bytes)
-        for done, file in enumerate(source.files.values()):
-            self.progress("cold files", done, len(source.files))
-            if await self.cold.put(file, lambda file=file: source.pieces(file)):  # type: ignore[misc]
+        begun = count()
+
+        async def copy(file: ColdFile) -> None:
+            self.progress("cold files", next(begun), len(source.files))
+            if await self.cold.put(file, lambda: source.pieces(file)):
                 self.report.files_written += 1
                 self.report.bytes += file.size
+
+        await copy_each(list(source.files.values()), copy, lambda file: file.size <= SMALL_FILE_BYTES)
         self.report.files = len(source.files)
         return None
 

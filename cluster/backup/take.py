@@ -36,7 +36,17 @@ from ..scripting.view import View
 from ..sink.chunk_search import never_had_chunks
 from ..sink.settings import SinkSettings
 from ..version import __version__
-from .cold_files import CheckedFile, ColdTier, RateLimiter, check_cold_file, pieces_of, rate_limiter, spool_file
+from .cold_files import (
+    SMALL_FILE_BYTES,
+    CheckedFile,
+    ColdTier,
+    RateLimiter,
+    check_cold_file,
+    copy_each,
+    pieces_of,
+    rate_limiter,
+    spool_file,
+)
 from .data_time import time_for_manifest
 from .dump import DumpPage, DumpPosition, GroupDump
 from .format import (
@@ -147,6 +157,7 @@ class _Bucket:
     nbytes: int = 0
     parts: list[BackupPart] = field(default_factory=list)
     files: dict[str, int] = field(default_factory=dict)  # with their cold groups
+    small_files: set[str] = field(default_factory=set)  # those that are known to be small
     rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier pieces
     reused: int = 0
 
@@ -546,6 +557,7 @@ class _BackupRun:
         for link in links_of(state):
             group = self.view.routing.cold_group_with(link.bucket, link.cold_group)
             bucket.files.update(dict.fromkeys((block.file for block in link.blocks), group))
+            bucket.small_files.update(one.file for one in link.blocks if 0 < one.file_block_bytes <= SMALL_FILE_BYTES)
         size = state.nbytes()
         bucket.nbytes += size + _OBJECT_BYTES * (1 + len(state.rows) + len(state.request_ids))
         return size
@@ -553,11 +565,12 @@ class _BackupRun:
     async def _finish(self, bucket: _Bucket) -> None:
         """Complete a bucket: back up its cold files, and keep its states. Raises _RereadBucket."""
         files = sorted(file for file in bucket.files if file not in self.files and file not in self.gone)
-        for file in files:
+
+        async def copy(file: str) -> None:
             if (found := await self._back_up_file(file, bucket.files[file])) is not None:
                 self.files[file] = found
-            elif not self.settings.from_survivors:
-                break
+
+        await copy_each(files, copy, bucket.small_files.__contains__)
         # Where a majority serves, a sink may have replaced the file. It is lost only if the links still name it.
         if self.lone is None and (gone := [file for file in files if file not in self.files]):
             raise _RereadBucket(f"its links refer to {gone[0]}, which is gone", bucket)

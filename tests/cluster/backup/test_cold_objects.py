@@ -120,11 +120,15 @@ def test_a_restore_is_resumed_through_another_node(tmp_path: Path) -> None:
             expected = await fill(old)
             files = (await backup(old, target)).files
 
-        async def deny_the_second(kind: str, key: str) -> None:
-            if kind == "put" and stores[OTHER].count("put", "group-") > 1:
-                raise store_error("denied", "no right to write")
+        keys: list[str] = []
 
-        stores[OTHER].before = deny_the_second
+        async def deny_all_but_the_first(kind: str, key: str) -> None:
+            if kind == "put" and "group-" in key:
+                keys.append(key)
+                if key != keys[0]:
+                    raise store_error("denied", "no right to write")
+
+        stores[OTHER].before = deny_all_but_the_first
         async with PrefixCluster(tmp_path / "b", stores, OTHER, name="b") as new:
             with pytest.raises(Unavailable, match="no right to write"):
                 await restore(new, target, settings=dataclasses.replace(QUICK, max_wait_s=0.3))
