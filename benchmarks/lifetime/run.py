@@ -4,6 +4,8 @@
     python -m benchmarks.lifetime                  # three years of a feed in a quarter of an hour
     python -m benchmarks.lifetime --part table     # the disks before and after a million items have sunk
     python -m benchmarks.lifetime --part bucket    # one bucket of 100,000 owners and 120 windows
+    python -m benchmarks.lifetime --part years     # a million owners after 12, 36 and 120 windows, beside PostgreSQL
+    python -m benchmarks.lifetime --part files     # rounds of erasure among 100,000 cold files
 
 Exit status 1 if a call or a run of the sink has failed, or if storage or memory do not level off in a full run.
 """
@@ -13,12 +15,13 @@ from __future__ import annotations
 import asyncio
 import sys
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import click
 
 from ..harness.command import Output, Report, output_options, temporary_folder
-from . import bucket, feed, feed_report, table
+from . import bucket, feed, feed_report, many_files, table, years
 from .big_bucket import BigBucket
 from .feed_users import Plan
 
@@ -26,13 +29,20 @@ _QUICK_PLAN = Plan(seconds=12.0, owners=100, writes=100, reads=20)
 _QUICK_SIZE = table.Size(items=1_000, owners=100, log_keep_s=1.0, quiet_s=1.0)
 _QUICK_BUCKET = BigBucket(owners=200, windows=4)
 _TEXTS = {"feed": feed_report.text, "table": table.text, "bucket": bucket.text}
+_TEXTS |= {"years": years.text, "files": many_files.text}
 _OPTIONS_OF = {"feed": {"seconds", "owners", "writes"}, "table": {"items", "owners"}, "bucket": {"owners", "windows"}}
+_OPTIONS_OF |= {"years": {"windows", "earlier"}, "files": {"files"}}
 
 
 def _measure(part: str, given: dict[str, Any], *, quick: bool) -> Report:
     if part == "feed":
         return feed.measure(replace(_QUICK_PLAN if quick else Plan(), **given))
+    if part == "years":
+        windows = [given["windows"]] if "windows" in given else [14] if quick else [12, 36, 120]
+        return years.measure(windows, given.get("earlier"), quick=quick)
     with temporary_folder("life") as folder:
+        if part == "files":
+            return asyncio.run(many_files.measure(folder, given.get("files", 400 if quick else 100_000)))
         if part == "table":
             size = replace(_QUICK_SIZE if quick else table.Size(), **given)
             return asyncio.run(table.measure(folder, size))
@@ -46,7 +56,13 @@ def _measure(part: str, given: dict[str, Any], *, quick: bool) -> Report:
 @click.option("--writes", type=click.IntRange(1), help="Feed: items a second.")
 @click.option("--owners", type=click.IntRange(100), help="Number of owners; in the feed, of those who are active.")
 @click.option("--items", type=click.IntRange(1), help="Table: number of items.")
-@click.option("--windows", type=click.IntRange(1), help="Bucket: number of windows.")
+@click.option("--windows", type=click.IntRange(1), help="Bucket, years: number of windows.")
+@click.option(
+    "--earlier",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="Years: a checkout of release 0.6 or later, to be measured too.",
+)
+@click.option("--files", type=click.IntRange(100), help="Files: their number.")
 @click.option("--quick", is_flag=True, help="A tiny run, only to see that it works.")
 @output_options(plot=True)
 def main(output: Output, part: str, quick: bool, **sizes: Any) -> None:

@@ -67,3 +67,16 @@ def test_a_small_bucket_is_built_read_and_sunk() -> None:
     assert report["link_bytes"] > 16 * report["owners"]
     assert report["links_in_memory_bytes"] > report["windows"] * 16 * report["owners"]
     assert (report["deletion_run"]["rows"], report["window_run"]["rows"]) == (0, report["owners"] - 1)
+
+
+@pytest.mark.soak
+def test_a_small_model_of_years_is_read_and_erased() -> None:
+    (systems,) = quick_report("lifetime", "--part", "years")["windows"].values()
+    assert systems["this release"]["links_a_bucket"] <= 3 and systems["this release"]["tiers_a_month_10"] > 0
+    assert systems["PostgreSQL"]["page_cpu_ms"] > 0
+
+
+@pytest.mark.soak
+def test_a_round_among_some_files_gets_only_those_with_deletions() -> None:
+    _, quiet, _, busy = quick_report("lifetime", "--part", "files")["MinIO"]
+    assert quiet["requests"].get("GET", 0) < 10 < busy["written"] <= busy["requests"]["PUT"]
