@@ -74,7 +74,7 @@ def test_a_replica_keeps_at_most_200_bytes_of_a_timeline_without_items(tmp_path:
                 for name, row in core_of(cluster, number).engine.scan(b"\x00", b"\xff"):
                     if name[:1] in b"JLT":
                         return False
-                    if not (name[:1] == b"R" and name[5] == 0):  # links and horizons
+                    if not (name[:1] == b"D" or (name[:1] == b"R" and name[5] == 0)):  # directory, links, horizons
                         sizes[next((key for key in timelines if name.startswith(key, 1)), b"")] += len(name) + len(row)
                 print(number, sorted(sizes.values()))
                 return sizes.pop(b"") <= CONSTANT_BYTES and len(sizes) == len(WAYS) and max(sizes.values()) <= 200
