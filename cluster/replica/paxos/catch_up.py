@@ -13,31 +13,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...keys import bucket_of, bucket_prefix, is_system, system_timeline
+from ...keys import bucket_of, is_system, system_timeline
 from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
-from ...timelines.erasures import joined
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.held_tails import TRANSFER_TAILS
-from ..state.link_directory import head_key
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
     VERSION_BYTES,
     decode_record,
-    ids_record,
     log_entry,
     log_key,
     prefix_end,
     rows_prefix,
-    task_key,
     version_of,
 )
-from ..state.sink_bounds import table_prefix
 from ..state.slice_budget import take_slice
 from ..state.timeline import IncomingState, Timeline
 from .acceptor import Acceptor
 from .incoming import IncomingStates, is_wanted
 from .receipt_copies import ReceiptCopies
+from .whole_states import put_state
 
 ROWS_PER_PIECE = 10_000  # rows scanned: millions may be hidden, and add little to the piece's size
 _PASSED_PER_SENT = 16  # bytes of rows that are left out, for each byte of a piece: more than writers add meanwhile
@@ -228,55 +224,13 @@ class CatchUp:
         if not is_system(key):
             # In the same write: what these rows leave out is found only through links, also after a crash.
             self.core.save_meta(self.core.to_catch_up(system_timeline(bucket_of(key))))
-        prefix = rows_prefix(key)
         old += [name for name, _ in engine.scan(log_key(key, 0), log_key(key, open_entry))]
         self.core.is_half_written = True
         for name in old:
             engine.delete(name)
         if not stays:
             self.acceptor.cancel_task(timeline)
-        for name, row in incoming.rows:
-            engine.put(prefix + name, row)
-        if incoming.area:
-            self.core.staging.swap(incoming.area, prefix)
-        self.core.sink_bounds.forget(key)
-        if incoming.first_row:
-            self.core.expiry.note(key, [incoming.first_row])
-        ids, now_us = dict(incoming.request_ids), self.core.wall_us()
-        if stays and timeline.log_low > incoming.version + 1:
-            ids = {}  # our own log begins later: it would have a gap
-        else:
-            timeline.log_low = min(ids, default=incoming.version + 1)
-        for entry, request_ids in ids.items():
-            last = entry == incoming.version
-            ballot = incoming.ballot if last else NO_BALLOT
-            engine.put(log_key(key, entry), ids_record(ballot, incoming.origin, request_ids, now_us))
-        if is_system(key):
-            self.core.summaries.invalidate(bucket_of(key))
-            self.core.summaries.replaced.add(bucket_of(key))
-            self.core.summaries.horizon_moved(bucket_of(key))
-            for table in self.core.summaries.tables_of(bucket_of(key)):  # a mended state may have the same version
-                engine.delete(head_key(table_prefix(bucket_prefix(bucket_of(key)), table)))
-            for version in sorted({incoming.version, *incoming.link_versions}):
-                engine.put(task_key(key, version), b"")
-                self.core.tasks_due.append((key, version))
-        elif incoming.wiped != timeline.wiped or incoming.erasures != timeline.erasures:
-            engine.put(task_key(key, incoming.version), b"")
-            self.core.tasks_due.append((key, incoming.version))
-        timeline.stamp = max(timeline.stamp, last_stamp(one for some in ids.values() for one in some))
-        timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
-        timeline.checked, timeline.written = 0, max(timeline.written, now_us)
-        timeline.floor = max(timeline.floor, incoming.version)
-        if timeline.wiped < incoming.version:  # even if it is greater: it may stand for rows that are replaced here
-            timeline.wiped = incoming.wiped
-        timeline.erasures = joined(timeline.erasures, incoming.erasures) if stays else incoming.erasures
-        if not stays:
-            timeline.chosen = incoming.version
-            timeline.log_split, timeline.log_bytes = incoming.version + 1, 0
-            timeline.ballot, timeline.origin = incoming.ballot, incoming.origin
-            timeline.promised = timeline.accepted = NO_BALLOT
-            timeline.record = None
-            timeline.learned = False
+        ids = put_state(self.core, timeline, incoming, self.core.wall_us())
         timeline.mending = False
         self.core.ids.forget(timeline)
         self.core.trim_queue.replaced(key, is_clean=not stays and not is_system(key))

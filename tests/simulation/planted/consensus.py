@@ -357,7 +357,7 @@ BUGS = [
     Bug(
         "stamp not raised by a state",
         "the ids that a state brings count for the stamp",
-        [Edit("CatchUp._install", "max(timeline.stamp,", "min(timeline.stamp,")],
+        [Edit("put_state", "max(timeline.stamp,", "min(timeline.stamp,")],
         schedule="test_the_ids_of_a_state_count_for_the_stamp",
     ),
     Bug(

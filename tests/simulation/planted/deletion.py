@@ -213,7 +213,7 @@ BUGS = [
     Bug(
         "state without ids passes for a log",
         "a replica knows the ids only of the entries that a state has brought",
-        [Edit("CatchUp._install", "default=incoming.version + 1", "default=incoming.version")],
+        [Edit("put_state", "else incoming.version + 1", "else incoming.version")],
         plans="old entries",
         schedule="test_a_retry_is_refused_by_a_replica_that_got_a_state",
     ),
