@@ -9,6 +9,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `leases.py` | keeps pruning apart from backups and restores |
 | `redacted_uri.py` | the backup URI without its credentials (pure) |
 | `format.py` | content of a backup: manifest, parts with timelines and items, list of cold files |
+| `columns.py` | converts between a replica's rows and the columns of a part (pure) |
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
 | `take.py` | takes a backup |
@@ -22,6 +23,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
 | `restore.py` | restores a backup to an empty cluster |
+| `state_sender.py` | sends a restore's states to the replicas |
 | `table_items.py` | the items of some tables as they were visible at a backup |
 | `table_restore.py` | restores one table or timeline into a running cluster |
 """

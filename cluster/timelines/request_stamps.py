@@ -20,19 +20,19 @@ from ..gates import Gate
 ALIASES, TWO_ALIASES = Gate(3), Gate(4)
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
-_ALIAS: Annotated[bytes, ALIASES] = b"\xf7\x04"  # begins an alias in an entry
+ALIAS: Annotated[bytes, ALIASES] = b"\xf7\x04"  # begins an alias in an entry
 _ID_BYTES = 16
-_STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
+STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 
 def stamp_at(wall_s: float) -> bytes:
     """Return the six-byte prefix for ids created at `wall_s`, in seconds since 1970."""
-    return _STAMPED + min(max(int(wall_s), 0), LAST_STAMP).to_bytes(4, "big")
+    return STAMPED + min(max(int(wall_s), 0), LAST_STAMP).to_bytes(4, "big")
 
 
 def stamp_of(request_id: bytes) -> int:
     """Return the stamp of an id, 0 if it has none."""
-    return int.from_bytes(request_id[2:6], "big") if request_id[:2] == _STAMPED else 0
+    return int.from_bytes(request_id[2:6], "big") if request_id[:2] == STAMPED else 0
 
 
 def is_keyed(request_id: bytes) -> bool:
@@ -57,12 +57,12 @@ def is_alias(alias: bytes) -> bool:
 
 def listed_aliases(aliases: Iterable[bytes]) -> list[bytes]:
     """Return the aliases of an entry's requests as it lists them."""
-    return [_ALIAS + one[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for one in ids]
+    return [ALIAS + one[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for one in ids]
 
 
 def keyed_id_of(listed: bytes) -> bytes:
     """Return the id under which a receipt is found, for an id or an alias of an entry; b"" if it has no key."""
-    return KEYED + listed[len(KEYED) :] if listed[:2] in (KEYED, _ALIAS) else b""
+    return KEYED + listed[len(KEYED) :] if listed[:2] in (KEYED, ALIAS) else b""
 
 
 def applied_id(listed: list[bytes], request_id: bytes, alias: bytes) -> bytes:

@@ -1,0 +1,118 @@
+"""Converts between a replica's rows and the columns of a backup, a whole part at a time (*pure*)."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from ..keys import MIN_TIMESTAMP
+from ..messages import DELETE, PUT
+from ..replica.state.rows import ITEM_KEY_END, ROW_HEAD_BYTES, TIMESTAMP_BYTES, VERSION_BYTES
+from ..timelines.request_stamps import ALIAS, LAST_STAMP, STAMPED
+
+Numbers = npt.NDArray[np.int64]
+RequestIds = list[tuple[int, list[bytes]]]
+
+
+def item_columns(row_keys: list[bytes], rows: list[bytes]) -> dict[str, Any]:
+    """Return the columns of `ITEMS` but for those that name the timeline; see `TimelineState` for the arguments."""
+    names = pa.array(row_keys, pa.binary())
+    values = pa.array(rows, pa.binary())
+    escaped_ids = pc.binary_slice(names, TIMESTAMP_BYTES, -len(ITEM_KEY_END) - VERSION_BYTES)
+    return {
+        "timestamp": _numbers_at(names, 0, ">i8") ^ MIN_TIMESTAMP,
+        "id": pc.replace_substring(escaped_ids, b"\x00\xff", b"\x00"),
+        "deleted": _numbers_at(values, ROW_HEAD_BYTES - 1, "u1") == DELETE,
+        "value": pc.binary_replace_slice(values, 0, ROW_HEAD_BYTES, b""),
+        "version": _numbers_at(pc.binary_replace_slice(names, 0, -VERSION_BYTES, b""), 0, ">i8"),
+        "written": _numbers_at(values, 0, "<i8"),
+    }
+
+
+def row_keys_of(items: Any) -> list[bytes]:
+    """Return `TimelineState.row_keys` of all items in a table."""
+    timestamps = _bytes_of(items["timestamp"].to_numpy() ^ MIN_TIMESTAMP, ">i8")
+    escaped_ids = pc.replace_substring(items["id"], b"\x00", b"\x00\xff")
+    return _joined(timestamps, escaped_ids, ITEM_KEY_END, _bytes_of(items["version"], ">i8"))
+
+
+def rows_of(items: Any) -> list[bytes]:
+    """Return `TimelineState.rows` of all items in a table."""
+    kinds = np.where(items["deleted"].to_numpy(), DELETE, PUT)
+    return _joined(_bytes_of(items["written"], "<i8"), _bytes_of(kinds, "u1"), items["value"])
+
+
+class KeptIds(NamedTuple):
+    """The `request_ids` of timelines by their row, where they have any, and `TimelineState.forgotten` of each."""
+
+    request_ids: dict[int, RequestIds]
+    forgotten: list[int]
+
+
+def kept_ids(timelines: Any, items: Any, since_us: int | None) -> KeptIds:
+    """Return the request ids in a part. With `since_us`, timelines that were last written before then lose theirs.
+
+    Their greatest stamp takes their place, as when a replica trims its log: so no retry is applied twice.
+    """
+    entry_counts = pc.list_value_length(timelines["request_ids"]).to_numpy()
+    is_kept = entry_counts > 0
+    forgotten = np.full(len(timelines), LAST_STAMP)
+    if since_us is not None and is_kept.any():
+        entries = pc.list_flatten(timelines["request_ids"])
+        ids = pc.list_flatten(entries).combine_chunks()
+        row_of_id = parents(entry_counts)[parents(pc.list_value_length(entries))]
+        is_stamped = np.asarray(pc.starts_with(ids, STAMPED))
+        stamps = np.zeros(len(timelines), np.int64)
+        np.maximum.at(stamps, row_of_id[is_stamped], _numbers_at(ids.filter(is_stamped), len(STAMPED), ">u4"))
+        is_needed = stamps >= since_us // 1_000_000
+        is_needed[parents(timelines["items"])[items["written"].to_numpy() >= since_us]] = True
+        is_needed |= timelines["more"].to_numpy()  # a later part may have young items
+        is_needed[row_of_id[np.asarray(pc.starts_with(ids, ALIAS))]] = True  # receipts are made of them
+        is_kept &= is_needed
+        has_all_ids = entry_counts == timelines["version"].to_numpy()
+        forgotten = np.where(has_all_ids & ~is_kept, stamps, LAST_STAMP)
+    numbers = _lists_at(timelines["request_entries"], is_kept)
+    lists = _lists_at(timelines["request_ids"], is_kept)
+    return KeptIds({row: list(zip(numbers[row], lists[row], strict=True)) for row in lists}, forgotten.tolist())
+
+
+def parents(counts: Any) -> Numbers:
+    """Return for each child the row of its parent, given how many children each row has."""
+    return np.repeat(np.arange(len(counts)), np.asarray(counts))
+
+
+def cells(column: Any) -> list[Any]:
+    """Do the same as `to_pylist` for a flat column, in a fraction of the time."""
+    found: list[Any] = np.asarray(column).tolist()
+    return found
+
+
+def filled_lists(column: Any) -> dict[int, Any]:
+    """Return the lists in a column that are not empty, by row."""
+    return _lists_at(column, pc.list_value_length(column).to_numpy() > 0)
+
+
+def _lists_at(column: Any, is_wanted: npt.NDArray[np.bool_]) -> dict[int, Any]:
+    rows = np.flatnonzero(is_wanted)
+    return dict(zip(rows.tolist(), column.take(rows).to_pylist(), strict=True))
+
+
+def _joined(*columns: Any) -> list[bytes]:
+    return cells(pc.binary_join_element_wise(*columns, b""))
+
+
+def _bytes_of(numbers: Any, dtype: str) -> Any:
+    """Return a column with the bytes of each number."""
+    data = np.asarray(numbers).astype(dtype)
+    return pa.Array.from_buffers(pa.binary(data.itemsize), len(data), [None, pa.py_buffer(data)]).cast(pa.binary())
+
+
+def _numbers_at(column: Any, offset: int, dtype: str) -> Numbers:
+    """Return the number that each cell has at an offset. Raises ValueError if a cell is too short."""
+    width = np.dtype(dtype).itemsize
+    fixed = pc.binary_slice(column, offset, offset + width).cast(pa.binary(width))
+    return np.frombuffer(fixed.buffers()[1] or b"", dtype, len(column)).astype(np.int64)
