@@ -1,5 +1,8 @@
 """A first backup, a second one after a hundredth of the timelines has changed, and its restore.
 
+A restore counts with what it leaves for later: the visits that trim logs, comparisons with peers, flushes and
+compactions.
+
 All nodes are in this process. They start anew for each step: of a large group, few timelines are in memory.
 """
 
@@ -14,13 +17,15 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 from msgspec import structs
+from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.restore import RestoreSettings, restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 from timetier.cluster.placement.topology import Restoring
+from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.support.garbage_collector import collect_rarely
 
 from ..harness.nodes import open_store, topology_in
@@ -30,6 +35,8 @@ from .move import start_service
 from .phases import TABLE, Posts
 
 _CONFIG = Config.model_validate({"buckets": 64, "default_table": {}})
+_PATIENT = RestoreSettings(max_wait_s=600, calls=SinkSettings(call_timeout_s=600))  # a busy machine adds no retries
+_BASE_US = 1_700_000_000_000_000
 
 
 class _Group(NamedTuple):
@@ -68,6 +75,31 @@ async def _cpu_s(work: Awaitable[object]) -> float:
     return time.process_time() - began
 
 
+async def _restore(group: _Group, target: Target, manifest: Manifest) -> None:
+    """Restore a backup, and do at once what the replicas would put off."""
+    await restore_backup(group.store.view, group.store.carrier, group, target, manifest, settings=_PATIENT)
+    lives = [service._life for service in group.services]
+    for life in lives:
+        object.__setattr__(life.replica.core.settings, "log_keep_s", 0.01)
+
+    async def has_no_visits() -> bool:
+        return all(life.replica.core.trim_queue.is_empty for life in lives)
+
+    async def has_compared() -> bool:
+        return all(service.status()["catch_up"]["rounds"] > count for service, count in rounds)
+
+    async def has_compacted() -> bool:
+        names = "rocksdb.compaction-pending", "rocksdb.num-running-compactions"
+        return not any(life.engine._db.property_int_value(name) for life in lives for name in names)
+
+    rounds = [(service, service.status()["catch_up"]["rounds"]) for service in group.services]
+    await until(has_no_visits)
+    await until(has_compared)
+    for life in lives:
+        life.engine.space.flush()
+    await until(has_compacted)
+
+
 async def _measure(folder: Path, data: Posts) -> dict[str, float]:
     target, changed = Target.of(str(folder / "backups")), data.names[::100]
     async with _running(folder) as (store, _):
@@ -79,15 +111,42 @@ async def _measure(folder: Path, data: Posts) -> dict[str, float]:
     if manifest.items != len(data) + len(changed):
         raise RuntimeError(f"the second backup has {manifest.items} items")
     async with _running(folder / "new") as group:
-        restore = await _cpu_s(restore_backup(group.store.view, group.store.carrier, group, target, manifest))
+        restore = await _cpu_s(_restore(group, target, manifest))
     return {"backup_s_a_gb": first, "second_backup_s_a_gb": second, "restore_s_a_gb": restore}
 
 
 def measure(folder: Path, owners: int) -> dict[str, float]:
     """Return the CPU of the job and all nodes for a GB of one replica. An owner has 30 items of 100 bytes of text."""
-    data = Posts("owner-", owners, 1_700_000_000_000_000, 1_000_000, 30, 100)
+    data = Posts("owner-", owners, _BASE_US, 1_000_000, 30, 100)
     fill(folder, topology_in(folder, _CONFIG), _CONFIG, TABLE, data, replicas=_CONFIG.storage.replicas)
     gb = sum(path.stat().st_size for path in (folder / "storage-0-0").rglob("*.sst")) / 1e9
     (folder / "new").mkdir()
     pa.array([0])  # Arrow's late imports don't grow with the data
     return {name: cpu_s / gb for name, cpu_s in asyncio.run(_measure(folder, data)).items()}
+
+
+async def _back_up_and_restore(folder: Path, data: Posts) -> dict[str, float]:
+    target = Target.of(str(folder / "backups"))
+    async with _running(folder) as (store, _):
+        backup = await _cpu_s(take_backup(store.view, store.carrier, target, "first"))
+    async with _running(folder / "new") as group:
+        restore = await _cpu_s(_restore(group, target, find_backup(target, "first")))
+        for owner in data.names[:: max(1, data.owners // 20)]:
+            version = await group.store.table(TABLE).put(owner, _BASE_US - 1, b"new", if_version=data.per_owner)
+            if version != data.per_owner + 1:
+                raise RuntimeError(f"{owner} was restored with another version")
+    return {"backup": backup, "restore": restore}
+
+
+def measure_by_item(folder: Path, items: int) -> dict[str, float]:
+    """Return microseconds of CPU of the job and all nodes for an item of 100 bytes, at 100 and at 3 items an owner."""
+    pa.array([0])
+    figures = {}
+    for per_owner in (100, 3):
+        data = Posts("owner-", -(-items // per_owner), _BASE_US, 1_000_000, per_owner, 100)
+        own = folder / str(per_owner)
+        (own / "new").mkdir(parents=True)
+        fill(own, topology_in(own, _CONFIG), _CONFIG, TABLE, data, replicas=_CONFIG.storage.replicas)
+        for name, cpu_s in asyncio.run(_back_up_and_restore(own, data)).items():
+            figures[f"{name}_us_an_item_of_{per_owner}"] = cpu_s * 1e6 / len(data)
+    return figures

@@ -42,6 +42,7 @@ _COSTS = {
     "move": _Part("move", "measure", 4_000, 100),
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
     "backups": _Part("backups", "measure", 8_000, 200),
+    "restores": _Part("backups", "measure_by_item", 1_000_000, 300),
 }
 _PARTS = (*_COSTS, "large", "scrub", "phases")
 
