@@ -1,10 +1,16 @@
-"""`Table.write`: any number of rows, in calls of `put_many`. One call at a time, so that the later row wins."""
+"""`Table.write`: any number of rows, in calls of `put_many`. One call at a time, so that the later row wins.
+
+Rows are sorted by owner (`owner_sort.py`) if their source is known to end. A stream may be endless, or wait for a long
+time, so it is read no further than a batch ahead. With a key the batches must be the same in every attempt, wherever
+its source fails and whatever its release, so they keep the order of the source.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect
-from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterable, Callable, Coroutine, Generator, Iterable, Iterator
+from contextlib import closing, suppress
 from itertools import accumulate
 from typing import Any
 from uuid import UUID, uuid4
@@ -12,7 +18,8 @@ from uuid import UUID, uuid4
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ..support.backoff import Backoff
 from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
-from .row_sources import RowReader, parts_of
+from .owner_sort import NoTemporarySpace, OwnerSort
+from .row_sources import RowReader, has_known_end, parts_of
 from .types import Put
 
 BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds
@@ -34,12 +41,18 @@ class BulkWrite:
 
     `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row. With an
     idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole. The attempts
-    of a call with the caller's key agree on the size of each batch (`batch_sizes.py`).
+    of a call with the caller's key agree on the size of each batch (`batch_sizes.py`). `sort`: see `AsyncTable.write`.
     """
 
-    def __init__(self, table: Any, key: str | UUID | None = None, *, ordered: bool = True) -> None:
+    def __init__(
+        self, table: Any, key: str | UUID | None = None, *, ordered: bool = True, sort: bool | None = None
+    ) -> None:
         if isinstance(key, OnceKey):
             raise InvalidRequest("write() makes many writes, and a OnceKey stands for one: pass a str, or use put_many")
+        if sort and key is not None:
+            raise InvalidRequest("an idempotency_key needs the rows in their order: leave out either it or sort=True")
+        self._may_sort = sort if key is None else False
+        self._sort: OwnerSort | None = None
         self._table = table.plain or table
         encoding = None if table.codec is None else table.codec.encoding
         self._reader = RowReader(encoding, keeps_dates=key is not None)
@@ -52,20 +65,29 @@ class BulkWrite:
         self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
         self._batch_bytes = self._written = 0
+        self._has_ended = False
         self._failure: Exception | None = None  # of the data: it is raised once the rows before it are written
 
     def blocking(self, data: Any, run: Callable[[Coroutine[Any, Any, None]], None]) -> int:
         """Read the data in the caller's thread, to which it may be bound, and `run` each write."""
-        items = self._items(data)
-        while self._fill(items):
-            run(self._flush())
+        with closing(self._in_order_of_writing(data)) as items:
+            while self._fill(items):
+                run(self._flush())
         run(self._flush())
         return self._result()
 
     async def on_loop(self, data: Any) -> int:
         """Read the data in threads, except for the steps of an asynchronous iterable and its single rows."""
         if not isinstance(data, AsyncIterable):
-            await self._write_from_thread(self._items(data))
+            items = self._in_order_of_writing(data)
+            try:
+                await self._write_from_thread(items)
+            finally:
+                self._has_ended = True
+                with suppress(ValueError):  # after a cancellation its thread may still be reading
+                    items.close()
+        elif self._may_sort:
+            raise InvalidRequest("an asynchronous iterable can't be sorted: leave out sort=True, or pass its frames")
         else:
             parts = aiter(data)
             while self._failure is None:
@@ -86,6 +108,24 @@ class BulkWrite:
     async def _write_from_thread(self, items: Iterable[Put]) -> None:
         while await asyncio.to_thread(self._fill, items):
             await self._flush()
+
+    def _in_order_of_writing(self, data: Any) -> Generator[Put, None, None]:
+        if not (has_known_end(data) if self._may_sort is None else self._may_sort):
+            yield from self._items(data)
+            return
+        self._sort = OwnerSort(self._until_cancelled(self._items(data)))
+        try:
+            with closing(self._sort.rows()) as rows:
+                yield from map(Put._make, rows)
+        except NoTemporarySpace as failure:
+            raise self._with_position(f"rows from {self._leading_rows} on", failure.error) from None
+
+    def _until_cancelled(self, items: Iterator[Put]) -> Iterator[Put]:
+        """End the thread of a cancelled call, which would else sort all of the source."""
+        for item in items:
+            if self._has_ended:
+                raise asyncio.CancelledError
+            yield item
 
     def _items(self, data: Any) -> Iterator[Put]:
         per_second = self._table.policy.per_second
@@ -166,7 +206,9 @@ class BulkWrite:
             problem = next((error for error in errors if not isinstance(error, self._retried)), errors[0])
             is_in_doubt |= any(isinstance(error, OutcomeUnknown) for error in errors)
             if not isinstance(problem, self._retried) or now() >= deadline:
-                span = f"rows {self._written} to {self._written + len(rows) - 1}, of which some may be written"
+                last = self._written + len(rows) - 1
+                last = self._sorted_rows[-1] if last in self._sorted_rows else last
+                span = f"rows {self._leading_rows} to {last}, of which some may be written"
                 raise self._with_position(span, after_doubt(problem) if is_in_doubt else problem)
             pending = left if key is None else pending
             await _pause(backoff, problem)
@@ -180,9 +222,18 @@ class BulkWrite:
             raise self._failure
         return self._written
 
+    @property
+    def _sorted_rows(self) -> range:
+        return range(0) if self._sort is None else self._sort.sorted_rows
+
+    @property
+    def _leading_rows(self) -> int:
+        """The number of rows at the start of the source that are all written."""
+        return self._sorted_rows.start if self._written in self._sorted_rows else self._written
+
     def _with_position(self, rows: str, error: TimeTierError) -> TimeTierError:
-        message = f"{rows}: {error.message}. The first {self._written} rows were written"
-        return type(error)(message, **error.fields | {"written": self._written})
+        message = f"{rows}: {error.message}. The first {self._leading_rows} rows were written"
+        return type(error)(message, **error.fields | {"written": self._leading_rows})
 
 
 async def _pause(backoff: Backoff, error: TimeTierError) -> None:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 import pyarrow as pa
 
@@ -20,6 +21,8 @@ from .types import Put
 
 _PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 _SLICE_ROWS = 8_192  # whose timestamps are converted at once
+_LISTED_BYTES = 2 << 20
+_FLAT_TYPES = (pa.int64(), pa.int32(), pa.string(), pa.large_string(), pa.binary(), pa.large_binary())  # share no bytes
 _UNNAMED_INDEX = re.compile(r"__index_level_[0-9]+__")  # as Arrow calls one of pandas
 
 ChooseColumns = Callable[[list[Any]], Sequence[str]]
@@ -27,7 +30,7 @@ ChooseColumns = Callable[[list[Any]], Sequence[str]]
 
 
 def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
-    """Yield the cells of each row, None for missing ones. Values are copied one by one, as each may be large.
+    """Yield the cells of each row, None for missing ones. Large values are copied one by one.
 
     Times become timestamps in the unit `per_second`, or an `Instant` for None. Raises InvalidRequest.
     """
@@ -89,11 +92,19 @@ def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int | None) -> I
             else:
                 yield from (None if count is None else count * per_second // unit for count in counts)
         else:
-            yield from (cell.as_py() for cell in column)
+            yield from _plain_cells(column)
     except InvalidRequest:
         raise
     except (pa.ArrowNotImplementedError, ValueError, OverflowError) as error:
         raise InvalidRequest(f"column {field.name!r} of type {field.type} can't be read: {error}") from None
+
+
+def _plain_cells(column: pa.Array) -> Iterable[Any]:
+    """Return the cells, all at once if they are small: that is several times faster."""
+    if column.type in _FLAT_TYPES and column.nbytes <= _LISTED_BYTES:
+        with suppress(ValueError):  # text that is not UTF-8: the cells before it are needed
+            return cast("list[Any]", column.to_pylist())
+    return (cell.as_py() for cell in column)
 
 
 def _unwrapped(column: pa.Array, field: pa.Field) -> pa.Array:

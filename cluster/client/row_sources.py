@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import reprlib
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from numbers import Integral
 from typing import Any
 
@@ -23,6 +23,7 @@ from .types import Put, in_put_order
 _NEEDED = frozenset(Put._fields[:3])
 _DATASET_COLUMNS = ("owner", "timestamp", "id", "value", "version", "written")  # the store sets the last two anew
 _KNOWN = frozenset(_DATASET_COLUMNS)
+_BATCH_METHODS = ("to_batches", "collect_batches")  # datasets of Arrow, lazy frames of Polars
 
 
 class RowReader:
@@ -79,7 +80,7 @@ class RowReader:
 
 def parts_of(data: Any) -> Iterable[Any]:
     """Return the rows or frames that the argument of `write` consists of. Raises InvalidRequest."""
-    for name in ("to_batches", "collect_batches"):  # datasets of Arrow, lazy frames of Polars
+    for name in _BATCH_METHODS:
         if hasattr(type(data), name):
             return getattr(data, name)()  # type: ignore[no-any-return]
     if hasattr(data, "__arrow_c_stream__"):
@@ -87,6 +88,11 @@ def parts_of(data: Any) -> Iterable[Any]:
     if isinstance(data, str | bytes | Mapping) or not isinstance(data, Iterable):
         raise InvalidRequest(f"data is a {type(data).__name__}: pass an Arrow table, a frame or an iterable of rows")
     return data
+
+
+def has_known_end(data: Any) -> bool:
+    """Return whether the argument of `write` is a collection, a frame or a dataset, and no stream."""
+    return isinstance(data, Sized) or any(hasattr(type(data), name) for name in _BATCH_METHODS)
 
 
 def _with_names(row: Any) -> Any:

@@ -422,8 +422,8 @@ class Table(Generic[V]):
         return self.store.run(self._table.put_many(items, if_version=if_version, idempotency_key=idempotency_key))
 
     @documented_by(AsyncTable.write)
-    def write(self, data: Any, *, idempotency_key: str | UUID | None = None) -> int:
-        return BulkWrite(self._table, idempotency_key).blocking(data, self.store.run)
+    def write(self, data: Any, *, idempotency_key: str | UUID | None = None, sort: bool | None = None) -> int:
+        return BulkWrite(self._table, idempotency_key, sort=sort).blocking(data, self.store.run)
 
     @documented_by(AsyncTable.append)
     def append(

@@ -170,7 +170,7 @@ class AsyncTable(Generic[V]):
             key = with_digest(key, self.name, put_rows(given), if_version)
         return await self._write_many(writes, if_version, key)
 
-    async def write(self, data: Any, *, idempotency_key: str | UUID | None = None) -> int:
+    async def write(self, data: Any, *, idempotency_key: str | UUID | None = None, sort: bool | None = None) -> int:
         """Put any number of rows, some MB at a time, and return their number. Of two with one key the later wins.
 
         `data`: an Arrow table, dataset or stream, a frame of pandas or Polars, or an iterable of frames, dicts or items
@@ -182,11 +182,15 @@ class AsyncTable(Generic[V]):
         UUIDs, which become their text. Pass an item with an id as a `Put`: datasets have the id before the value, so a
         plain tuple that could be in either order gets a warning.
 
+        `sort`: bring each owner's rows together first, which makes rows in time order several times cheaper. Many rows
+        go through temporary files; `Unavailable` says if there is no room. By default lists, frames and datasets are
+        sorted, but not iterators and streams, which may never end. Not with an `idempotency_key`.
+
         It is not atomic, and can be repeated. An error names the row, counted from 0, and has in `written` the number
         of leading rows that were written: for a bad row, all before it. `Unavailable` comes after a minute of retries.
         With an `idempotency_key`, a call that repeats the same rows in the same order writes only what is missing.
         """
-        return await BulkWrite(self, idempotency_key).on_loop(data)
+        return await BulkWrite(self, idempotency_key, sort=sort).on_loop(data)
 
     async def _agree_on_batch(self, key: IdempotencyKey, first: int, rows: int) -> int | None:
         """See `TableStore.agree_on_batch`."""

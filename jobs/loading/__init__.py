@@ -5,5 +5,6 @@
 2. `sources.py` reads chunks of rows, text formats through `csv_files.py`, `json_files.py` and `chat_files.py`.
 3. `rows.py` makes items of rows, with `column_names.py`, `item_fields.py`, `times.py`, `clock_texts.py` and
    `date_order.py`; invalid rows go to `rejects.py`.
-4. `key_memory.py` detects repeated keys, `writes.py` writes the items, and `report.py` holds the result.
+4. `key_memory.py` detects repeated keys, `comparison.py` finds the items that the table lacks, `writes.py` sorts and
+   writes them, and `report.py` holds the result.
 """

@@ -10,6 +10,8 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from typing import Any
+from unittest import mock
+from uuid import uuid4
 
 import pandas as pd
 import polars as pl
@@ -22,7 +24,7 @@ from servers.gateway import ServedGateway, serve_gateway
 from support.old_chunks import put_in_chunks
 from support.waiting import TIMEOUT_S
 from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
-from timetier.cluster.client import bulk_writes, frames
+from timetier.cluster.client import bulk_writes, frames, owner_sort
 
 pytestmark = pytest.mark.long
 
@@ -147,6 +149,8 @@ def test_bad_data_gets_one_clear_error(table: Table) -> None:
         with pytest.raises(InvalidRequest, match=f"^row 0: .*{told}.*first 0 rows"):
             table.write(data)
     assert stored(table) == []
+    with pytest.raises(InvalidRequest, match=r"^row 1: column 'value' of type string can't be read"):
+        table.write(replaced("value", pa.array([b"a", *[b"\xff"] * 6]).view(pa.string())))
     with pytest.raises(TooLarge, match=r"^row 1: value has"):
         table.write([("a", AT, b""), ("a", AT, bytes(65 << 20))])
 
@@ -254,3 +258,94 @@ def test_a_sink_refuses_a_table_of_a_gateway(table: Table) -> None:
     for face in (table, table.asynchronous):
         with pytest.raises(InvalidRequest, match="can't be pickled"):
             timetier.TableSink(face)
+
+
+# ---------------------------------------------------------------- the sort by owner
+
+
+def interleaved(prefix: str) -> list[Put]:
+    """Return six rows for each of four owners in time order. The last has the key of the first."""
+    return [Put(f"{prefix}{owner}", AT + turn % 5, b"%d" % turn) for turn in range(6) for owner in range(4)]
+
+
+@pytest.fixture
+def sorting(table: Table, monkeypatch: pytest.MonkeyPatch) -> Table:
+    """A table whose writes of 24 rows go through files."""
+    monkeypatch.setattr(owner_sort, "SAMPLE_ROWS", 4)
+    monkeypatch.setattr(owner_sort, "_WELL_FILLED_ROWS", 2)
+    monkeypatch.setattr(owner_sort, "MEMORY_BYTES", 4_000)
+    return table
+
+
+@pytest.mark.parametrize("table", ["direct", "http"], indirect=True)
+def test_data_with_a_known_end_is_sorted_and_the_later_row_still_wins(sorting: Table) -> None:
+    def frame(rows: list[Put]) -> pa.Table:
+        return pa.Table.from_pylist([row._asdict() for row in rows])
+
+    ways: list[tuple[Any, dict[str, Any], bool]] = [
+        (list, {}, True),
+        (frame, {}, True),
+        (lambda rows: pl.DataFrame(frame(rows)).lazy(), {}, True),
+        (iter, {"sort": True}, True),
+        (iter, {}, False),
+        (lambda rows: frame(rows).to_reader(), {}, False),
+        (list, {"sort": False}, False),
+        (list, {"idempotency_key": uuid4()}, False),
+    ]
+    for make, options, is_sorted in ways:
+        prefix = uuid4().hex
+        assert sorting.write(make(interleaved(prefix)), **options) == 24
+        for page in sorting.timelines([f"{prefix}{owner}" for owner in range(4)]):
+            assert [item.value for item in page.items] == [b"4", b"3", b"2", b"1", b"5"]
+            assert page.version == (2 if is_sorted else 6)
+
+
+def test_errors_of_a_sorted_write_name_rows_of_the_source(sorting: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = [*[Put("a", AT + at, b"") for at in range(4)], *interleaved("bad")]
+    with pytest.raises(InvalidRequest, match=r"^row 28: .*first 28 rows were written"):
+        sorting.write([*rows, None, Put("b", AT, b"")])
+    assert [sorting.count(owner) for owner in ("a", "b", "bad0", "bad3")] == [4, 0, 5, 5]
+    for calls, span, written in ((1, "3 to 27", 3), (5, "4 to 27", 4)):
+        answers = [*[[1]] * calls, OutcomeUnknown("no answer")]
+        monkeypatch.setattr(sorting.asynchronous, "put_many", mock.AsyncMock(side_effect=answers))
+        with pytest.raises(OutcomeUnknown, match=f"^rows {span}, of which some") as caught:
+            sorting.write(rows)
+        assert vars(caught.value)["written"] == written
+
+
+def test_under_asyncio_rows_are_sorted_too(sorting: Table) -> None:
+    async def parts() -> AsyncIterator[Any]:
+        yield ROWS
+
+    assert sorting.store.run(sorting.asynchronous.write(interleaved("async"))) == 24
+    assert sorting.timeline("async0").version == 2
+    with pytest.raises(InvalidRequest, match="asynchronous iterable can't be sorted"):
+        sorting.store.run(sorting.asynchronous.write(parts(), sort=True))
+    with pytest.raises(InvalidRequest, match="leave out either"):
+        sorting.write(ROWS, sort=True, idempotency_key="key")
+
+
+def test_a_cancelled_sort_stops_reading_and_closes_its_files(sorting: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+    began, cancelled, ended = threading.Event(), threading.Event(), threading.Event()
+    read: list[Put] = []
+    close = owner_sort._SpillFile.close
+    monkeypatch.setattr(owner_sort._SpillFile, "close", lambda file: (close(file), ended.set()))
+
+    def rows() -> Iterator[Put]:
+        yield from interleaved("cancelled")
+        began.set()
+        assert cancelled.wait(TIMEOUT_S)
+        for row in interleaved("cancelled"):
+            read.append(row)
+            yield row
+
+    async def cancel() -> None:
+        task = asyncio.create_task(sorting.asynchronous.write(rows(), sort=True))
+        await asyncio.to_thread(began.wait, TIMEOUT_S)
+        task.cancel()
+        await asyncio.wait([task])
+        cancelled.set()
+
+    sorting.store.run(cancel())
+    assert ended.wait(TIMEOUT_S)
+    assert (len(read), sorting.count("cancelled0")) == (1, 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any, cast
 
@@ -12,7 +13,8 @@ import pyarrow as pa
 import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
-from timetier.cluster.client.types import AddressLike, Item, PutLike
+from timetier.cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
+from timetier.cluster.client.types import AddressLike, Item, Page, PutLike
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.rows import Columns
@@ -53,6 +55,14 @@ class MemoryTable:
         with self._lock:
             found = [self.items.get(cast(Key, key)) for key in keys]
         return [None if value is None else Item(0, value, b"", 1, 0) for value in found]
+
+    def timelines(self, owners: Sequence[bytes], *, limit: int, before: int) -> list[Page]:
+        with self._lock:
+            written = {owner for owner, _, _ in self.items}
+        return [Page([], int(owner in written), None) for owner in owners]
+
+    def owners(self, *, after: str | None, limit: int) -> OwnersPage:
+        return OwnersPage([OwnerFacts(owner, at, 1, False) for owner, at, _ in islice(self.items, 1)], None)
 
 
 def accounted(report: LoadReport) -> int:
