@@ -43,6 +43,7 @@ _COSTS = {
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
     "backups": _Part("backups", "measure", 8_000, 200),
     "restores": _Part("backups", "measure_by_item", 1_000_000, 300),
+    "loads": _Part("loads", "measure", 500_000, 600),
 }
 _PARTS = (*_COSTS, "large", "scrub", "phases")
 
