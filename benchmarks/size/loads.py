@@ -10,7 +10,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -84,7 +84,7 @@ def _running(folder: Path) -> Iterator[tuple[Table, list[Any]]]:
     with Store.open(connect) as store:
         try:
             services = store.run(_start_nodes(folder, stack))
-            store.run(until_it_answers(store._store, TABLE))
+            store.run(until_it_answers(cast(AsyncStore, store._store), TABLE))
             mark_reads_as_own(store)  # as the command does
             yield store.table(TABLE), services
         finally:

@@ -116,7 +116,7 @@ class BulkWrite:
         self._sort = OwnerSort(self._until_cancelled(self._items(data)))
         try:
             with closing(self._sort.rows()) as rows:
-                yield from map(Put._make, rows)
+                yield from (Put(*row) for row in rows)
         except NoTemporarySpace as failure:
             raise self._with_position(f"rows from {self._leading_rows} on", failure.error) from None
 

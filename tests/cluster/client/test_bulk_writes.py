@@ -329,7 +329,12 @@ def test_a_cancelled_sort_stops_reading_and_closes_its_files(sorting: Table, mon
     began, cancelled, ended = threading.Event(), threading.Event(), threading.Event()
     read: list[Put] = []
     close = owner_sort._SpillFile.close
-    monkeypatch.setattr(owner_sort._SpillFile, "close", lambda file: (close(file), ended.set()))
+
+    def noting(file: Any) -> None:
+        close(file)
+        ended.set()
+
+    monkeypatch.setattr(owner_sort._SpillFile, "close", noting)
 
     def rows() -> Iterator[Put]:
         yield from interleaved("cancelled")
