@@ -155,7 +155,7 @@ class Faults:
         self._workload.jobs.run_sink(name, fault.lasts_s or PURGE_S * purge, purge=purge, stall_s=fault.amount)
 
     def _back_up(self, fault: Fault) -> None:
-        self._workload.jobs.start(f"backup-{fault.number}", lambda store, random, _: self._backups.take(store, random))
+        self._workload.jobs.start(f"backup-{fault.number}", lambda store, random, _: self.backups.take(store, random))
 
     def _forget_links(self, fault: Fault) -> None:
         """Empty a replica's cache of links, as other buckets would."""
@@ -164,7 +164,8 @@ class Faults:
                 found[0].links._forget(bucket)
 
     @cached_property
-    def _backups(self) -> Backups:
+    def backups(self) -> Backups:
+        """The backups that the plan takes."""
         return Backups(self._world)
 
     def _drop(self, fault: Fault) -> None:

@@ -34,6 +34,7 @@ from .faults import Faults
 from .histories.linearizability import check_history
 from .mixed_world import MixedWorld
 from .plan import LONG_KEEP_S, Plan, stream
+from .restored_world import RestoredWorld
 from .trace import TraceLog
 from .workloads.consumers import IN_ORDER, tighten_consumers
 from .workloads.large_values import LargeValueUsers, shrink_parts
@@ -238,6 +239,8 @@ class _Run:
                 self.report("everything completes", "two clusters that contest a prefix do not end")
             elif error := done.exception():
                 raise error
+        if self.plan.shape.merges and not self.outcome.violations and (taken := self.faults.backups.taken):
+            RestoredWorld(world, stream(self.plan.seed, "restore").choice(taken)).run()
 
     def _given_up(self) -> bool:
         return len(self.outcome.violations) >= (1 if self.first_only else MAX_VIOLATIONS)

@@ -59,6 +59,20 @@ class Trace:
             self.lines.append(f"{now:11.6f} {source:12} {what} {target}: {_shown(frame)}")
 
 
+class SharedTrace(Trace):
+    """Adds the events of a second cluster to the trace of the first. `prefix`: of the names of its processes."""
+
+    def __init__(self, original: Trace, prefix: str) -> None:
+        self._original = original
+        self._prefix = prefix
+
+    def note(self, who: str, what: str) -> None:
+        self._original.note(f"{self._prefix} {who}", what)
+
+    def frame(self, what: str, source: str, target: str, frame: bytes) -> None:
+        self._original.frame(what, f"{self._prefix} {source}", target, frame)
+
+
 class TraceLog(logging.Handler):
     """Adds the services' log messages to the trace. `on_unforeseen`: called with exceptions that a node survives."""
 

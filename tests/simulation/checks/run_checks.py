@@ -120,7 +120,8 @@ class RunChecks:
                 self._on_version(timeline.key, number)
                 if is_system(timeline.key):
                     self.expiry.chosen(timeline.key, known)
-            self._check_majority(name, timeline.key, number, request_ids)
+            if self._world.topology.restoring is None:  # else no client is answered until all replicas have it
+                self._check_majority(name, timeline.key, number, request_ids)
             inner(timeline, number, request_ids)
 
         replica.core.on_chosen = on_chosen
@@ -134,14 +135,16 @@ class RunChecks:
         if timeline == TIMELINE:
             check_heads(self.truth, number, self._report)
         if is_system(timeline):
-            self._check_links(timeline)
-            self.sinks.links_chosen(
-                timeline, self.links(timeline, number), lambda link, block: self._block(link, block)[0]
-            )
+            self.new_links(timeline, number)
         elif timeline == self._runs:
             self.sinks.record(number)
         else:
             self.sinks.chosen(timeline, number)
+
+    def new_links(self, system: bytes, version: int) -> None:
+        """Check the links of a bucket that were chosen, or restored."""
+        self._check_links(system)
+        self.sinks.links_chosen(system, self.links(system, version), lambda link, block: self._block(link, block)[0])
 
     def cold_file_removed(self, node: str, path: Path) -> None:
         """Check a file that a cold node removes."""

@@ -66,6 +66,14 @@ class History:
         """Return items by key, as of a version up to `version`."""
         return self.states[version]
 
+    def up_to(self, version: int) -> History:
+        """Return a copy that ends with this version."""
+        return History(
+            {number: entry for number, entry in self.entries.items() if number <= version},
+            {request_id: number for request_id, number in self.applied.items() if number <= version},
+            [dict(items) for items in self.states[: version + 1]],
+        )
+
     def keys_of_values(self) -> dict[bytes, bytes]:
         """Return the key of the item that each value was written to."""
         return {

@@ -285,6 +285,12 @@ BUGS = [
         plans="merges",
     ),
     Bug(
+        "restored link lacks blocks",
+        "a restore to other cold groups copies all blocks of a window",
+        [Edit("LinkRewriter._rewrite_link", "in link.blocks:", "in link.blocks[:1]:")],
+        plans="merges",
+    ),
+    Bug(
         "outdated directory of links",
         "a directory counts only at the version of its system timeline",
         [Edit("LinkIndex._head", " and head.version == system.chosen", "")],

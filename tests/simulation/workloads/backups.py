@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+import msgspec
 import pyarrow.fs
+from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.take import BackupSettings, take_backup
@@ -24,10 +27,21 @@ from ..plan import BUCKETS, TABLE
 from ..world import World
 
 
+@dataclass(frozen=True)
+class TakenBackup:
+    """A backup that has succeeded. `least_versions`: of the table's timelines, when it began."""
+
+    target: Target
+    manifest: Manifest
+    least_versions: dict[bytes, int]
+    ended_s: float
+
+
 class Backups:
     """The backups of one run. Later ones use the cold files of earlier ones."""
 
     def __init__(self, world: World) -> None:
+        self.taken: list[TakenBackup] = []
         self._world = world
         self._target = Target(pyarrow.fs.PyFileSystem(MemoryFiles()), "backups")
         self._begun = 0
@@ -48,10 +62,20 @@ class Backups:
         values = check_backed_up_values(self._target, find_backup(self._target, name), world.report)
         if world.plan.shape.merges:
             self._check_items(name, before)
+            self._keep(name, before)
         world.trace.note(name, f"has {values} large values")
         world.counters["backups"] += 1
         world.counters["large values in backups"] += values
         world.counters["buckets that a backup read again"] += report.buckets_again
+
+    def _keep(self, name: str, before: dict[bytes, int]) -> None:
+        """Keep a backup for a restore. Its manifest has times of the real clock, which must not reach the run."""
+        world, now_us = self._world, self._world.wall_us(name)
+        manifest = msgspec.structs.replace(find_backup(self._target, name), began_us=now_us, ended_us=now_us)
+        keys = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in world.plan.shape.owners]
+        self.taken.append(
+            TakenBackup(self._target, manifest, {key: before.get(key, 0) for key in keys}, world.loop.now)
+        )
 
     def _check_items(self, name: str, before: dict[bytes, int]) -> None:
         """Check that a restore of the table would give each timeline as it was at some time during the backup."""

@@ -15,7 +15,7 @@ from ..checks.run_checks import RunChecks
 from ..environment.loop import SimLoop
 from ..environment.object_store import SimObjectStore, StoreConditions
 from ..plan import Fault, Plan, stream
-from ..trace import Trace
+from ..trace import SharedTrace, Trace
 from ..world import World
 from .jobs import Jobs, until
 
@@ -28,7 +28,7 @@ class Twin(World):
 
     - "clone": the original's folders as they are now, with their stamps.
     - "copied cluster": copies of their files, which have other stamps.
-    - "restored cluster": the same rows and links under another cluster id. The restore itself is not simulated.
+    - "restored cluster": the same rows and links under another cluster id. See `restored_world.py` for restores.
     - "new cluster": another id, and no data.
     """
 
@@ -51,7 +51,7 @@ class Twin(World):
         self.jobs = Jobs(self)
 
     def _surroundings(self, verbose: bool) -> tuple[SimLoop, Trace, SimObjectStore]:
-        return self._original.loop, _TwinTrace(self._original.trace), self._original.objects
+        return self._original.loop, SharedTrace(self._original.trace, "twin's"), self._original.objects
 
     def _make_checks(self) -> RunChecks:
         unchecked: Any = _Unchecked()
@@ -129,16 +129,3 @@ class _Unchecked:
 
     def __call__(self, *arguments: Any) -> None:
         """Check nothing."""
-
-
-class _TwinTrace(Trace):
-    """Adds events to the original's trace."""
-
-    def __init__(self, original: Trace) -> None:
-        self._original = original
-
-    def note(self, who: str, what: str) -> None:
-        self._original.note(f"twin's {who}", what)
-
-    def frame(self, what: str, source: str, target: str, frame: bytes) -> None:
-        self._original.frame(what, f"twin's {source}", target, frame)
