@@ -12,6 +12,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, START_S, MarkedCluster
+from support import fast_forward
 from timetier.cluster.blocks.block import PARTIAL, FileBuilder, encode_blocks
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.blocks.rows import Rows
@@ -19,10 +20,10 @@ from timetier.cluster.keys import bucket_of, item_key, split_timeline
 from timetier.cluster.messages import BlockRead, FileInfo, FileRead
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
-from timetier.cluster.sink import run_record
 from timetier.cluster.sink.file_batch import FileBatch
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.sink.run_record import CLEAN, MAX_LOST, Epoch, LostFile, read_record
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.storage_calls import strong_links
 
@@ -186,18 +187,25 @@ def test_files_of_an_earlier_release_are_read_by_one_round_only(
 
 
 @pytest.mark.long
-def test_a_run_that_replaces_more_files_than_its_record_holds_removes_them_itself(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(run_record, "MAX_LOST", 2)  # `benchmarks.lifetime --part files` passes the real limit
+def test_a_run_that_replaces_more_files_than_its_record_holds_removes_them_itself(tmp_path: Path) -> None:
+    """The record is almost full of files within their grace, which the loop's clock skips."""
+    now_s, settings = START_S + 4 * DAY_S, replace(SMALL, orphan_grace_s=60)
+    now_us = now_s * 1_000_000
+    dead = [LostFile(f"dead-{number}.arrow", 0, now_us, dead_us=now_us) for number in range(MAX_LOST - 1)]
 
-    async def test(cluster: Crowded) -> None:
-        files = cluster.cold_files()
-        for key in cluster.timelines[::4]:
-            await cluster.put(key, {item_key(20): None})
-        await cluster.quiesce()
-        await cluster.run(START_S + 4 * DAY_S, ("t",), settings=replace(SMALL, orphan_grace_s=0.3))
-        record, _ = await drive(run_record.read_record(cluster.view, SMALL), cluster.client)
-        assert not files & cluster.cold_files() and not (record.full or record.lost)
+    async def body() -> None:
+        async with Crowded(tmp_path, buckets=16) as cluster:
+            await cluster.crowd()
+            files = cluster.cold_files()
+            for key in cluster.timelines[::4]:
+                await cluster.put(key, {item_key(20): None})
+            await cluster.quiesce()
+            epoch = Epoch(cluster.view, settings, "earlier", now_us)
+            await drive(epoch.take(), cluster.client)
+            await drive(epoch.write(state=CLEAN, lost=dead), cluster.client)
+            assert len(files) > 1 and not epoch.record.overflowed
+            await cluster.run(now_s, ("t",), settings=settings)
+            record, _ = await drive(read_record(cluster.view, settings), cluster.client)
+            assert not files & cluster.cold_files() and not (record.full or record.lost)
 
-    crowded(tmp_path, test)
+    fast_forward.run(body())

@@ -106,6 +106,7 @@ def test_each_run_has_the_next_epoch_and_says_how_it_ended(tmp_path: Path) -> No
 
 def test_grace_is_counted_from_the_replacement_and_not_from_the_age_of_the_file(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         world.load(3, 10)
         await run_at(world, 0, settings=GRACE)
         first = names(world)
@@ -209,6 +210,7 @@ def test_a_run_with_nothing_to_do_makes_few_calls_whatever_has_sunk(tmp_path: Pa
 
 def test_files_that_no_record_knows_of_are_found_by_a_comparison_of_all(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         world.load(3, 10)
         await run_at(world, 0)
         for replica in range(3):
@@ -232,6 +234,7 @@ def test_files_that_no_record_knows_of_are_found_by_a_comparison_of_all(tmp_path
 
 def test_a_record_that_is_full_has_the_next_run_compare_all_files(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         world.load(3, 10)
         await crashed_before(world, Write, settings=ONE_FILE)
         (left,) = names(world)
@@ -338,6 +341,7 @@ def test_whole_files_are_not_rewritten_for_being_small(tmp_path: Path) -> None:
 
 def test_small_files_are_merged_only_when_enough_of_them_fit_into_a_run(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         small = replace(SETTINGS, file_bytes=1 << 20, merge_files=4)
         for day in range(4):
             world.load(3, 5, start=day * 50, step=9)
@@ -353,6 +357,7 @@ def test_small_files_are_merged_only_when_enough_of_them_fit_into_a_run(tmp_path
 @pytest.mark.medium
 def test_a_file_of_which_little_is_alive_is_rewritten_and_goes(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         world.load(6, 30)
         await run_at(world, 0, settings=ONE_FILE)
         (first,) = names(world)
@@ -395,6 +400,7 @@ async def with_low_files(world: SinkWorld) -> None:
 @pytest.mark.long
 def test_a_storage_group_that_is_down_keeps_no_file_of_others_from_being_rewritten(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         await with_low_files(world)
         other = 1 - view_of(world.shape, 0).routing.storage_group_of(bucket_of(run_timeline(BUCKETS)))
         for replica in range(3):
@@ -409,6 +415,7 @@ def test_a_storage_group_that_is_down_keeps_no_file_of_others_from_being_rewritt
 @pytest.mark.long
 def test_a_group_that_answers_no_more_is_not_asked_for_each_bucket_to_be_rewritten(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         await with_low_files(world)
         honest = world.storage.answer
         refused: list[int] = []
@@ -466,6 +473,7 @@ def test_what_one_run_rewrites_is_bounded(tmp_path: Path) -> None:
 
 def test_small_files_of_a_like_size_become_one(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         small = replace(SETTINGS, file_bytes=1 << 20, merge_files=4)
         for day in range(4):
             world.load(3, 5, start=day * 50, step=9)

@@ -112,6 +112,7 @@ async def move(world: ObjectWorld, runs: int = 1, **options: Any) -> MoveReport:
 @pytest.mark.parametrize("down", [(), ("cold-0-0",), ("cold-0-0", "cold-0-1")])
 def test_one_node_is_enough_to_write_rewrite_remove_and_check(tmp_path: Path, down: tuple[str, ...]) -> None:
     async def test(world: ObjectWorld) -> None:
+        world.merges = False
         for node in down:
             await world.stop(node)
         world.load(3, 12, start=1)
@@ -185,6 +186,7 @@ def test_with_the_store_in_trouble_the_sink_waits_and_items_expire(tmp_path: Pat
 
 def test_a_file_is_missing_if_it_can_not_be_read_whatever_the_listing_says(tmp_path: Path) -> None:
     async def test(world: ObjectWorld) -> None:
+        world.merges = False
         (old,) = named(world)
         list_as_now(world)
         world.load(3, 2, start=500)
@@ -232,6 +234,8 @@ def test_links_in_flight_are_fenced_if_the_record_had_no_room(tmp_path: Path, mo
 
 def test_a_put_in_doubt_is_looked_for_once_and_any_other_leak_weekly(tmp_path: Path) -> None:
     async def test(world: ObjectWorld) -> None:
+        world.merges = False
+
         async def lists(after_s: float) -> int:
             world.now_s += after_s
             run, count = Stepper(world.script(settings=GRACE), world.network.carrier("sink")), 0

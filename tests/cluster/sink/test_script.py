@@ -28,6 +28,7 @@ from timetier.cluster.sink.settings import SinkSettings, settings_of
 @pytest.mark.medium
 def test_a_run_sinks_what_is_old_evicts_it_and_everything_is_still_found(tmp_path: Path) -> None:
     async def body(world: SinkWorld) -> None:
+        world.merges = False
         world.load(12, 40)
         world.storage.put(b"young", 5_000, b"young", 1)
         world.remember()

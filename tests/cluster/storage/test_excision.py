@@ -119,12 +119,15 @@ def test_a_bad_block_costs_the_timelines_in_it_and_brings_back_no_other_row(tmp_
 def test_a_bit_may_flip_in_any_part_of_a_table(tmp_path: Path, seed: int) -> None:
     """A table ends with its filter, index, properties and footer."""
     random = Random(seed)
-    rows = fill(tmp_path, random)
+    rows, flipped = fill(tmp_path, random), set[str]()
     for table in random.sample(largest_tables(tmp_path), random.choice([1, 1, 2])):
         size = table.stat().st_size
         flip(table, size - random.randint(1, random.choice([size, 4_000, 1_200, 53])))
-    mend(tmp_path)
-    lost_timelines(tmp_path, rows)
+        flipped.add(table.name)
+    cuts = mend(tmp_path)
+    lost, dropped = lost_timelines(tmp_path, rows), {table.name for table in tmp_path.glob("damaged/*")}
+    assert dropped <= flipped and bool(dropped) == bool(cuts), "only damaged tables are cut out"
+    assert cuts or not lost, "a bit that no read notices costs nothing"
 
 
 def test_a_table_is_found_that_the_error_does_not_name(tmp_path: Path) -> None:

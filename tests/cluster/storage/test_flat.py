@@ -17,12 +17,15 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import bucket_of, item_key, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, Written, pack_i64
 from timetier.cluster.replica.state.core import Core
+from timetier.cluster.replica.state.row_kinds import DIRECTORY
+from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.timelines.erasures import span_key
 
 ITEMS = 12
 NOW = 1_700_000_000_000_000
 WAYS = ("sunk", "shortened", "expired", "items", "spans", "wiped")
 CONSTANT_BYTES = 1_000  # facts of the replica, and summaries of its buckets
+DIRECTORY_BYTES = 300  # the directory of a table's links in a bucket, with one link of one owner and one block
 
 
 def core_of(cluster: StorageCluster, number: int) -> Core:
@@ -68,15 +71,21 @@ def test_a_replica_keeps_at_most_200_bytes_of_a_timeline_without_items(tmp_path:
         config = config.model_copy(update={"log_keep_for": 0.2, "catch_up_interval_s": 0.2})
         async with StorageCluster(tmp_path, config) as cluster:
             timelines = [await live_and_go(cluster, way) for way in WAYS]
+            places = dict(zip(WAYS, map(table_prefix_of, timelines), strict=True))
+            linked, expired = {places["sunk"], places["shortened"]}, {places["expired"]}
 
             def is_flat(number: int) -> bool:
-                sizes: Counter[bytes] = Counter()
+                sizes, directories = Counter[bytes](), Counter[bytes]()
                 for name, row in core_of(cluster, number).engine.scan(b"\x00", b"\xff"):
                     if name[:1] in b"JLT":
                         return False
-                    if not (name[:1] == b"D" or (name[:1] == b"R" and name[5] == 0)):  # directory, links, horizons
+                    if name[:1] == DIRECTORY:
+                        directories[table_prefix_of(name[1:])] += len(name) + len(row)
+                    elif not (name[:1] == b"R" and name[5] == 0):  # links and horizons
                         sizes[next((key for key in timelines if name.startswith(key, 1)), b"")] += len(name) + len(row)
-                print(number, sorted(sizes.values()))
+                print(number, sorted(sizes.values()), directories)
+                if not linked <= directories.keys() <= linked | expired or max(directories.values()) > DIRECTORY_BYTES:
+                    return False
                 return sizes.pop(b"") <= CONSTANT_BYTES and len(sizes) == len(WAYS) and max(sizes.values()) <= 200
 
             await wait_for(lambda: all(map(is_flat, range(3))), "flat replicas", 120.0)

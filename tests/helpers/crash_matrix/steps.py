@@ -34,7 +34,7 @@ PAUSED = "paused"  # it resumes after the next run
 BESIDE = "beside"  # it continues immediately, concurrently with another run
 ACCIDENTS = (ENDED, LATE, MIDST, PAUSED, BESIDE)
 
-_BEFORE = replace(SETTINGS, min_live_share=0.7, merge_files=3, scan_bytes=3_000, piece_bytes=8_000)
+_BEFORE = replace(SETTINGS, min_live_share=0.7, merge_files=3, scan_bytes=3_000, piece_bytes=8_000, merge_windows=())
 _SETTINGS = replace(_BEFORE, merge_windows=(3,), merge_every_s=0)
 
 

@@ -11,6 +11,7 @@ import copy
 import itertools
 import shutil
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,6 @@ SETTINGS = SinkSettings(
     piece_bytes=1_000,
     attempts=2,
     back_off_s=0.001,
-    merge_windows=(),  # so that a test knows which windows there are
 )
 CUT = CutOffs(1_000, MAX_TIMESTAMP)
 
@@ -63,6 +63,7 @@ class SinkWorld:
         self.cold: dict[str, ColdService] = {}
         self.expected: dict[bytes, dict[bytes, tuple[int, bytes]]] = {}
         self.runs = itertools.count(1)
+        self.merges = True  # False for a test that counts files or blocks, to which merges of old windows would add
 
     def copy(self, folder: Path) -> SinkWorld:
         """Return another cluster, not started, with the contents of this one, which must be stopped."""
@@ -147,6 +148,8 @@ class SinkWorld:
         policy = options.pop("policy", POLICY)
         task = TableSink(TABLE, policy, options.pop("cut_offs", CUT), options.pop("patience", None))
         settled = {"run": f"run-{number}", "now_us": 10_000_000_000, "settings": SETTINGS, **options}
+        if not self.merges:
+            settled["settings"] = replace(settled["settings"], merge_windows=())
         return sink(view_of(self.shape, number), [task], **settled)
 
     async def run(self, **options: Any) -> SinkReport:
