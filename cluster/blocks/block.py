@@ -9,7 +9,8 @@ The file is self-describing. The schema's metadata has format, table, cold group
 The footer's metadata has the index, a JSON object: `blocks` is a list of [bucket, window_start, window_end, generation,
 rows, offset, length, crc32c], in the order of the record batches. With it a file can be verified, and its owners
 found, without any link: the index ends with the checksums of the parts before and after the blocks (`file_layout.py`),
-and the schema's metadata has the file's name, so that a wrongly named file is detected.
+and the schema's metadata has the file's name, so that a wrongly named file is detected. The index also says which
+blocks of other files these replace (`PartialWindow`); only readers without a cluster need that.
 
 A block is encoded once, when it is added (`ipc_file.py`). A reader accepts buffers with any compression that Arrow
 supports, or none: each batch specifies its own.
@@ -22,7 +23,7 @@ import json
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from struct import Struct, calcsize
-from typing import Any, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import google_crc32c
 import msgspec
@@ -31,7 +32,9 @@ import pyarrow as pa
 
 from ..config import defaults
 from ..errors import Corrupt, InvalidRequest
+from ..gates import Gate
 from ..keys import item_key, item_keys
+from ..messages import MERGED_WINDOWS
 from .ipc_file import head_of, message_of, tail_of
 from .link import FORMAT, Block
 from .rows import Rows, batch_of
@@ -46,7 +49,7 @@ SCHEMA = pa.schema(
         ("written", pa.int64()),
     ]
 )
-PARTIAL = 0  # the generation, in a file's index, of blocks whose window has others in other files
+PARTIAL = 0  # the generation, in a file's index, of the blocks of a `PartialWindow`
 MAX_BLOCK_BYTES = 32 << 20  # limit of an encoded block; half of a frame's
 BLOCK_RAW_BYTES = defaults.SINK_BLOCK_KB << 10  # of a block's rows before encoding: a read of one decodes them all
 
@@ -86,6 +89,22 @@ class IndexEntry(NamedTuple):
     offset: int
     length: int
     crc: int
+
+
+class PartialWindow(msgspec.Struct, frozen=True, omit_defaults=True):
+    """In a file's index: a window whose blocks there do not simply replace all of lower generations.
+
+    It has blocks in other files too, or it was just merged. One of its new files also has `files`: all that its link
+    names, and `replaces`: start, end and last generation of the windows whose blocks in any other file are dead.
+    """
+
+    gate: ClassVar[Gate] = MERGED_WINDOWS
+    bucket: int
+    window_start: int
+    window_end: int
+    generation: int
+    files: tuple[str, ...] = ()
+    replaces: tuple[tuple[int, int, int], ...] = ()
 
 
 class FileIndex(NamedTuple):
@@ -142,6 +161,7 @@ class FileBuilder:
     def __init__(self, file: str, *, table: bytes, per_second: int, cold_group: int, run: str) -> None:
         self.file = file
         self.entries: list[IndexEntry] = []
+        self.partial_windows: list[PartialWindow] = []
         self._messages: list[bytes] = []
         self._schema = SCHEMA.with_metadata(
             {
@@ -191,8 +211,10 @@ class FileBuilder:
 
     def finish(self) -> bytes:
         """Return the file. Raises Corrupt if Arrow can't read it."""
-        names = list(IndexEntry._fields)
-        body = json.dumps({"columns": names, "blocks": self.entries}, separators=(",", ":"))
+        fields: dict[str, Any] = {"columns": IndexEntry._fields, "blocks": self.entries}
+        if self.partial_windows:
+            fields["partial"] = msgspec.to_builtins(self.partial_windows)
+        body = json.dumps(fields, separators=(",", ":"))
         index = (body.removesuffix("}") + _CHECKSUMS % (0, 0)).encode()
         tail = tail_of(self._schema, self._messages, {_INDEX: index})
         data = b"".join([head_of(self._schema), *self._messages, self._with_checksums(tail, index)])

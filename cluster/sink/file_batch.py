@@ -17,7 +17,7 @@ from itertools import groupby
 
 import msgspec
 
-from ..blocks.block import PARTIAL, EncodedBlock, FileBuilder
+from ..blocks.block import PARTIAL, EncodedBlock, FileBuilder, PartialWindow
 from ..blocks.link import Block, Link
 from .merge import owner_groups
 from .settings import SinkSettings
@@ -59,15 +59,16 @@ class FileBatch:
         least = max(_LEAST_BYTES, settings.file_bytes // _LEAST_SHARE)
         return max(by_size, min(by_owners, size / least)) if self._may_split else by_size
 
-    def place(self, link: Link, data: Sequence[bytes | None]) -> Link:
+    def place(self, link: Link, data: Sequence[bytes | None], merged: Sequence[Link] = ()) -> Link:
         """Put the blocks of a link into files, and return the link that names them there.
 
-        `data`: the bytes of each block; None if it stays where it is.
+        `data`: the bytes of each block; None if it stays where it is. `merged`: the links that it is merged from.
         """
         new = [EncodedBlock(block, one) for block, one in zip(link.blocks, data, strict=True) if one is not None]
         owners_a_block = len(link.owners) / 8 / max(1, len(link.blocks))
         pieces = self._pieces(new, owners_a_block)
-        generation = link.generation if len(pieces) == 1 and len(new) == len(data) else PARTIAL
+        is_whole = len(pieces) == 1 and len(new) == len(data) and not merged
+        generation = link.generation if is_whole else PARTIAL
         window = {"bucket": link.bucket, "window_start": link.window_start, "window_end": link.window_end}
         placed: list[Block] = []
         for piece in pieces:
@@ -78,7 +79,23 @@ class FileBatch:
             self.size += file.builder.size - size
         moved = iter(placed)
         blocks = [block if one is None else next(moved) for block, one in zip(link.blocks, data, strict=True)]
-        return msgspec.structs.replace(link, blocks=blocks)
+        link = msgspec.structs.replace(link, blocks=blocks)
+        if not is_whole:
+            self._describe(link, merged, list(dict.fromkeys(block.file for block in placed)))
+        return link
+
+    def _describe(self, link: Link, merged: Sequence[Link], new_files: Sequence[str]) -> None:
+        """Record in the new files of a window what it replaces. The first is enough: a later generation says it anew.
+
+        A merge names the generation of each part: if it is never linked, the parts go on, and their later ones count.
+        """
+        window = PartialWindow(link.bucket, link.window_start, link.window_end, link.generation)
+        parts = [(one.window_start, one.window_end, one.generation) for one in merged]
+        replaces = tuple(parts or [(link.window_start, link.window_end, link.generation - 1)])
+        files = tuple(dict.fromkeys(block.file for block in link.blocks))
+        with_replaced = msgspec.structs.replace(window, files=files, replaces=replaces)
+        for name in new_files:
+            self.files[name].builder.partial_windows.append(with_replaced if name == new_files[0] else window)
 
     def _pieces(self, blocks: list[EncodedBlock], owners_a_block: float) -> list[list[EncodedBlock]]:
         """Cut blocks into pieces of about one file each. The blocks of an owner stay together."""

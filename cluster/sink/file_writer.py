@@ -173,7 +173,8 @@ class FileWriter:
     def replace(self, task: TableSink, pending: PendingLinks, old: Sequence[Link], new: Sequence[NewWindow]) -> None:
         """Add windows that take the place of some links, or of none."""
         run = self._run
-        links = [self._batch_of(task, one.link.cold_group).batch.place(*one) for one in new]
+        merged = old if len(old) > 1 else ()
+        links = [self._batch_of(task, one.link.cold_group).batch.place(*one, merged) for one in new]
         keys, files = {link.key for link in links}, {block.file for link in links for block in link.blocks}
         pending.changes.append(LinkChange(links, [link for link in old if link.key not in keys]))
         for link in old:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+import shutil
 import struct
 import subprocess
 import sys
 import venv
 from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +22,14 @@ import pyarrow as pa
 import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import large
+from clusters.marked_cluster import SETTINGS, START_S, MarkedCluster
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
-from timetier.cluster.blocks.block import PARTIAL, FileBuilder, decode_block, read_index
+from timetier.cluster.blocks.block import FileBuilder, PartialWindow, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows as BlockRows
-from timetier.cluster.keys import item_key
+from timetier.cluster.keys import bucket_of, item_key, split_item_key, split_timeline
+from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "cold-format.md"
@@ -41,10 +47,8 @@ def program() -> str:
 @pytest.fixture(scope="module")
 def sunk(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Rows]:
     """A folder with three cold nodes whose files are of several generations, and what they must hold."""
-    import dataclasses
-
     folder = tmp_path_factory.mktemp("cold")
-    keep_old = dataclasses.replace(SMALL_BLOCKS, orphan_grace_s=3600, merge_windows=())
+    keep_old = replace(SMALL_BLOCKS, orphan_grace_s=3600)
     rows: Rows = {}
     with tiers_in_thread(folder) as tiers:
         table = tiers.table()
@@ -91,31 +95,102 @@ def run_program(folder: Path, source: list[Path], *options: str) -> tuple[int, s
     return done.returncode, done.stderr, found
 
 
+class Lingering(MarkedCluster):
+    """One bucket with three windows, and no file is ever removed."""
+
+    SETTINGS = replace(SETTINGS, block_rows=2, orphan_grace_s=1e9, merge_windows=())
+
+    async def crowd(self, **settings: Any) -> None:
+        keys = (self.key("t", b"%d" % number) for number in range(1_000))
+        self.timelines = sorted([key for key in keys if bucket_of(key) == 0][:8], key=split_timeline)
+        self.settings = replace(self.SETTINGS, **settings)
+        for key in self.timelines:
+            await self.put(key, {item_key(at): b"first" for at in (10, 110, 210)})
+        await self.sink_all(("t",), 3 * len(self.timelines), settings=self.settings)
+
+    async def change(self, owner: int, items: Mapping[int, bytes | None]) -> None:
+        await self.put(self.timelines[owner], {item_key(at): value for at, value in items.items()})
+        await self.sink_all(("t",), len(items), settings=self.settings)
+
+    async def merge(self) -> None:
+        await self.quiesce()
+        settings = replace(self.settings, merge_windows=(3,), merge_every_s=0)
+        assert (await self.run(START_S, ("t",), CutOffs(1_000, 1 << 62), settings=settings)).merged_windows == 3
+
+    async def check(self, *more: Path) -> None:
+        """Check that the program recovers exactly what the cluster has."""
+        pages = await self.pages(self.timelines)
+        live = {(split_timeline(key)[2], *split_item_key(row[0])): row[1] for key in pages for row in pages[key][1]}
+        assert run_program(self.folder, [self.folder / "cold-0-0", *more]) == (0, "", live)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("file_bytes", [4_000, 1 << 20], ids=["windows in several files", "in one"])
+def test_the_reader_in_the_page_returns_no_deleted_item_of_replaced_files(tmp_path: Path, file_bytes: int) -> None:
+    async def body() -> None:
+        async with Lingering(tmp_path, buckets=16) as cluster:
+            await cluster.crowd(file_bytes=file_bytes)
+            await cluster.change(0, {10: None, 20: b"late"})
+            await cluster.change(7, {110: None})
+            await cluster.check()
+            await cluster.wipe(cluster.timelines[3])
+            await cluster.merge()
+            await cluster.check()
+            await cluster.change(6, {10: None, 210: b"second"})
+            await cluster.change(1, {210: None})
+            await cluster.check()
+
+    asyncio.run(body())
+
+
+@pytest.mark.long
+def test_files_of_a_merge_that_was_never_linked_hide_no_item(tmp_path: Path) -> None:
+    """A copy of the cluster merges, so the original has the files without their link: all of them, or some."""
+    orphans = tmp_path / "orphans"
+
+    async def body() -> None:
+        for name in ("copy", "original"):
+            async with Lingering(tmp_path / name, buckets=16) as cluster:
+                await cluster.crowd(file_bytes=4_000)
+                await cluster.change(0, {20: b"late"})  # so that this window is a generation ahead of the others
+                if name == "copy":
+                    before = cluster.cold_files()
+                    await cluster.merge()
+                    orphans.mkdir()
+                    for path in cluster.folder.glob("cold-0-0/*/*.arrow"):
+                        if path.name not in before:
+                            shutil.copy(path, orphans)
+                    continue
+                await cluster.change(5, {120: b"after the merge that failed"})
+                await cluster.check(orphans)
+                first, *_, last = sorted(orphans.iterdir())
+                assert b'"replaces"' in first.read_bytes()
+                last.unlink()
+                await cluster.check(orphans)
+
+    asyncio.run(body())
+
+
 @pytest.mark.medium
-def test_the_reader_in_the_page_returns_each_item_of_merged_and_partly_written_windows_once(tmp_path: Path) -> None:
-    blocks = [
-        (0, 10, 2, b"alice", 3, 1),
-        (10, 20, 4, b"alice", 13, 2),
-        (10, 20, 4, b"bob", 14, 1),
-        (0, 20, PARTIAL, b"alice", 3, 1),
-        (0, 20, PARTIAL, b"alice", 13, 7),  # the file with the rest of the merged window was never written
-        (20, 30, 5, b"alice", 23, 3),
-        (20, 30, PARTIAL, b"bob", 24, 2),
-    ]
-    for number, (start, end, generation, owner, timestamp, version) in enumerate(blocks):
+def test_a_window_that_was_split_is_replaced_by_its_parts(tmp_path: Path) -> None:
+    windows = [(0, 30, 4, [3, 13, 14, 23]), (0, 10, 5, [3]), (10, 30, 5, [14, 23]), (10, 30, 6, [14])]
+    for number, (start, end, generation, times) in enumerate(windows):
         builder = FileBuilder(f"{number}.arrow", table=b"t", per_second=1, cold_group=0, run="r")
-        rows = BlockRows([owner], [item_key(timestamp)], [b"%d" % version], [version], [0])
+        rows = BlockRows()
+        for at in times:
+            rows.append(b"alice", item_key(at), b"value", 1, 0)
         builder.add(rows, bucket=7, window_start=start, window_end=end, generation=generation, block_rows=9)
         (tmp_path / builder.file).write_bytes(builder.finish())
-    newest = {(owner, timestamp, b""): b"%d" % version for *_, owner, timestamp, version in blocks}
-    assert run_program(tmp_path, [tmp_path]) == (0, "", newest)
+    assert run_program(tmp_path, [tmp_path]) == (0, "", {(b"alice", at, b""): b"value" for at in (3, 14)})
 
 
 @pytest.mark.long
 def test_the_reader_in_the_page_recovers_all_items_of_a_cold_folder(sunk: tuple[Path, Rows], tmp_path: Path) -> None:
     folder, rows = sunk
     indices = [read_index(str(path)) for path in (folder / "cold-0-0").rglob("*.arrow")]
-    assert {block.generation for index in indices for block in index.blocks} >= {1, 2, 3}
+    blocks = [block for index in indices for block in index.blocks]
+    assert len({block.generation for block in blocks}) > 3
+    assert len({block.window_end - block.window_start for block in blocks}) > 1, "some windows are merged"
     status, words, found = run_program(tmp_path, [folder / "cold-0-0"])
     assert (status, words) == (0, "")
     assert found == rows
@@ -315,7 +390,12 @@ def test_a_file_is_laid_out_as_the_page_says(sunk: tuple[Path, Rows]) -> None:
     assert about[b"timetier.file"].decode() == path.name
     index = json.loads(text)
     names = ["bucket", "window_start", "window_end", "generation", "rows", "offset", "length", "crc"]
-    assert index["columns"] == names and list(index) == ["columns", "blocks", "head", "tail"]
+    assert index["columns"] == names and [key for key in index if key != "partial"] == [
+        "columns",
+        "blocks",
+        "head",
+        "tail",
+    ]
     end = 8 + 8 + struct.unpack_from("<i", data, 12)[0]
     assert f"{google_crc32c.value(data[:end]):08x}" == index["head"]
     for place, row in zip(places, index["blocks"], strict=True):
@@ -336,6 +416,12 @@ def test_a_file_is_laid_out_as_the_page_says(sunk: tuple[Path, Rows]) -> None:
     tail = data[end:]
     assert tail.count(index["tail"].encode()) == 1
     assert f"{google_crc32c.value(tail.replace(index['tail'].encode(), b'0' * 8)):08x}" == index["tail"]
+
+
+def test_partial_windows_have_the_fields_that_the_page_names() -> None:
+    section = PAGE.read_text().partition("## Which rows count")[2].partition("\n## ")[0]
+    first_cells = " ".join(re.findall(r"^\| (`.*?) \|", section, re.MULTILINE))
+    assert set(re.findall(r"`(\w+)`", first_cells)) == set(PartialWindow.__struct_fields__)
 
 
 def test_links_have_the_elements_that_the_page_names() -> None:
