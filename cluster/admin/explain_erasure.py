@@ -25,7 +25,7 @@ from ..messages import (
 )
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
-from ..timelines.erasures import is_erased
+from ..timelines.erasures import is_deleted
 from .explanation import ErasureView
 
 MAX_BLOCKS = 32  # blocks that are read at most
@@ -71,8 +71,7 @@ def hidden_in_blocks(
         unread -= 1
         keys, _, versions, _ = decoded.rows_of(owner, block.low, block.high)
         for key, version in zip(keys, versions, strict=True):
-            is_deleted = version <= facts.wiped or is_erased(facts.erasures, key, version)
-            if is_deleted or key < floor or version < newer.get(key, 0):
+            if is_deleted(facts.wiped, facts.erasures, key, version) or key < floor or version < newer.get(key, 0):
                 rows += 1
                 files.add(block.file)
     return ErasureView(cold_rows=rows, cold_files=sorted(files), unread_blocks=unread)

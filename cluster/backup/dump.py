@@ -133,17 +133,18 @@ class GroupDump:
         names, asked = yield from self._known(position.cursor, page.following)
         held = {state.timeline: state.version for state in page.states}
         found = {bucket_of(state.timeline): version for state, version in zip(page.states, page.systems, strict=True)}
-        moved = {bucket for bucket, version in found.items() if version > links.get(bucket, 0)}
-        for timeline in [timeline for timeline in floors if bucket_of(timeline) in moved]:
-            del floors[timeline]  # blocks of later links may hold later versions
+        if moved := {bucket for bucket, version in found.items() if version > links.get(bucket, 0)}:
+            for timeline in [timeline for timeline in floors if bucket_of(timeline) in moved]:
+                del floors[timeline]  # blocks of later links may hold later versions
         links.update(found)
         if position.version >= 0 and page.whole:
             floors[position.cursor] = 0  # its version was checked with its first piece
-        yield from self._ask_versions({*names, *held} - floors.keys(), floors)
-        behind = {name for name in {*names, *held} if held.get(name, 0) < floors[name]}
+        timelines = {*names, *held}
+        yield from self._ask_versions(timelines - floors.keys(), floors)
+        behind = {name for name in timelines if held.get(name, 0) < floors[name]}
         yield from self._ask_versions(behind, floors)  # an open entry counts while no replica can settle it
         served = yield from self._served(asked)
-        served[[bucket_of(name) for name in {*names, *held} if floors[name] < 0]] = False
+        served[[bucket_of(name) for name in timelines if floors[name] < 0]] = False
         if any(served[bucket_of(name)] for name in behind):
             return None
         return (yield from self._with_parts(page._replace(served=served)))
@@ -245,6 +246,8 @@ def _has_parts(state: TimelineState) -> bool:
 
 def _may_have_heads(state: TimelineState, links_version: int) -> bool:
     """Return whether a timeline has heads among these rows, or may have some in cold blocks."""
+    if not links_version and MARKER not in b"".join(state.rows):  # as for most, and quicker than a look at each row
+        return False
     if is_system(state.timeline) or _has_parts(state):
         return False
     return links_version > 0 or any(row.startswith(MARKER, ROW_HEAD_BYTES) for row in state.rows)

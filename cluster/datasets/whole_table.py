@@ -14,7 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from itertools import takewhile
+from itertools import groupby, repeat
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -29,6 +29,7 @@ from ..keys import (
     MIN_TIMESTAMP,
     bucket_of,
     bucket_prefix,
+    buckets_of,
     item_key,
     main_table,
     parts_table,
@@ -160,14 +161,20 @@ class TableScan:
                 keys = (timeline_key(table.name.encode(), owner, total) for owner in selection.owners)
                 timelines, cursor = [key for key in keys if bucket_of(key) in buckets], b""
             width = (bucket_of(cursor) if cursor else buckets.stop) - first
-            group_of = table.view.routing.storage_group_of
-            timelines.sort(key=lambda key: (group_of(bucket_of(key)), split_timeline(key)))  # as in the blocks
+            timelines = self._in_order(timelines)
             left = [_Work(timelines, low, high)] if timelines else []
             while left:
                 yield from self._step(left, floors)
                 done = max(done, first + width - width * sum(len(work.timelines) for work in left) // len(timelines))
                 progress(done, total)
         progress(buckets.stop, total)
+
+    def _in_order(self, timelines: list[bytes]) -> list[bytes]:
+        """Sort timelines by storage group, and then as in the blocks: by bucket and owner."""
+        groups = self._table.view.routing.storage_groups(timelines)
+        owner_at = _owner_at(timelines[0]) if timelines else 0
+        places = sorted(zip(groups, [key[:4] + key[owner_at:] for key in timelines], timelines, strict=True))
+        return [key for _, _, key in places]
 
     def _step(self, left: list[_Work], floors: dict[bytes, int]) -> Iterator[pa.RecordBatch]:
         """Yield the items of one answer about the last piece of work, and put what remains in its place."""
@@ -213,11 +220,10 @@ class TableScan:
         is_stuck = work.failures > 2  # before, another replica is the quickest remedy
         if is_stuck:
             yield from await_move(view, work.failures - 2)
-        group_of = view.routing.storage_group_of
-        group = group_of(bucket_of(work.timelines[0]))
+        group, alike = next(groupby(view.routing.storage_groups(work.timelines[:ASKED])))
         nodes = view.routing.storage_nodes(group)
-        timelines = list(takewhile(lambda key: group_of(bucket_of(key)) == group, work.timelines[:ASKED]))
-        names = [*timelines, *{system_timeline(bucket_of(key)) for key in timelines}]
+        timelines = work.timelines[: len(list(alike))]
+        names = [*timelines, *map(system_timeline, set(buckets_of(timelines).tolist()))]
         # A floor may be an open entry that is never chosen; `served_versions` settles those.
         if unsure := [name for name in names if is_stuck or name not in floors]:
             served = yield from served_versions(view, nodes, unsure, _CALL_TIMEOUT_S)
@@ -246,7 +252,8 @@ class _Part:
         self.timelines = [one.timeline for one in part.timelines]
         self.high = part.high
         self._work = work
-        self._items = {split_timeline(one.timeline)[2]: one for one in part.timelines}
+        owner_at = _owner_at(self.timelines[0])
+        self._items = {one.timeline[owner_at:]: one for one in part.timelines}
         links = [decode_link(link) for link in part.links]
         self._ends = {link.window_start: link.window_end for link in links}
         facts = HiddenRows(bucket_of(self.timelines[0]), 0, part.horizon, links)
@@ -275,8 +282,12 @@ class _Part:
     def hot_items(self) -> Iterator[pa.RecordBatch]:
         """Yield the items of the storage tier."""
         rows = Rows()
-        for owner, one in self._items.items():
-            rows.extend(Rows([owner] * len(one.keys), one.keys, one.values, one.versions, one.written))
+        for owner, items in self._items.items():
+            rows.owners += repeat(owner, len(items.keys))
+            rows.keys += items.keys
+            rows.values += items.values
+            rows.versions += items.versions
+            rows.written += items.written
         if rows:
             yield batch_of(rows, SCHEMA)
 
@@ -297,6 +308,11 @@ class _Part:
             kept = bisect_left(one.keys, key)
             del one.keys[kept:], one.values[kept:], one.versions[kept:], one.written[kept:]
         return [_Work(timelines, key, high) for key, timelines in rest.items() if key < high]
+
+
+def _owner_at(timeline: bytes) -> int:
+    """Return where the owner begins in the keys of a timeline's table."""
+    return len(timeline) - len(split_timeline(timeline)[2])
 
 
 def _are_from(rows: pa.RecordBatch, bound: bytes) -> pa.BooleanArray:

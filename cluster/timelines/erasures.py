@@ -73,6 +73,11 @@ def is_erased(erasures: Erasures, key: bytes, version: int) -> bool:
     return at >= 0 and version <= erasures[at].version and erasures[at].covers(key)
 
 
+def is_deleted(wiped: int, erasures: Erasures, key: bytes, version: int) -> bool:
+    """Return whether a row was deleted together with others: wiped with its timeline, or in a span."""
+    return version <= wiped or (bool(erasures) and is_erased(erasures, key, version))
+
+
 def erases_any(erasures: Erasures, keys: Sequence[bytes]) -> bool:
     """Return whether any of the item keys may be erased. The keys must be sorted, ascending or descending."""
     if not erasures or not keys:

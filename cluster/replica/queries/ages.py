@@ -18,7 +18,7 @@ from ...errors import InvalidRequest, Unavailable
 from ...keys import MAX_TIMESTAMP, bucket_prefix, is_parts_table, split_item_key, system_timeline, timeline_hash
 from ...messages import PUT, Ages, AskAges, BucketSizes, pack_i64, unpack_i64, unpack_u32
 from ...timelines.ages import MAX_BUCKETS, add_to, bin_of, spread
-from ...timelines.erasures import is_erased
+from ...timelines.erasures import is_deleted
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.row_kinds import ITEM, LOG, Trait, having
@@ -321,7 +321,7 @@ class _Rows:
         timestamp = split_item_key(key)[0]
         name, row = self._newest
         version, (written, kind) = (version_of(name), row_head_of(row)) if name else (0, (0, 0))
-        is_there = version > self._state.wiped and not is_erased(self._state.erasures, key, version)
+        is_there = not is_deleted(self._state.wiped, self._state.erasures, key, version)
         is_visible = is_there and timestamp >= self._links.horizon and kind == PUT
         if self._census is not None and is_there:
             self._census.see(self._timeline, key, is_visible=is_visible)

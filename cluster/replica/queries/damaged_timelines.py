@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
 from itertools import groupby, islice
 
 import msgspec
@@ -40,17 +39,13 @@ class DamagedTimelines:
             )
         return names
 
-    def rows(self, key: bytes, cursor: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a timeline's items, from `cursor` on."""
-        prefix = rows_prefix(key)
-        return self._core.engine.scan_once(prefix + cursor, prefix_end(prefix))
-
     def timeline(self, key: bytes) -> Timeline:
         """Return a timeline, also a lost one. If its log or meta row is lost, its newest row tells its version."""
         if covers(self._lost.votes, key) and key not in self._rebuilt:
             row = self._core.engine.get(meta_key(key))
             meta = TimelineMeta() if row is None else TimelineMeta.decode(row)
-            version = max([meta.chosen, *(version_of(name) for name, _ in self.rows(key))])
+            rows = self._core.engine.scan_once(rows_prefix(key), prefix_end(rows_prefix(key)))
+            version = max([meta.chosen, *(version_of(name) for name, _ in rows)])
             self._rebuilt[key] = Timeline(key, msgspec.structs.replace(meta, chosen=version, log_low=version + 1))
         timeline = self._rebuilt.get(key) or self._core.even_in_quarantine(key)
         if covers(self._lost.items, key) and (timeline.chosen or timeline.record is not None):

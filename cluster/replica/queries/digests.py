@@ -11,7 +11,7 @@ The version of the bucket's system timeline determines which links and horizons 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterator, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -46,6 +46,7 @@ from ..state.rows import (
 )
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, in_one_slice, read_pinned
+from .visible_rows import NewestRows
 
 DIGEST_BYTES = 16
 TIMELINES_PER_ANSWER = 100  # about 10 ms of work
@@ -273,27 +274,3 @@ class _Digest:
 
 def _is_tombstone(name: bytes, row: bytes) -> bool:
     return row_head_of(row)[1] == DELETE
-
-
-class NewestRows:
-    """The newest row of each item as of a version, by name (item key and version), from rows in key order."""
-
-    def __init__(self, prefix: bytes, timeline: PinnedTimeline | Timeline, version: int) -> None:
-        self._start = len(prefix)
-        self._hides = timeline.hides
-        self._version = version
-        self._known: tuple[bytes, bytes] | None = None
-
-    def of(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        for name, row in rows:
-            short, version = name[self._start :], version_of(name)
-            if version > self._version or self._hides(short[:-VERSION_BYTES], version):
-                continue
-            if self._known is not None and self._known[0][:-VERSION_BYTES] != short[:-VERSION_BYTES]:
-                yield self._known
-            self._known = short, row
-
-    def last(self) -> Iterator[tuple[bytes, bytes]]:
-        if self._known is not None:
-            yield self._known
-            self._known = None

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import copy
 import hashlib
+from bisect import bisect_left
 from collections.abc import Container, Iterable, Set
-from itertools import islice
+from itertools import accumulate, islice
 
 import msgspec
 
@@ -22,21 +23,20 @@ from ...errors import InvalidRequest
 from ...keys import bucket_of, is_system, system_timeline
 from ...messages import FINGERPRINT_BYTES, Dump, Dumped, TimelineState, pack_i64
 from ...timelines.heads import MARKER
-from ..paxos.catch_up import CatchUp
 from ..state.core import Core
 from ..state.held_tails import BACKUP
 from ..state.needs import ScanNeeds
 from ..state.row_kinds import META, end_of
-from ..state.rows import VERSION_BYTES, prefix_end, rows_prefix
+from ..state.rows import VERSION_BYTES, prefix_end
 from ..state.timeline import Timeline
 from .damaged_timelines import DamagedTimelines
-from .digests import NewestRows
 from .slices import MAX_RESTARTS, PinnedTimeline, Slices
+from .visible_rows import Row, RowsPart, VisibleRows
 
 TIMELINES_PER_ANSWER = 1_000
 MAX_ANSWER_BYTES = 16 << 20
 _NAMES_AT_ONCE = 100
-_TIMELINES_PER_SLICE = 10
+_TIMELINES_PER_SLICE = 10  # or a multiple, if they are small
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -44,9 +44,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class Dumps:
     """Answers of one replica to a backup."""
 
-    def __init__(self, core: Core, catch_up: CatchUp) -> None:
+    def __init__(self, core: Core) -> None:
         self._core = core
-        self._catch_up = catch_up
 
     def slices(self, message: Dump, owned: Container[int], *, is_alone: bool = False) -> Slices[tuple[Dumped, int]]:
         """Return states from the cursor on, and the engine batch that must be durable first.
@@ -54,6 +53,12 @@ class Dumps:
         `is_alone`: the peers are lost, so an entry that is only accepted counts. It may have been acknowledged.
         Of lost timelines it gives what is left.
         """
+        rows = VisibleRows(self._core)
+        return rows.in_slices(self._answer(message, owned, rows, is_alone=is_alone))
+
+    def _answer(
+        self, message: Dump, owned: Container[int], rows: VisibleRows, *, is_alone: bool
+    ) -> Slices[tuple[Dumped, int]]:
         core = self._core
         if len(message.cursor) < 4 or message.limit_bytes < 1:
             raise InvalidRequest(
@@ -68,22 +73,22 @@ class Dumps:
         core.save_all_meta()
         ahead = ScanNeeds(core.upcoming, core.engine, b"")
         damaged = DamagedTimelines(core) if core.quarantine.lost else None
-        for key in self._names(message.cursor, damaged):
+        for key in self._names(message.cursor, rows, damaged):
             if bucket_of(key) not in owned:
                 continue
             if len(systems) >= TIMELINES_PER_ANSWER or size >= limit:
                 answer.cursor = key
                 break
-            if damaged is None:
+            if damaged is None and core.upcoming.is_wanted:
                 yield from ahead.before(key)
             goes_on = key == message.cursor and message.at >= 0
             at, row_cursor = (message.at, message.row_cursor) if goes_on else (-1, b"")
-            piece = _Piece(core, key, at, row_cursor, limit, known, is_alone=is_alone)
+            piece = _Piece(core, rows, key, at, row_cursor, limit, known, is_alone=is_alone)
             if damaged is not None and core.quarantine.has_lost(key):
-                piece.read_remains(damaged, self._catch_up)
+                piece.read_remains(damaged)
             else:
                 core.set_subject(key)
-                yield from piece.read(self._catch_up)
+                yield from piece.read()
             core.subject = b""
             answer.whole &= piece.is_as_asked
             if piece.state is None:
@@ -99,23 +104,24 @@ class Dumps:
                 break
             if goes_on:
                 core.tails.release(key, BACKUP, piece.state.version)
-            if len(systems) % _TIMELINES_PER_SLICE == 0:
+            if len(systems) % _TIMELINES_PER_SLICE == 0 and rows.is_slice_over:
                 yield
         answer.systems = pack_i64(systems)
         answer.unreadable = [] if damaged is None else list(damaged.unreadable)
         core.counters.add("timelines_dumped", len(systems))
         return answer, after
 
-    def _names(self, cursor: bytes, damaged: DamagedTimelines | None) -> Iterable[bytes]:
+    def _names(self, cursor: bytes, rows: VisibleRows, damaged: DamagedTimelines | None) -> Iterable[bytes]:
         """Yield timelines with a meta row, in order; read in small batches, because they change during the dump."""
         while True:
             if damaged is None:
-                rows = islice(self._core.engine.scan(META + cursor, end_of(META)), _NAMES_AT_ONCE)
-                keys = [name[1:] for name, _ in rows]
-                del rows  # a scan that stays open keeps old files
+                meta_rows = islice(self._core.engine.scan(META + cursor, end_of(META)), _NAMES_AT_ONCE)
+                keys = [name[1:] for name, _ in meta_rows]
+                del meta_rows  # a scan that stays open keeps old files
+                rows.expect(keys)
             else:
                 keys = damaged.names(cursor, _NAMES_AT_ONCE)
-            if not self._core.upcoming.is_wanted:  # else the disk may be slow, and threads read ahead
+            if not self._core.upcoming.is_slow:  # else threads read ahead
                 self._core.load(keys)
             yield from keys
             if len(keys) < _NAMES_AT_ONCE:
@@ -145,7 +151,7 @@ class _Fingerprint:
         self._hash = hashlib.sha256(_encode(facts))
         self._has_heads = False
 
-    def add(self, rows: list[tuple[bytes, bytes]]) -> None:
+    def add(self, rows: list[Row]) -> None:
         encoded = _encode(rows)
         self._hash.update(encoded)
         self.size += len(encoded)
@@ -165,6 +171,7 @@ class _Piece:
     def __init__(
         self,
         core: Core,
+        rows: VisibleRows,
         key: bytes,
         at: int,
         row_cursor: bytes,
@@ -176,6 +183,7 @@ class _Piece:
         self._known = None if row_cursor or at >= 0 or is_system(key) else known  # the backup has to see all links
         self._is_alone = is_alone
         self._core = core
+        self._rows = rows
         self._key = key
         self._at = at
         self._row_cursor = row_cursor
@@ -185,12 +193,12 @@ class _Piece:
         self.system_version = self.dirty = self.size = 0
         self.next_row = b""
 
-    def read(self, catch_up: CatchUp) -> Slices[None]:
+    def read(self) -> Slices[None]:
         """Read the state; start over if rows of the version may have been removed during the read."""
         if self._known and (yield from self._is_among(self._known)):
             return
         for attempt in range(MAX_RESTARTS + 1):
-            done = yield from self._read(catch_up, whole=attempt == MAX_RESTARTS)
+            done = yield from self._read(whole=attempt == MAX_RESTARTS)
             if done:
                 return
             yield
@@ -202,20 +210,23 @@ class _Piece:
         if self._is_alone and timeline.record is not None:
             return False
         pinned = PinnedTimeline(core, timeline, core.timeline(system_timeline(bucket_of(key))), timeline.chosen)
-        fingerprint, prefix = _Fingerprint(timeline), rows_prefix(key)
-        for part in pinned.rows(prefix, prefix_end(prefix), whole=False):
-            if part is None or fingerprint.size > self._limit:
+        fingerprint = _Fingerprint(timeline)
+        for stored, has_more in self._rows.stored(key):
+            if fingerprint.size > self._limit:
                 return False
-            fingerprint.add(part)
-            if pinned.has_more:
+            fingerprint.add(stored)
+            if has_more:
                 yield
+                if not pinned.holds():
+                    return False
         if (found := fingerprint.result()) not in known:
             return False
         self.state = TimelineState(key, pinned.version, pinned.wiped, [], 0, False, [], [], pinned.erasures, found)
         self.system_version, self.dirty, self.size = pinned.system_version, pinned.dirty, fingerprint.size
         return True
 
-    def _read(self, catch_up: CatchUp, *, whole: bool) -> Slices[bool]:
+    def _read(self, *, whole: bool) -> Slices[bool]:
+        """Return False to be restarted. `whole`: read without a pause, but only up to the limit."""
         core = self._core
         stored = core.timeline(self._key)
         timeline = _with_accepted(stored) if self._is_alone else stored
@@ -223,46 +234,33 @@ class _Piece:
             return True
         pinned = PinnedTimeline(core, stored, core.timeline(system_timeline(bucket_of(self._key))), version)
         self.system_version, self.dirty = pinned.system_version, pinned.dirty
-        state = self.state = TimelineState(self._key, version, timeline.wiped, [], 0, False, [], [], timeline.erasures)
-        state.request_ids = [] if self._row_cursor else catch_up.recent_ids(timeline, version)
-        self.size = state.nbytes()
+        state = self._without_rows(timeline, version)
         fingerprint = None if self._known is None else _Fingerprint(timeline)
-        prefix = rows_prefix(self._key)
-        newest = NewestRows(prefix, pinned if timeline is stored else timeline, version)
-        low, high = prefix + self._row_cursor, prefix_end(prefix)
-        for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
-            if part is None:
-                return False
+        for part in self._rows.of(timeline, version, self._row_cursor):
             if fingerprint is not None:
-                fingerprint.add(part)
-            for name, row in newest.of(part):
-                if self._is_full(state, name, row):
-                    return True
-            if not whole and pinned.has_more:
+                fingerprint.add(part.stored)
+            self._add(state, part)
+            if state.more:
+                return True
+            if part.has_more and not whole:
                 yield
-        for name, row in newest.last():
-            self._is_full(state, name, row)
-        state.more, self.next_row = False, b""
+                if not pinned.holds():
+                    return False
         state.fingerprint = b"" if fingerprint is None else fingerprint.result()
         return True
 
-    def read_remains(self, damaged: DamagedTimelines, catch_up: CatchUp) -> None:
+    def read_remains(self, damaged: DamagedTimelines) -> None:
         """Read what is left of the state, without a pause."""
         stored = damaged.timeline(self._key)
         timeline = _with_accepted(stored)
         if not (version := self._begin(timeline)):
             return
         self.system_version, self.dirty = damaged.timeline(system_timeline(bucket_of(self._key))).chosen, stored.dirty
-        state = self.state = TimelineState(self._key, version, timeline.wiped, [], 0, False, [], [], timeline.erasures)
-        state.request_ids = [] if self._row_cursor else catch_up.recent_ids(timeline, version)
-        self.size = state.nbytes()
-        newest = NewestRows(rows_prefix(self._key), timeline, version)
-        for name, row in newest.of(damaged.rows(self._key, self._row_cursor)):
-            if self._is_full(state, name, row):
+        state = self._without_rows(timeline, version)
+        for part in self._rows.of(timeline, version, self._row_cursor):
+            self._add(state, part)
+            if state.more:
                 return
-        for name, row in newest.last():
-            self._is_full(state, name, row)
-        state.more, self.next_row = False, b""
 
     def _begin(self, timeline: Timeline) -> int:
         """Forget what was read, and return the version to read."""
@@ -271,11 +269,26 @@ class _Piece:
         self.state, self.size, self.next_row = None, 0, b""
         return timeline.chosen if self._at < 0 else self._at
 
-    def _is_full(self, state: TimelineState, name: bytes, row: bytes) -> bool:
-        state.row_keys.append(name)
-        state.rows.append(row)
-        self.size += len(name) + len(row)
-        if self.size < self._limit:
-            return False
-        state.more, self.next_row = True, prefix_end(name[:-VERSION_BYTES])
-        return True
+    def _without_rows(self, timeline: Timeline, version: int) -> TimelineState:
+        """Begin the state. The first piece has the request ids of the last entries."""
+        oldest = max(timeline.log_low, version - self._core.settings.request_id_entries + 1, 1)
+        ids = [] if self._row_cursor else self._rows.request_ids(self._key, range(oldest, version + 1))
+        self.state = TimelineState(self._key, version, timeline.wiped, ids, 0, False, [], [], timeline.erasures)
+        self.size = self.state.nbytes()
+        return self.state
+
+    def _add(self, state: TimelineState, part: RowsPart) -> None:
+        """Add visible rows. The state ends with the one that reaches the limit, and has `more` if others follow."""
+        if not part.visible:
+            return
+        names, rows = [name for name, _ in part.visible], [row for _, row in part.visible]
+        size = self.size + sum(map(len, names)) + sum(map(len, rows))
+        if size >= self._limit:
+            sizes = list(accumulate((len(name) + len(row) for name, row in part.visible), initial=self.size))
+            count = bisect_left(sizes, self._limit, lo=1)
+            if count < len(rows) or part.has_more:
+                names, rows, size = names[:count], rows[:count], sizes[count]
+                state.more, self.next_row = True, prefix_end(names[-1][:-VERSION_BYTES])
+        state.row_keys += names
+        state.rows += rows
+        self.size = size

@@ -55,12 +55,12 @@ from ..state.sink_bounds import table_prefix
 from ..state.timeline import Timeline
 from .slices import Slices
 from .timeline_blocks import TimelineBlocks
+from .visible_rows import PASSED_ROWS, VisibleRows
 
 
-def flags_of_rows(engine: Engine, timeline: Timeline) -> int:
+def flags_of_rows(rows: VisibleRows, timeline: Timeline) -> int:
     """Return `HOLDS_ROWS`, `IS_PURGING` or 0, by a timeline's first row in the storage tier."""
-    prefix = rows_prefix(timeline.key)
-    first = next(iter(engine.scan_once(prefix, prefix_end(prefix))), None)
+    first = rows.first(timeline.key)
     if first is None:
         return 0
     return HOLDS_ROWS if version_of(first[0]) > timeline.wiped else IS_PURGING
@@ -71,19 +71,28 @@ def is_in_blocks(links: Sequence[Link], owner: bytes, wiped: int) -> bool:
     return any(visible_blocks(link, owner, b"", b"", wiped=wiped, erasures=())[0] for link in reversed(links))
 
 
-def last_write_us(engine: Engine, timeline: Timeline) -> int:
+def last_write_us(engine: Engine, timeline: Timeline, last_record: bytes | None) -> int:
     """Return a time after which no single item of a timeline was put or deleted; 0 if that is unknown for now.
 
-    Deletions of spans don't count: else `keep_last` would keep a timeline alive.
+    Deletions of spans don't count: else `keep_last` would keep a timeline alive. `last_record`: that of the last
+    chosen entry, if the log has it.
     """
-    low, high = log_key(timeline.key, timeline.log_low), log_key(timeline.key, timeline.chosen + 1)
-    for _, row in engine.scan(low, high, reverse=True):
+    for row in _records_backwards(engine, timeline, last_record):
         record = decode_record(row)
         if not record.written:  # only ids, from an earlier release: the meta row gets a time when it is removed
             return 0
         if PUT in record.kinds or DELETE in record.kinds:
             return max(record.written, timeline.written)
     return timeline.written
+
+
+def _records_backwards(engine: Engine, timeline: Timeline, last_record: bytes | None) -> Iterator[bytes]:
+    """Yield the records of the chosen entries, newest first. The first usually suffices, and then no scan is opened."""
+    if last_record is not None:
+        yield last_record
+    if timeline.log_low < timeline.chosen:
+        low, high = log_key(timeline.key, timeline.log_low), log_key(timeline.key, timeline.chosen)
+        yield from (row for _, row in engine.scan(low, high, reverse=True))
 
 
 MAX_TIMELINES = 10_000  # per answer
@@ -115,6 +124,8 @@ class OwnerLists:
     def __init__(self, core: Core, links: LinkIndex) -> None:
         self._core = core
         self._links = links
+        self._rows = VisibleRows(core)
+        self._last_records: dict[bytes, bytes | None] = {}  # of the timelines that are being described
 
     def slices(self, message: AskOwners) -> Slices[tuple[OwnersList, int]]:
         """Return the answer, and the engine batch that must be durable first. Raises InvalidRequest, Unavailable."""
@@ -131,7 +142,8 @@ class OwnerLists:
             buckets = np.flatnonzero(bits) + bucket_of(message.cursor)
             self._require(buckets)
             parts, limit = self._meta_rows(message, buckets.tolist()), min(message.limit, MAX_TIMELINES)
-        found = yield from self._describe(parts, limit, is_brief=message.is_brief)
+        describing = self._describe(parts, limit, is_brief=message.is_brief, are_neighbours=not message.timelines)
+        found = yield from self._rows.in_slices(describing)
         return found
 
     def _require(self, buckets: npt.NDArray[np.integer]) -> None:
@@ -193,13 +205,20 @@ class OwnerLists:
 
     # ---- what is known of them
 
-    def _describe(self, parts: Iterator[_Part], limit: int, *, is_brief: bool) -> Slices[tuple[OwnersList, int]]:
+    def _describe(
+        self, parts: Iterator[_Part], limit: int, *, is_brief: bool, are_neighbours: bool
+    ) -> Slices[tuple[OwnersList, int]]:
         """Return the facts about timelines with these meta rows, as many as fit into an answer."""
         answer = _Answer(limit)
         sliced_at = 0
         for meta_rows, following, seeks in parts:
             taken = 0
-            for timeline in self._current(meta_rows):
+            timelines = self._current(meta_rows)
+            if is_brief:
+                self._read_last_records(timelines)
+                if are_neighbours:  # a scan gains nothing for a timeline that probably has many rows
+                    self._rows.expect([timeline.key for timeline in timelines if timeline.chosen <= PASSED_ROWS])
+            for timeline in timelines:
                 if answer.is_full:
                     break
                 self._core.set_subject(timeline.key)
@@ -230,6 +249,11 @@ class OwnerLists:
             for (key, meta), record in zip(meta_rows, later, strict=True)
         ]
 
+    def _read_last_records(self, timelines: list[Timeline]) -> None:
+        logged = [timeline for timeline in timelines if timeline.log_low <= timeline.chosen]
+        records = self._core.engine.get_many([log_key(timeline.key, timeline.chosen) for timeline in logged])
+        self._last_records = {timeline.key: record for timeline, record in zip(logged, records, strict=True)}
+
     def _facts_of(self, timeline: Timeline) -> _Facts:
         bucket, table, _ = split_timeline(timeline.key)
         summary = self._links.summary(bucket, table)
@@ -254,10 +278,12 @@ class OwnerLists:
             core.save_meta(timeline)  # what the caller writes next must not outlast this version in a crash
         bucket, table, owner = split_timeline(timeline.key)
         summary = self._links.summary(bucket, table)
-        flags = flags_of_rows(core.engine, timeline)
+        flags = flags_of_rows(self._rows, timeline)
         if not flags and summary.first != MAX_TIMESTAMP:
             flags = HOLDS_ROWS * is_in_blocks(self._links.of_table(bucket, table).links, owner, timeline.wiped)
-        written = last_write_us(core.engine, timeline) if flags == HOLDS_ROWS else 0
+        written = (
+            last_write_us(core.engine, timeline, self._last_records.get(timeline.key)) if flags == HOLDS_ROWS else 0
+        )
         flags |= IS_OPEN * (timeline.accepted != NO_BALLOT)
         return _Facts(flags, summary.horizon, _Count(rows=_SEEK_ROWS if written else 1), written)
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import TypeVar
 
-from ...timelines.erasures import is_erased
+from ...timelines.erasures import is_deleted
 from ..state.core import Core
 from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline
@@ -61,7 +61,7 @@ class PinnedTimeline:
 
     def hides(self, key: bytes, version: int) -> bool:
         """Return whether a row was deleted together with others, given its item key and version."""
-        return version <= self.wiped or (bool(self.erasures) and is_erased(self.erasures, key, version))
+        return is_deleted(self.wiped, self.erasures, key, version)
 
     def rows(self, low: bytes, high: bytes, *, whole: bool) -> Iterator[list[tuple[bytes, bytes]] | None]:
         """Yield engine rows with low <= name < high in slices; the last is None if the version no longer holds.

@@ -36,7 +36,7 @@ from ...messages import (
     TimelineFacts,
     WindowFacts,
 )
-from ...timelines.erasures import is_erased
+from ...timelines.erasures import is_deleted
 from ...timelines.heads import length_of
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
@@ -208,7 +208,7 @@ class _Counts:
             written = MAX_TIMESTAMP, MIN_TIMESTAMP
             window = self._present = WindowFacts(start, end, 0, 0, 0, 0, timestamp, timestamp, *written)
         version, _, kind, _, _ = versions[-1]
-        is_there = version > self._facts.wiped and not is_erased(self._facts.erasures, key, version)
+        is_there = not is_deleted(self._facts.wiped, self._facts.erasures, key, version)
         is_live = is_there and timestamp >= self._facts.horizon
         window.items += is_live and kind == PUT
         window.tombstones += is_live and kind == DELETE

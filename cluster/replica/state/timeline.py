@@ -15,7 +15,7 @@ from typing import Annotated, Any, NamedTuple, cast
 import msgspec
 
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
-from ...timelines.erasures import Erasure, Erasures, is_erased, last_version, span_of, with_erasure
+from ...timelines.erasures import Erasure, Erasures, is_deleted, last_version, span_of, with_erasure
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import ALIASES, stamp_of
 from .row_kinds import LOG_ARCHIVE
@@ -330,7 +330,7 @@ class Timeline:
 
     def hides(self, key: bytes, version: int) -> bool:
         """Return whether a row was deleted together with others, given its item key and version."""
-        return version <= self.wiped or (bool(self.erasures) and is_erased(self.erasures, key, version))
+        return is_deleted(self.wiped, self.erasures, key, version)
 
     def may_have_forgotten(self, request_id: bytes, seen: int) -> bool:
         """Return whether a request may have been applied by an entry after `seen` whose record is gone."""

@@ -11,6 +11,7 @@ from timetier.cluster.messages import OK, Fetch, State
 from timetier.cluster.replica.paxos import catch_up
 from timetier.cluster.replica.queries.dumps import _Piece
 from timetier.cluster.replica.queries.slices import in_one_slice
+from timetier.cluster.replica.queries.visible_rows import VisibleRows
 from timetier.cluster.replica.state.rows import rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
@@ -89,8 +90,8 @@ def test_a_state_whose_rows_are_hidden_is_sent_in_pieces(monkeypatch: pytest.Mon
 def test_a_piece_of_a_dump_that_may_not_be_interrupted_ends_at_its_limit() -> None:
     group = filled(30)
     replica, engine = group.replica(FIRST), engine_of(group)
-    piece, before = _Piece(replica.core, ALICE, -1, b"", 2_000), engine.rows_read
-    assert in_one_slice(piece._read(replica.catch_up, whole=True))
+    piece, before = _Piece(replica.core, VisibleRows(replica.core), ALICE, -1, b"", 2_000), engine.rows_read
+    assert in_one_slice(piece._read(whole=True))
     assert piece.next_row
     assert engine.rows_read - before < 200
 
