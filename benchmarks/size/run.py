@@ -44,6 +44,7 @@ _COSTS = {
     "backups": _Part("backups", "measure", 8_000, 200),
     "restores": _Part("backups", "measure_by_item", 1_000_000, 300),
     "loads": _Part("loads", "measure", 500_000, 600),
+    "exports": _Part("exports", "measure", 1_000_000, 300),
 }
 _PARTS = (*_COSTS, "large", "scrub", "phases")
 
