@@ -7,18 +7,21 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import click
 
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import ClusterStore, connect_async
 from ..cluster.backup.check import check_backup
+from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, record_backup
 from ..cluster.backup.prune import prune_backups
 from ..cluster.backup.reader import complete_backups, read_manifest
 from ..cluster.backup.redacted_uri import RedactedUri
+from ..cluster.backup.survivors import with_survivors_hint
 from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
 from ..cluster.backup.target import Target
-from ..cluster.backup.writer import claim_folder
+from ..cluster.backup.writer import claim_folder, is_claimed_by_another
 from ..cluster.carriers.reserved_places import use_reserved_places
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
@@ -39,6 +42,7 @@ async def run_backup(
     copy_cold: bool = True,
     keep: int | None = None,
     take_over: bool = False,
+    start_anew: bool = False,
     mb_per_s: float | None = None,
     progress: Callable[[BackupProgress], None] = lambda _: None,
 ) -> BackupReport | None:
@@ -46,7 +50,7 @@ async def run_backup(
 
     `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
     `take_over`: see `claim_folder`. If another copy of the cluster has claimed the folder, a scheduled backup fails,
-    and a manual backup prunes nothing.
+    and a manual backup prunes nothing. `start_anew`: accept a folder that has lost its earlier backups.
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
@@ -58,13 +62,15 @@ async def run_backup(
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
-        warnings: list[str] = []
+        loss = "" if start_anew else await _check_folder(store, target)
+        warnings = [loss] if loss else []
         try:
             await claim_folder(store.view, store.carrier, target, take_over=take_over)
         except (Rejected, Unavailable) as error:
             if run or take_over:
                 raise
-            keep, warnings = None, [f"nothing is pruned: {error.message}"]
+            keep = None
+            warnings.append(f"nothing is pruned: {error.message}")
 
         def report_progress(now: BackupProgress) -> None:
             reports.progress(now)
@@ -77,6 +83,14 @@ async def run_backup(
             checked = await asyncio.to_thread(lambda: check_backup(target, read_manifest(target, name)))
             if not checked.ok:
                 raise Corrupt(f"backup {name} fails its check, so nothing is pruned: {checked.errors[0]}")
+        if not loss:  # else the next backup warns again
+            try:
+                manifest = await asyncio.to_thread(read_manifest, target, name)
+                last = LastBackup(name, manifest.began_us)
+                await drive(record_backup(store.view, target, last, replaces=start_anew), store.carrier)
+            except TimeTierError as error:
+                keep = None  # pruning would remove the backup that the cluster still expects there
+                report.warnings.append(f"the cluster has not recorded it, and nothing is pruned: {error.message}")
         if keep is not None:
             try:
                 pruned = await asyncio.to_thread(prune_backups, target, topology.cluster_id, keep, spare=name)
@@ -101,7 +115,36 @@ async def back_up_survivors(
     target = await asyncio.to_thread(Target.of, _configured_uri(store) if uri is None else uri)
     settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
     name = name or backup_name(time.time_ns() // 1_000)
-    return await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
+    earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
+    report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
+    if not earlier:  # the cluster's record of its folders may be in the group that is lost
+        report.warnings.append(f"{target.uri} had no earlier backup: if it should have, check that its disk is mounted")
+    return report
+
+
+async def _check_folder(store: ClusterStore, target: Target) -> str:
+    """Return a warning if the folder has lost its earlier backups. Raises Rejected if it is the configured one.
+
+    Any other folder may belong to a script that moves each backup away.
+    """
+    uri, topology = store.config.backup.uri, store.view.routing.topology
+    is_configured = False
+    with suppress(InvalidRequest):  # this machine may be unable to use that one
+        is_configured = uri is not None and (await asyncio.to_thread(Target.of, uri)).place == target.place
+    try:
+        last = await drive(last_backup_in(store.view, target), store.carrier)
+    except Unavailable as error:
+        raise with_survivors_hint(error, topology) from None
+    if last is None and is_configured and store.is_in_ray:
+        with suppress(Unavailable):  # only the Router knows of the backups of an earlier release
+            if last_at := (await store.router_call("status")).get("backup", {}).get("last_at"):
+                last = LastBackup("", int(last_at * 1e6))
+    loss = "" if last is None else await asyncio.to_thread(describe_loss, target, topology.cluster_id, last)
+    if loss and await is_claimed_by_another(store.view, store.carrier, target):
+        return ""  # that copy of the cluster has pruned them
+    if loss and is_configured:
+        raise Rejected(loss)
+    return loss
 
 
 def _configured_uri(store: ClusterStore) -> str:

@@ -17,9 +17,13 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `reuse.py` | takes unchanged timelines from the backup before |
 | `survivors.py` | finds and reads the last replica of a group without a majority (script) |
 | `salvage.py` | makes a backup from survivors consistent, and says what it lacks |
+| `unlinked_files.py` | finds the items of cold files that a survivor does not know |
 | `writer.py` | keeps a copy of a cluster from the original's backups |
+| `destinations.py` | notices a folder that has lost its backups |
 | `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
+| `choice.py`, `lineage.py` | which backup is meant in a folder of several clusters |
+| `erased_since.py` | keeps owners who were erased after a backup out of its restore |
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
 | `restore.py` | restores a backup to an empty cluster |

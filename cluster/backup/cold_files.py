@@ -6,7 +6,7 @@ import asyncio
 import os
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -226,6 +226,14 @@ class ColdTier:
         if len(failed) == len(self.nodes(group)):
             raise failed[-1]
         return found
+
+    async def names(self, group: int) -> Iterable[str]:
+        """Return the files that the responding nodes of a group list, if there are any."""
+        names: set[str] = set()
+        for node in self.nodes(group):
+            with suppress(Unavailable):
+                names.update(await self._list(node))
+        return names
 
     # ------------------------------------------------------------ in
 

@@ -5,6 +5,7 @@ A survivor may lag, and by another amount on each timeline. What a restored clus
 | found | would be | becomes |
 |---|---|---|
 | a link to a file that is gone | `Corrupt` for its readers, and for the sink | a link without these blocks |
+| rows in a file that the sink has written meanwhile | lost | rows of the storage tier: `unlinked_files.py` |
 | a timeline below the version that a link needs | never answered, as no peer has more | raised to that version |
 | an owner that only a link knows | the same | a timeline, if a block has its name; else it leaves the link |
 | the head of a large value without all its parts | `Corrupt` for each page with it | deleted |
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import closing, suppress
 from itertools import groupby
 from typing import TypeVar
@@ -41,16 +42,29 @@ from ..keys import (
 )
 from ..messages import DELETE, PUT, TimelineState
 from ..replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, encode_row, written_of
-from ..support.formatting import count
+from ..support.formatting import count, instant
 from ..timelines.heads import MANIFEST_TIMESTAMP, MARKER, Head, head_of
-from .format import BackupPart, DamagedTimeline, Losses, LostValue, Manifest, MissingFile, buckets_in, read_timelines
+from .format import (
+    BackupPart,
+    DamagedTimeline,
+    Losses,
+    LostValue,
+    Manifest,
+    MissingFile,
+    PartTables,
+    buckets_in,
+    read_timelines,
+)
 from .reader import ColdSource, links_of, read_part
+from .survivors import LoneReplica
 from .table_items import TableItems
 from .target import Target
+from .unlinked_files import UnlinkedFiles
 
 C = TypeVar("C", Link, Carried)
 
 _NAMED = 10  # files or values in a message; the manifest has all
+_ROW_BYTES = 100  # memory for a row, in addition to its bytes
 
 
 class Salvage:
@@ -62,11 +76,13 @@ class Salvage:
         manifest: Manifest,
         gone: Mapping[str, str],
         write_part: Callable[[list[TimelineState]], BackupPart],
+        part_bytes: int,
     ) -> None:
         self._target = target
         self._manifest = manifest
         self._gone = gone
         self._write_part = write_part
+        self._part_bytes = part_bytes
         self._source = ColdSource(target, manifest, None)
         self._lost_rows: Counter[tuple[str, bytes]] = Counter()  # by file and table
         self._buckets: set[int] = set()  # whose links or versions have to change
@@ -77,15 +93,19 @@ class Salvage:
         self._broken: dict[bytes, list[bytes]] = {}  # keys of heads that are still to be deleted, by timeline
         self._rows_before = 0
 
-    def run(self, survivors: dict[int, str], earlier: Manifest | None, unreadable: Set[bytes]) -> Manifest:
+    def run(
+        self, lone: Sequence[LoneReplica], earlier: Manifest | None, unreadable: Set[bytes], unlinked: UnlinkedFiles
+    ) -> Manifest:
         """Return the manifest to write. Raises Corrupt, Unavailable.
 
         `earlier`: the last ordinary backup. `unreadable`: timelines of which a survivor has left out damaged rows.
         """
+        survivors, last_writes_us = {replica.group: replica.node for replica in lone}, self._last_writes(lone)
+        if unlinked.blocks:
+            self._replace_parts(unlinked.added_to(self._states(), self._gone))
         behind = "" if earlier is None or not self._is_behind(earlier) else earlier.name
         with closing(self._source):
-            states = (state for part in self._manifest.parts for state in self._read(part))
-            for bucket, of_bucket in groupby(states, lambda state: bucket_of(state.timeline)):
+            for bucket, of_bucket in groupby(self._states(), lambda state: bucket_of(state.timeline)):
                 self._inspect(bucket, of_bucket)
             self._rewrite(self._buckets, self._fit_to_links)
             values = list(self._find_broken_values()) if self._with_large_values else []
@@ -100,7 +120,13 @@ class Salvage:
             DamagedTimeline(bucket, main_table(table).decode(), owner_text(owner) if table else "")
             for bucket, table, owner in map(split_timeline, sorted(unreadable))
         ]
-        return replace(self._manifest, losses=Losses(survivors, files, values, behind, damaged or UNSET))
+        losses = Losses(
+            survivors, files, values, behind, damaged or UNSET, unlinked.report() or UNSET, last_writes_us or UNSET
+        )
+        return replace(self._manifest, losses=losses)
+
+    def _states(self) -> Iterator[TimelineState]:
+        return (state for part in self._manifest.parts for state in self._read(part))
 
     def _read(self, part: BackupPart) -> Iterator[TimelineState]:
         return read_part(self._target, part, self._manifest.buckets)
@@ -111,11 +137,44 @@ class Salvage:
         for at, part in enumerate(parts):
             if buckets and buckets & buckets_in(self._target.read(part.timelines), part.timelines.name):
                 parts[at] = self._write_part([mended for state in self._read(part) for mended in mend(state)])
-                with suppress(Unavailable):  # they only take space
-                    self._target.remove(part.timelines.name)
-                    self._target.remove(part.items.name)
+                self._remove(part)
+        self._set_parts(parts)
+
+    def _replace_parts(self, states: Iterable[TimelineState]) -> None:
+        """Write all parts anew, with these states."""
+        parts, waiting, size = [], [], 0
+        for state in states:
+            waiting.append(state)
+            size += state.nbytes() + _ROW_BYTES * len(state.rows)
+            if size >= self._part_bytes:
+                parts.append(self._write_part(waiting))
+                waiting, size = [], 0
+        if waiting:
+            parts.append(self._write_part(waiting))
+        for part in self._manifest.parts:
+            self._remove(part)
+        self._set_parts(parts)
+
+    def _remove(self, part: BackupPart) -> None:
+        with suppress(Unavailable):  # its files only take space
+            self._target.remove(part.timelines.name)
+            self._target.remove(part.items.name)
+
+    def _set_parts(self, parts: list[BackupPart]) -> None:
         timelines, items = sum(part.timeline_count for part in parts), sum(part.item_count for part in parts)
         self._manifest = replace(self._manifest, parts=parts, timelines=timelines, items=items)
+
+    def _last_writes(self, lone: Sequence[LoneReplica]) -> dict[int, int]:
+        """Return by storage group when the last row of its survivor was written. Links count: rows may have sunk."""
+        last_us: dict[int, int] = {}
+        for part in self._manifest.parts if lone else ():
+            files = self._target.read(part.timelines), self._target.read(part.items)
+            items = PartTables.decode(*files, part.items.name).items
+            for replica in lone:
+                written = items["written"].to_numpy()[replica.buckets[items["bucket"].to_numpy()]]
+                if len(written):
+                    last_us[replica.group] = max(last_us.get(replica.group, 0), int(written.max()))
+        return last_us
 
     def _is_behind(self, earlier: Manifest) -> bool:
         """Return whether another backup has more writes of some bucket: then a survivor has lagged since before it."""
@@ -287,6 +346,16 @@ def describe_losses(manifest: Manifest) -> list[str]:
         f"cold file {one.file} is missing, with {count(one.rows, 'row')} of table {one.table!r}: {one.reason}"
         for one in losses.cold_files[:_NAMED]
     ]
+    if used := [file for file in losses.unlinked_files or [] if file.rows]:
+        names = ", ".join([file.file for file in used[:_NAMED]] + ["..."] * (len(used) > _NAMED))
+        lines.append(
+            f"took {count(sum(file.rows for file in used), 'row')} that a survivor lacks, of missing files too, from "
+            f"{count(len(used), 'cold file')} that the sink wrote while it lagged: {names}"
+        )
+    unused = [file for file in losses.unlinked_files or [] if file.problem]
+    lines += [f"keep cold file {file.file}, which may have missing items: {file.problem}" for file in unused[:_NAMED]]
+    if len(unused) > _NAMED:
+        lines.append(f"{len(unused):,} cold files are to be kept in all: see `losses` in {manifest.name}/manifest.json")
     lines += [
         f"the large value of {one.owner} at {one.timestamp} in table {one.table!r} lacks parts, and is left out"
         for one in losses.large_values[:_NAMED]
@@ -302,4 +371,9 @@ def describe_losses(manifest: Manifest) -> list[str]:
         lines.append(f"the survivor can't read all of {what}: items may be missing or outdated, and deleted ones back")
     if len(unreadable) > _NAMED:
         lines.append(f"{len(unreadable):,} timelines are damaged in all: see `losses` in {manifest.name}/manifest.json")
+    lines += [
+        f"the last write that {losses.survivors[group]} has is of {instant(last_us)}: if applications wrote after "
+        "that, it has lagged since then"
+        for group, last_us in (losses.last_writes_us or {}).items()
+    ]
     return lines

@@ -18,6 +18,7 @@ from ..errors import Unavailable
 from ..messages import DAMAGED_SURVIVORS, AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
 from ..placement.rebalancing import moving_buckets, owners_during
 from ..placement.routing import Routing
+from ..placement.topology import Topology
 from ..scripting.bucket_ownership import ServedBuckets
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
@@ -44,6 +45,15 @@ class Survey(NamedTuple):
     lone: Sequence[LoneReplica] = ()
     absent_cold_nodes: frozenset[str] = frozenset()
     expected_us: Sequence[int] = ()
+
+
+def with_survivors_hint(error: Unavailable, topology: Topology) -> Unavailable:
+    """Return the error of an ordinary backup that can't read a storage group."""
+    if topology.storage_replicas == 1:
+        return error
+    return Unavailable(
+        f"{error.message}; if two replicas of a storage group are lost for good, run `timetier backup --from-survivors`"
+    )
 
 
 def survey(view: View, settings: SinkSettings) -> Script[Survey]:

@@ -38,6 +38,7 @@ from ..timelines.heads import checksum_of, head_of, length_of
 from ..timelines.packed_items import Item
 from .cold_files import rate_limiter
 from .contents import latest_with_items
+from .erased_since import ErasedSince
 from .format import Manifest
 from .group_restore import TableGroups
 from .policies import PolicyPlan, SetPolicy
@@ -63,7 +64,7 @@ class TableChoice:
     """What to restore. `owner`: None for all. `into`: another name for the table.
 
     `overwrite`: replace timelines that have other items now. `undelete`: bring back timelines that are empty now, in
-    `table` or in `into`.
+    `table` or in `into`. `include_erased`: bring back owners who were erased since the backup.
     """
 
     table: str
@@ -71,6 +72,7 @@ class TableChoice:
     into: str | None = None
     overwrite: bool = False
     undelete: bool = False
+    include_erased: bool = False
 
 
 @dataclass(slots=True)
@@ -80,7 +82,9 @@ class TableRestoreReport:
     Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
     `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since the table's retention
     has passed them since the backup. `groups`: the consumer groups that have come back, as TABLE/NAME.
-    `policies`: the one that the table has got from the backup, if any.
+    `policies`: the one that the table has got from the backup, if any. `erased`: timelines of owners who were erased
+    since the backup, `erased_owners` the first of these. They stay out unless `include_erased`. With `undelete` for a
+    whole table that is the expected result, so they are not in `left_out`.
     """
 
     name: str
@@ -97,6 +101,8 @@ class TableRestoreReport:
     warnings: list[str] = field(default_factory=list)
     groups: list[str] = field(default_factory=list)
     policies: dict[str, dict[str, Any]] = field(default_factory=dict)
+    erased: int = 0
+    erased_owners: list[str] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -149,9 +155,10 @@ async def restore_table(
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
     groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
-    report = TableRestoreReport(manifest.name, choice.table, into)
+    erased = await asyncio.to_thread(ErasedSince, target, manifest)
+    report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, groups, plan, report, bytes_per_s)
+        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, report, bytes_per_s)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
@@ -189,6 +196,7 @@ class _TableRestore:
         choice: TableChoice,
         items: TableItems,
         consumers: TableGroups,
+        erased: ErasedSince,
         plan: PolicyPlan,
         report: TableRestoreReport,
         bytes_per_s: float,
@@ -198,6 +206,7 @@ class _TableRestore:
         self.choice = choice
         self.items = items
         self.consumers = consumers
+        self.erased = erased
         self.plan = plan
         self.report = report
         self.has_seen_items = False  # in the backup
@@ -223,6 +232,7 @@ class _TableRestore:
         choice, report = self.choice, self.report
         pages = await self._read([one.key for one in group], b"", [len(one.chunk) + 1 for one in group])
         deleted = await self._deleted_in_the_original([one.owner for one in group])
+        await drive(self.erased.ask_cluster(self.view), self.carrier)
         if self.has_seen_items:
             await drive(self.consumers.hold(), self.carrier)
         wanted = deque[_Timeline]()
@@ -233,6 +243,8 @@ class _TableRestore:
             is_beginning = await self._skip_what_is_there(one, pages[at : at + 1])
             if is_beginning and not one.chunk:
                 report.unchanged += 1
+            elif self.erased.has(choice.table, one.owner) and not self._note_erased(one):
+                continue
             elif is_deleted and has_backup and not choice.undelete:
                 report.deleted += 1
                 self._leave_out(one)
@@ -376,6 +388,19 @@ class _TableRestore:
     def _whole(self, owner: bytes, stored: bytes) -> bytes:
         head = head_of(stored)
         return stored if head is None else self.items.large_value(self._in_backup(owner), head)
+
+    def _note_erased(self, timeline: _Timeline) -> bool:
+        """Count a timeline whose owner was erased since the backup. Return whether it is wanted nevertheless."""
+        choice, report = self.choice, self.report
+        report.erased += 1
+        if len(report.erased_owners) < _EXAMPLES:
+            report.erased_owners.append(timeline.owner.decode(errors="backslashreplace"))
+        if choice.include_erased:
+            return True
+        timeline.rest.close()
+        if choice.owner is not None or not choice.undelete:
+            self._leave_out(timeline)
+        return False
 
     def _leave_out(self, one: _Timeline) -> None:
         one.rest.close()

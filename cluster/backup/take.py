@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -75,8 +76,9 @@ from .leases import BACKUP, Lease, is_being_pruned, is_lease
 from .reader import complete_backups, links_of, read_cold_files
 from .reuse import EarlierBackup
 from .salvage import Salvage, describe_losses
-from .survivors import LoneDump, LoneReplica, Survey, survey
+from .survivors import LoneDump, LoneReplica, Survey, survey, with_survivors_hint
 from .target import BackupFile, Target
+from .unlinked_files import UnlinkedFiles
 
 _BUCKET_ATTEMPTS = 8  # at one version of its links
 _SINK_PATIENCE_S = 3_600.0  # for a bucket whose links keep changing: the collector changes them for each owner
@@ -324,7 +326,7 @@ class _BackupRun:
             consumers=consumers or msgspec.UNSET,
         )
         if self.survey.lone or self.gone:
-            manifest = await asyncio.to_thread(self._salvage, manifest)
+            manifest = await self._salvage(manifest)
         await self._warn_of_damage()
         lease.check()
         await self._write(MANIFEST, [encode_manifest(manifest)])
@@ -340,16 +342,21 @@ class _BackupRun:
                 self.view, self.carrier, self.target, self.name, lone, calls, self.limiter
             ).write()
         except Unavailable as error:
-            if lone or topology.storage_replicas == 1:
+            if lone:
                 raise
-            raise Unavailable(
-                f"{error.message}; if two replicas of a storage group are lost for good, run "
-                "`timetier backup --from-survivors`"
-            ) from None
+            raise with_survivors_hint(error, topology) from None
 
-    def _salvage(self, draft: Manifest) -> Manifest:
-        survivors, report = {one.group: one.node for one in self.survey.lone}, self.report
-        manifest = Salvage(self.target, draft, self.gone, self._store_part).run(survivors, self.last, self.unreadable)
+    async def _salvage(self, draft: Manifest) -> Manifest:
+        lone, report = self.survey.lone, self.report
+        with tempfile.TemporaryDirectory(prefix="timetier-backup-") as folder:
+            unlinked = UnlinkedFiles(Path(folder), draft.buckets)
+            if lone:
+                groups = self.view.routing.topology.all_cold_groups
+                await unlinked.fetch(self.cold, groups, {*self.files, *self.gone}, lone)
+            salvage = await asyncio.to_thread(
+                Salvage, self.target, draft, self.gone, self._store_part, self.settings.part_bytes
+            )
+            manifest = await asyncio.to_thread(salvage.run, lone, self.last, self.unreadable, unlinked)
         report.timelines, report.items = manifest.timelines, manifest.items
         report.losses = msgspec.to_builtins(manifest.losses) if manifest.is_from_survivors else None
         report.warnings += describe_losses(manifest)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 import os
+import posixpath
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -76,6 +77,11 @@ class Target:
             reason = name.clear(str(error))
             raise InvalidRequest(f"uri={name.shown!r} names no file system that can be used: {reason}") from None
         return cls(filesystem, path, uri)
+
+    @property
+    def place(self) -> str:
+        """What is the same for all ways to write the folder's name, whatever their options and credentials."""
+        return f"{self.filesystem.type_name}:{posixpath.normpath(self.path)}"
 
     # ------------------------------------------------------------ listing
 

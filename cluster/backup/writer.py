@@ -21,11 +21,10 @@ from .target import Target
 
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
-    token = (await drive(folders_token(view, SinkSettings()), carrier)).encode()
-    file = WRITER_PREFIX + cluster_tag(view.routing.topology.cluster_id)
+    token, file = await _own_token(view, carrier), _file_of(view)
 
     def claim() -> None:
-        found = b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill
+        found = _token_in(target, file)
         if found == token:
             return
         if found and not take_over:
@@ -36,3 +35,21 @@ async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_ove
         target.write(file, [token])
 
     await asyncio.to_thread(claim)
+
+
+async def is_claimed_by_another(view: View, carrier: Carrier, target: Target) -> bool:
+    """Return whether another copy of the cluster is the writer. Raises Unavailable."""
+    found = await asyncio.to_thread(_token_in, target, _file_of(view))
+    return bool(found) and found != await _own_token(view, carrier)
+
+
+async def _own_token(view: View, carrier: Carrier) -> bytes:
+    return (await drive(folders_token(view, SinkSettings()), carrier)).encode()
+
+
+def _file_of(view: View) -> str:
+    return WRITER_PREFIX + cluster_tag(view.routing.topology.cluster_id)
+
+
+def _token_in(target: Target, file: str) -> bytes:
+    return b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill

@@ -6,6 +6,8 @@ under a digest of the name, and every batch is compared with that.
 A group that existed at an erasure has to be told, even without a position for the owner: it may have done work that it
 has not recorded. An empty timeline does not show which groups these were, so the record names them.
 
+Restores consult the records too (`backup/erased_since.py`).
+
 A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
 """
 
@@ -41,7 +43,7 @@ class ErasedOwner(msgspec.Struct, array_like=True):
     groups: list[str]
 
 
-_decode = msgspec.msgpack.Decoder(ErasedOwner).decode
+decode_record = msgspec.msgpack.Decoder(ErasedOwner).decode
 
 
 def erased_timeline(view: View) -> bytes:
@@ -82,9 +84,9 @@ def _read_records(view: View, table: str, owners: list[bytes]) -> Script[dict[by
         page = yield from read_span(view, span, _MANY_OWNERS, timeout_s)
         if page.next is None:
             values = {item_key(0, item.id): item.value for item in page.items}
-            return {owner: _decode(values[key]) for owner, key in zip(owners, keys, strict=True) if key in values}
+            return {owner: decode_record(values[key]) for owner, key in zip(owners, keys, strict=True) if key in values}
     items = (yield from read_stored(view, [timeline] * len(keys), keys, timeout_s)).items if keys else []
-    return {owner: _decode(item.value) for owner, item in zip(owners, items, strict=True) if item}
+    return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
 
 
 def _after_erasure(view: View, table: str, batch: Batch, erased: int) -> Script[Batch]:
@@ -102,5 +104,15 @@ def _after_erasure(view: View, table: str, batch: Batch, erased: int) -> Script[
     return batch._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
 
 
+def record_id(table: str, owner: bytes) -> bytes:
+    """Return the id of the item that is a timeline's record."""
+    return b"%b/%b" % (table.encode(), digest_of(owner))
+
+
+def digest_in(record: bytes) -> bytes:
+    """Return the digest of the owner in a `record_id`."""
+    return record.partition(b"/")[2]
+
+
 def _key(table: str, owner: bytes) -> bytes:
-    return item_key(0, b"%b/%b" % (table.encode(), digest_of(owner)))
+    return item_key(0, record_id(table, owner))

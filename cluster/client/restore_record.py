@@ -1,4 +1,4 @@
-"""The record of a restore, which tells whether a watch can resume from a plain version (see `watch_marks.py`).
+"""The record of a restore, which tells whether a watch or an HTTP cache can rely on a plain version (`watch_marks.py`).
 
 A plain version may come from the lost cluster or from the restored one, so it is not trusted while the record exists.
 The record is an item of an internal timeline, which backups leave out.
@@ -13,7 +13,7 @@ from ..keys import item_key, timeline_key
 from ..messages import DELETE, PUT
 from .store_interface import TableStore
 from .transport.reads_and_writes import WriteRequest
-from .watch_marks import NO_CLUSTER, WatchMark
+from .watch_marks import WatchMark
 
 _KEY = item_key(0, b"restored")
 
@@ -47,8 +47,4 @@ async def marked_by_this_cluster(store: TableStore, marks: Mapping[bytes, WatchM
         if found.items[0] is None:
             _trusting.add(store)
     own = {topology.cluster_id, ""} if store in _trusting else {topology.cluster_id}
-    return {
-        timeline
-        for timeline, mark in marks.items()
-        if mark.cluster in own or (not mark.version and mark.cluster != NO_CLUSTER)  # every history begins empty
-    }
+    return {timeline for timeline, mark in marks.items() if any(map(mark.is_of, own))}

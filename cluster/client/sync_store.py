@@ -406,7 +406,7 @@ class Table(Generic[V]):
         value: V,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         if_absent: bool = False,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -417,7 +417,11 @@ class Table(Generic[V]):
 
     @documented_by(AsyncTable.put_many)
     def put_many(
-        self, items: Iterable[PutLike[V]], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self,
+        items: Iterable[PutLike[V]],
+        *,
+        if_version: int | str | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[int]:
         return self.store.run(self._table.put_many(items, if_version=if_version, idempotency_key=idempotency_key))
 
@@ -432,7 +436,7 @@ class Table(Generic[V]):
         value: V,
         *,
         timestamp: Time | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         keep_last: int | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Appended:
@@ -451,7 +455,7 @@ class Table(Generic[V]):
         self,
         items: Iterable[AppendLike[V]],
         *,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         keep_last: int | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> list[Appended]:
@@ -466,7 +470,7 @@ class Table(Generic[V]):
         timestamp: Time,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         return self.store.run(
@@ -481,13 +485,17 @@ class Table(Generic[V]):
 
     @documented_by(AsyncTable.delete_many)
     def delete_many(
-        self, keys: Iterable[AddressLike], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self,
+        keys: Iterable[AddressLike],
+        *,
+        if_version: int | str | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[int]:
         return self.store.run(self._table.delete_many(keys, if_version=if_version, idempotency_key=idempotency_key))
 
     @documented_by(AsyncTable.delete_timeline)
     def delete_timeline(
-        self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self, owner: str | bytes, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
     ) -> int:
         return self.store.run(
             self._table.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)
@@ -501,7 +509,7 @@ class Table(Generic[V]):
         after: Bound | None = None,
         before: Bound | None = None,
         keep_last: int | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         return self.store.run(
@@ -521,7 +529,7 @@ class Table(Generic[V]):
         owner: str | bytes,
         batch: Batch[V],
         *,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Applied:
         return self.store.run(self._table.apply(owner, batch, if_version=if_version, idempotency_key=idempotency_key))

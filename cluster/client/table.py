@@ -52,7 +52,7 @@ from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
 from .typed.codec import Codec
 from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
-from .watch_marks import After, mark_of, starts_of
+from .watch_marks import After, condition_of, mark_of, starts_of
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
@@ -117,7 +117,7 @@ class AsyncTable(Generic[V]):
         value: V,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         if_absent: bool = False,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -125,11 +125,12 @@ class AsyncTable(Generic[V]):
 
         `if_version`: write only if the timeline has this version; 0 means that it was never written. Otherwise
         `VersionConflict` is raised. A delete is a write, too: for a timeline that may have been emptied, pass the
-        `version` of its empty page.
+        `version` of its empty page. For a version that you keep, pass its `mark`, which no restored cluster accepts.
 
         `if_absent`: write only if there is no such item in any tier; otherwise `ItemExists` is raised. It costs a read
         more, and can't be combined with `if_version`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         if self.codec is not None:
             value, idempotency_key = cast(V, self.codec.encoding.encode(value)), self.codec.keyed(idempotency_key)
         request = arguments.put_request(
@@ -150,7 +151,11 @@ class AsyncTable(Generic[V]):
         return version
 
     async def put_many(
-        self, items: Iterable[PutLike[V]], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self,
+        items: Iterable[PutLike[V]],
+        *,
+        if_version: int | str | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[int]:
         """Write many `items` (`Put`, or equivalent tuples). Returns for each the version of its timeline.
 
@@ -160,6 +165,7 @@ class AsyncTable(Generic[V]):
 
         `if_version`: see `put`; all items must be of one timeline, and its error is raised directly.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         if self.codec is not None:
             items, idempotency_key = self.codec.encoded_items(items, 2), self.codec.keyed(idempotency_key)
         key = IdempotencyKey.of(idempotency_key)
@@ -202,7 +208,7 @@ class AsyncTable(Generic[V]):
         value: V,
         *,
         timestamp: Time | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         keep_last: int | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Appended:
@@ -216,6 +222,7 @@ class AsyncTable(Generic[V]):
         `keep_last`: in the same write, delete all but that many of the newest items. The timeline may grow a tenth
         beyond that number first; for an exact number call `delete_range`. Older items stay while they can't be read.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         if self.codec is not None:
             value, idempotency_key = cast(V, self.codec.encoding.encode(value)), self.codec.keyed(idempotency_key)
         request = arguments.append_request(
@@ -236,7 +243,7 @@ class AsyncTable(Generic[V]):
         self,
         items: Iterable[AppendLike[V]],
         *,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         keep_last: int | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> list[Appended]:
@@ -246,6 +253,7 @@ class AsyncTable(Generic[V]):
         has an `Appended` for each item that was written. `keep_last`: as in `append`, for each timeline.
         `if_version`: see `put_many`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         if self.codec is not None:
             items, idempotency_key = self.codec.encoded_items(items, 1), self.codec.keyed(idempotency_key)
         keep, key = arguments.checked_keep_last(keep_last), IdempotencyKey.of(idempotency_key)
@@ -271,13 +279,14 @@ class AsyncTable(Generic[V]):
         timestamp: Time,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         """Delete one item, if it exists. Returns the timeline's version.
 
         `if_version`: see `put`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         address = owner, timestamp, id
         request = arguments.delete_request(self._raw, self._buckets, address, if_version, self.policy.per_second)
         key = with_digest(IdempotencyKey.of(idempotency_key), self.name, delete_rows([address]), if_version)
@@ -300,12 +309,17 @@ class AsyncTable(Generic[V]):
         return item if self.codec is None else self.codec.decoded(owner, item)
 
     async def delete_many(
-        self, keys: Iterable[AddressLike], *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self,
+        keys: Iterable[AddressLike],
+        *,
+        if_version: int | str | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> list[int]:
         """Delete many items. Returns for each the version of its timeline.
 
         `keys`: each `(owner, timestamp)` or `(owner, timestamp, id)`. Rules, errors and `if_version`: see `put_many`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         key = IdempotencyKey.of(idempotency_key)
         keys, given = remembered(keys, key)
         writes = arguments.delete_requests(self._raw, self._buckets, keys, self.policy.per_second)
@@ -313,9 +327,10 @@ class AsyncTable(Generic[V]):
         return await self._write_many(writes, if_version, key)
 
     async def delete_timeline(
-        self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self, owner: str | bytes, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
     ) -> int:
         """Delete all items of a timeline, atomically. Version numbers continue. `if_version`: see `put`."""
+        if_version = condition_of(if_version, self.store.cluster_id)
         request = arguments.wipe_request(self._raw, self._buckets, owner, if_version)
         return await self.store.write_one(request, IdempotencyKey.of(idempotency_key))
 
@@ -326,7 +341,7 @@ class AsyncTable(Generic[V]):
         after: Bound | None = None,
         before: Bound | None = None,
         keep_last: int | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         """Delete all items of a span, atomically and in every tier at once. Returns the timeline's version.
@@ -341,6 +356,7 @@ class AsyncTable(Generic[V]):
         It costs one small write, whatever the number of items. A timeline has at most 1,000 deleted spans (`TooLarge`
         beyond); a span that covers others replaces them. `if_version`: see `put`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         per_second = self.policy.per_second
         span = TimelineSpan(
             arguments.timeline_of(self._raw, owner, self._buckets),
@@ -369,7 +385,7 @@ class AsyncTable(Generic[V]):
         owner: str | bytes,
         batch: Batch[V],
         *,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Applied:
         """Apply all operations of a `batch` to one timeline, in their order and as one version, or none of them.
@@ -379,6 +395,7 @@ class AsyncTable(Generic[V]):
         A batch has at most 10,000 operations, 256 MiB and 32 spans (`TooLarge` beyond). An empty one writes nothing.
         `if_version`: see `put`.
         """
+        if_version = condition_of(if_version, self.store.cluster_id)
         if self.codec is not None:
             batch, idempotency_key = self.codec.encoded_batch(batch), self.codec.keyed(idempotency_key)
         timeline = arguments.timeline_of(self._raw, owner, self._buckets)
@@ -669,10 +686,10 @@ class AsyncTable(Generic[V]):
         return Worker(self.store, self.name, options)
 
     def mark(self, version: int) -> str:
-        """Return a mark for `watch(after=...)`: a `version` from this cluster together with the cluster's id, as text.
+        """Return a mark for `watch(after=...)` or `if_version`: a `version` together with this cluster's id, as text.
 
-        A cluster restored from a backup reuses versions, so a mark of the lost cluster leads to a "restart". So does
-        any plain version except 0, until `timetier restore --trust-versions` is run.
+        A cluster restored from a backup reuses versions, so a mark of the lost cluster leads to a "restart", or to a
+        `VersionConflict`. In a watch so does any plain version except 0, until `timetier restore --trust-versions`.
         """
         return mark_of(version, self.store.cluster_id)
 

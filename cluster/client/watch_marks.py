@@ -1,7 +1,7 @@
-"""Marks from which a watch resumes.
+"""Marks: versions that a program can keep, to resume a watch or to write on a condition.
 
 A restored cluster continues from the versions of its backup, so it issues again the versions that the lost cluster
-issued after the backup. A version alone therefore does not say which items a watcher has. The *mark* of a watch is a
+issued after the backup. A version alone therefore does not say which items a program has seen. A *mark* is a
 version together with the id of the cluster that issued it, as text: `13@5f0c…`. The id identifies one history, since a
 backup is only ever restored into a new cluster.
 
@@ -13,11 +13,12 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from ..errors import InvalidRequest
 from ..keys import MAX_TIMESTAMP
 from . import arguments
+from .transport.batch import OTHER_HISTORY
 
 NO_CLUSTER = "none"  # in a mark: the watcher's copy matches no version, so the timeline must be reread
 _MARK = re.compile(r"([0-9]{1,19})@([!-~]+)")
@@ -34,6 +35,10 @@ class WatchMark(NamedTuple):
     def __str__(self) -> str:
         return f"{self.version}@{self.cluster}"
 
+    def is_of(self, cluster: str) -> bool:
+        """Return whether it is a state in this cluster's history. Every history begins empty."""
+        return self.cluster == cluster or (not self.version and self.cluster != NO_CLUSTER)
+
 
 def mark_of(version: int, cluster: str) -> str:
     """Return the mark of a version that a cluster issued. Raises InvalidRequest."""
@@ -41,6 +46,14 @@ def mark_of(version: int, cluster: str) -> str:
     if number is None:
         raise InvalidRequest(f"version={version!r}: pass a version, such as that of a change or a page")
     return str(WatchMark(number, cluster))
+
+
+def condition_of(if_version: int | str | None, cluster: str) -> int | None:
+    """Return `if_version` as a cluster's replicas compare it. What is not a mark is left for the caller to check."""
+    parts = _MARK.fullmatch(if_version) if isinstance(if_version, str) else None
+    if parts is None:
+        return cast("int | None", if_version)
+    return int(parts[1]) if WatchMark(int(parts[1]), parts[2]).is_of(cluster) else OTHER_HISTORY
 
 
 def starts_of(table: bytes, buckets: int, timelines: Iterable[bytes], after: After) -> dict[bytes, WatchMark | None]:

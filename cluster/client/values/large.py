@@ -19,6 +19,7 @@ from ..sync_store import Table
 from ..table import AsyncTable
 from ..times import Time
 from ..types import Appended, Item, Page
+from ..watch_marks import condition_of
 from .chunk_reads import PageReader, read_item, without
 
 P = ParamSpec("P")
@@ -49,7 +50,7 @@ class AsyncLargeValues(Generic[V]):
         value: V,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         """See `Table.put`."""
@@ -62,7 +63,7 @@ class AsyncLargeValues(Generic[V]):
         value: V,
         *,
         timestamp: Time | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Appended:
         """See `Table.append`."""
@@ -75,7 +76,7 @@ class AsyncLargeValues(Generic[V]):
         timestamp: Time,
         *,
         id: bytes | str = b"",
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         """See `Table.delete`."""
@@ -87,10 +88,11 @@ class AsyncLargeValues(Generic[V]):
         owner: str | bytes,
         batch: Batch[V],
         *,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> Applied:
         """See `Table.apply`."""
+        if_version = condition_of(if_version, self._plain.store.cluster_id)
         stored = batch if self.table.codec is None else self.table.codec.encoded_batch(batch)
         if isinstance(stored, Batch):  # else the table refuses it
             idempotency_key = self._key_for(owner, stored, if_version, IdempotencyKey.of(idempotency_key))
@@ -139,7 +141,7 @@ class AsyncLargeValues(Generic[V]):
         *,
         after: Bound | None = None,
         before: Bound | None = None,
-        if_version: int | None = None,
+        if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
         """See `Table.delete_range`."""
@@ -147,7 +149,7 @@ class AsyncLargeValues(Generic[V]):
         return (await self.apply(owner, batch, if_version=if_version, idempotency_key=idempotency_key)).version
 
     async def delete_timeline(
-        self, owner: str | bytes, *, if_version: int | None = None, idempotency_key: str | UUID | None = None
+        self, owner: str | bytes, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
     ) -> int:
         """See `Table.delete_timeline`."""
         return await self._plain.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)

@@ -47,7 +47,7 @@ from ..schema.idempotency_header import (
     format_key,
 )
 from ..schema.large_json import Document
-from ..schema.types import PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
+from ..schema.types import CLUSTER_HEADER, PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
 from .token_source import TokenSource
 
@@ -104,6 +104,7 @@ class GatewayClient:
         self.given_token = token
         self.address = address
         self.closing = False
+        self.cluster_id = ""  # of the cluster that was connected to: the address may later lead to a restored one
         self._headers = {
             "Host": address.authority,
             "Content-Type": "application/json",
@@ -133,7 +134,7 @@ class GatewayClient:
         `waits_s`: for how long the gateway may hold the request back. Such a call does not keep others waiting.
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
-        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
+        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"', CLUSTER_HEADER: self.cluster_id}
         if isinstance(body, bytes):
             headers["Content-Type"] = "application/octet-stream"
         if prefer:

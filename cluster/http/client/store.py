@@ -110,6 +110,7 @@ class RemoteStore(TableStore):
         self.workers = {}
         self._gateway = gateway
         self._facts = facts
+        gateway.cluster_id = facts.cluster_id
         self._loop = asyncio.get_running_loop()
         self._refreshing = self._loop.create_task(self._refresh())
 
@@ -126,7 +127,7 @@ class RemoteStore(TableStore):
 
     @property
     def cluster_id(self) -> str:
-        return self._facts.cluster_id
+        return self._gateway.cluster_id  # not of later facts: a version read before a restore must not get the new id
 
     @property
     def is_closed(self) -> bool:

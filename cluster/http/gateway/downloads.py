@@ -41,7 +41,7 @@ async def item_response(
                 await request.call.reserve(len(item.value))
         if item is None:
             raise NoItem("there is no item with this timestamp and id", version=version)
-        if (known := request.unchanged_since(item.version, version)) is not None:
+        if (known := await request.unchanged_since(item.version, version)) is not None:
             return not_modified(known)
         if (response := await _value_response(request, timeline, item, version)) is not None:
             return response
@@ -60,7 +60,10 @@ async def _value_response(request: Request, timeline: bytes, item: Item, version
     if "Range" in http.headers and http.method == "GET":
         etag = http.headers.get("If-Range", headers["ETag"])
         # The ETag is the timeline's version, so writes to other items change it. They must not restart a download.
-        is_same = (known := _strong_etag(etag)) is not None and item.version <= int(known[1]) <= version
+        known = _strong_etag(etag)
+        is_same = known is not None and item.version <= int(known[1]) <= version
+        if known is not None and is_same and "If-Range" in http.headers:
+            is_same = await request.is_own_version(int(known[1]))
         if is_same and (asked := byte_range(http.headers["Range"], length)):
             status, span = 206, asked
             headers |= {"ETag": etag, "Content-Range": f"bytes {span[0]}-{span[-1]}/{length}"}

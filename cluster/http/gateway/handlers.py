@@ -121,7 +121,8 @@ async def get_page(request: Request) -> types.Page | web.StreamResponse:
         request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
     )
     # Items expire without a new version, so the reader may have some that are gone.
-    if request.unchanged_since(page.version, page.version) is not None and not request.table.policy.retention:
+    known = await request.unchanged_since(page.version, page.version)
+    if known is not None and not request.table.policy.retention:
         return not_modified(page.version)
     result = results.page(page)
     await _format_values(request, result.items)

@@ -29,6 +29,7 @@ MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # metadata sent with a raw value
 TIMESTAMP_HEADER = "Item-Timestamp"
+CLUSTER_HEADER = "Versions-Of"  # of a request: the id of the cluster that has issued the versions in its conditions
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
 OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`

@@ -18,6 +18,7 @@ from clusters.scripted_cluster import QUICK
 from support import fast_forward
 from support.page_samples import assert_sample
 from support.waiting import wait_for
+from timetier.cluster.backup import unlinked_files
 from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.contents import list_backups
 from timetier.cluster.backup.prune import prune_backups
@@ -26,6 +27,7 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.block import read_index
+from timetier.cluster.client.group_erasure import recall_work
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import is_system, item_key, parts_timeline
 from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor
@@ -329,3 +331,73 @@ def test_the_only_replica_is_a_survivor_once_the_backup_has_met_its_damage(tmp_p
         assert "can't read all of 'o002' in table 't'" in report.warnings[1]
 
     play(tmp_path / "old", steps, replicas=1)
+
+
+@pytest.mark.parametrize("settings", [WHOLE, ROW_BY_ROW])
+def test_items_come_from_the_files_that_the_sink_wrote_while_the_survivor_was_away(
+    tmp_path: Path, settings: BackupSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unlinked_files, "_PIECE_BYTES", settings.part_bytes)
+    owners, unknown, away_us = ["a", "b", "wiped", "cut"], ["0", "c", "zzzzzzz"], []
+
+    async def before(cluster: ClockedCluster) -> None:
+        await cluster.table.put_many([(owner, at, b"%d" % at) for owner in owners for at in range(1, 5)])
+        await cluster.sink(before=4)
+        await cluster.table.delete_timeline("wiped")
+        await cluster.table.delete_range("cut", before=3)
+        await cluster.table.put("a", YEAR_US, b"hot")
+        away_us.append(cluster.now_us())
+        await asyncio.sleep(3.0)
+        await cluster.stop_nodes(SURVIVOR)
+        await asyncio.sleep(60.0)
+        await cluster.table.put_many([(owner, 2, b"missed") for owner in ["b", *unknown]])
+        assert (await cluster.sink(before=100)).errors == []
+
+    async def after(cluster: ClockedCluster) -> None:
+        expected = [[b"1", b"2", b"3", b"4", b"hot"], [b"1", b"missed", b"3", b"4"], [], [b"3", b"4"]]
+        expected += [[b"missed"]] * len(unknown)
+        for _ in range(2):
+            assert [await cluster.values(owner) for owner in owners + unknown] == expected
+            assert (await cluster.sink(before=100)).errors == []
+        assert await cluster.table.put("c", 3, b"new") == 2
+
+    losses = disaster(tmp_path, before, after, settings)
+    assert sum(file["rows"] for file in losses["unlinked_files"]) == 10
+    assert abs(losses["last_writes_us"][0] - away_us[0]) < 3_000_000
+
+
+def test_a_replaced_file_that_is_still_there_brings_no_deleted_item_back(tmp_path: Path) -> None:
+    async def before(cluster: ClockedCluster) -> None:
+        await cluster.table.put_many([("a", 1, b"deleted"), ("a", 2, b"stays"), ("b", YEAR_US, b"deleted")])
+        await cluster.sink(before=2 * YEAR_US)
+        replaced = {path: path.read_bytes() for path in (cluster.folder / "cold-0-2").rglob("*.arrow")}
+        await cluster.table.delete_many([("a", 1), ("b", YEAR_US)])
+        await cluster.sink(before=2 * YEAR_US)
+        await asyncio.sleep(3.0)
+        await cluster.stop_nodes("cold-0-2")
+        for path, data in replaced.items():
+            path.write_bytes(data)
+        await cluster.start_cold_node("cold-0-2", clock=asyncio.get_running_loop().time)
+
+    async def after(cluster: ClockedCluster) -> None:
+        assert [await cluster.values(owner) for owner in "ab"] == [[b"stays"], []]
+
+    assert "unlinked_files" not in disaster(tmp_path, before, after)
+
+
+def test_an_erasure_that_the_survivor_has_missed_is_repeated_from_its_record(tmp_path: Path) -> None:
+    async def before(cluster: ClockedCluster) -> None:
+        missed, known = owners_of_the_lost(cluster, 2)
+        await cluster.table.put_many([(missed, 1, b"secret"), (known, 1, b"secret")])
+        await asyncio.sleep(1.0)
+        cluster.withhold(SURVIVOR, lambda timeline: timeline == timeline_of(cluster, missed))
+        for owner in (missed, known):
+            version = await cluster.table.delete_timeline(owner)
+            await cluster.run(recall_work(cluster.store.view, owner.encode(), {"t": version}))
+        await cluster.table.put(known, 2, b"new account")
+        await asyncio.sleep(1.0)
+
+    async def after(cluster: ClockedCluster) -> None:
+        assert [await cluster.values(owner) for owner in owners_of_the_lost(cluster, 2)] == [[], [b"new account"]]
+
+    disaster(tmp_path, before, after)

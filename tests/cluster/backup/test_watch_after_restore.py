@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
+from timetier import Batch, VersionConflict
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup, trust_versions
 from timetier.cluster.backup.take import take_backup
@@ -119,5 +121,34 @@ def test_each_restore_begins_another_history(tmp_path: Path) -> None:
                 await write(table, "newer", 3)
                 for after in (lost.versions, lost.marks):
                     assert (await follow(table, lost, after)).restarts == set(OWNERS)
+
+    asyncio.run(main())
+
+
+@pytest.mark.medium
+def test_no_write_takes_a_mark_of_the_lost_cluster_for_the_version_that_is_given_again(tmp_path: Path) -> None:
+    async def main() -> None:
+        lost = await lose(tmp_path)
+        async with opened(tmp_path, "restored", "first") as (_, table):
+            await write(table, "new", 2)
+            for owner in OWNERS:
+                version = lost.versions[owner]
+                assert (await table.timeline(owner)).version == version
+                writes: list[Callable[..., Awaitable[object]]] = [
+                    partial(table.put, owner, 1, b"x"),
+                    partial(table.put_many, [(owner, 1, b"x")]),
+                    partial(table.append, owner, b"x"),
+                    partial(table.append_many, [(owner, b"x")]),
+                    partial(table.delete, owner, 1),
+                    partial(table.delete_many, [(owner, 1)]),
+                    partial(table.delete_range, owner, before=1),
+                    partial(table.apply, owner, Batch().append(b"x")),
+                    partial(table.delete_timeline, owner),
+                ]
+                for call in writes:
+                    with pytest.raises(VersionConflict, match="of another cluster"):
+                        await call(if_version=lost.marks[owner])
+                for done, call in enumerate(writes):
+                    await call(if_version=table.mark(version + done))
 
     asyncio.run(main())

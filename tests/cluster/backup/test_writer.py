@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from clusters.prefix_cluster import PrefixCluster, new_stores
@@ -40,7 +40,7 @@ def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
 
     async def take(cluster: ScriptedCluster, name: str, to: str = uri, **options: Any) -> list[str]:
         config = Config(backup=BackupConfig(uri=to, keep=1))
-        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True)
+        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False)
         report = await backup.run_backup(store, None, name=name, **options)
         assert report is not None
         return report.warnings
@@ -94,7 +94,7 @@ def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
     async def body() -> None:
         async with started(tmp_path / "a") as cluster:
             await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
-            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True)
+            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False)
             await backup.run_backup(store, None, name="one", run="r")
             with pytest.raises(Corrupt, match="two fails its check"):
                 await backup.run_backup(store, None, name="two", run="r")
@@ -102,3 +102,30 @@ def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
     monkeypatch.setattr(backup, "take_backup", take_and_damage)
     asyncio.run(body())
     assert "one" in [manifest.name for manifest in complete_backups(Target.of(str(tmp_path / "backups")))]
+
+
+def test_the_configured_folder_is_not_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = MagicMock()
+    reports.return_value.__aenter__.return_value = MagicMock()
+    monkeypatch.setattr(backup, "BackupReports", reports)
+    folder, router = tmp_path / "mnt" / "backups", AsyncMock(return_value={"backup": {"last_at": 1.0}})
+
+    async def body() -> None:
+        async with started(tmp_path / "a") as cluster:
+            await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
+            config = Config(backup=BackupConfig(uri=str(folder)))
+            store: Any = SimpleNamespace(
+                config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True, router_call=router
+            )
+            for _ in ("only the Router knows of a backup, as after an upgrade", "the cluster has recorded one"):
+                for uri, run in [(None, "scheduled"), (None, ""), (f"file://{folder}/", "")]:
+                    with pytest.raises(Rejected, match="lost its earlier backups"):
+                        await backup.run_backup(store, uri, run=run)
+                    assert not folder.parent.exists()
+                await backup.run_backup(store, None, start_anew=True)
+                report = await backup.run_backup(store, None, run="scheduled")
+                assert report is not None and report.warnings == []
+                shutil.rmtree(folder.parent)
+                router.return_value = {}
+
+    asyncio.run(body())

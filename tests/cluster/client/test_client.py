@@ -413,7 +413,7 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put("a", 1, b"", id=3), InvalidRequest, "id=3"),  # type: ignore[arg-type]
     (lambda t: t.put("a", 1, b"", if_version=-1), InvalidRequest, "if_version=-1"),
     (lambda t: t.put("a", 1, b"", if_version=True), InvalidRequest, "if_version=True"),
-    (lambda t: t.put("a", 1, b"", if_version="2"), InvalidRequest, "if_version='2'"),  # type: ignore[arg-type]
+    (lambda t: t.put("a", 1, b"", if_version="2"), InvalidRequest, "if_version='2'"),
     (lambda t: t.put_many([("a", 1, b""), ("a", 2)]), InvalidRequest, "item 1: .*pass Put"),  # type: ignore[list-item]
     (lambda t: t.put_many([("a", 1, b""), ("a", False, b"")]), InvalidRequest, "item 1: timestamp=False"),
     (lambda t: t.put_many([("a", 1, b""), ("", 2, b"")]), InvalidRequest, "item 1: owner is empty"),

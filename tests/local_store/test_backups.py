@@ -1,0 +1,158 @@
+"""The commands restore the right backup, notice a folder that has lost its backups, and keep erased owners out."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import shutil
+from itertools import islice
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+import timetier
+from support.local_stores import local_in_this_process
+from timetier.cluster.backup import restore
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
+
+pytestmark = pytest.mark.medium
+
+SMALL = {"buckets": 64, "sink": {"orphan_grace": 1}}
+
+
+@pytest.fixture(autouse=True)
+def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands run as in a process of their own, whatever Ray other tests have connected this one to."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    for module in ("actors.runtime.store_choice", "jobs.commands.common"):
+        monkeypatch.setattr(f"timetier.{module}.is_connected", lambda: False)
+
+
+def opened(folder: str) -> timetier.Store:
+    return local_in_this_process(folder, config=SMALL)
+
+
+def run(line: str, folder: str, *, status: int = 0) -> str:
+    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
+        found = run_command(commands, [*line.split(), "--data-dir", folder])
+    assert found == status, (line, output.getvalue())
+    return output.getvalue()
+
+
+def values(store: timetier.Store, owner: str, table: str = "chats") -> list[bytes]:
+    return sorted(item.value for item in store.table(table).iterate(owner))
+
+
+def test_a_restore_asks_which_cluster_is_meant_unless_the_last_has_replaced_the_others() -> None:
+    with opened("lost") as lost:
+        lost.table("chats").append("alice", b"saved")
+        run("backup b --name real", "lost")
+    with opened("failed") as failed:
+        failed.table("chats").append_many([("alice", b"probe")])  # the same owner, at the same version
+        run("backup b --name probe", "failed")
+        assert "backup probe in b is intact" in run("backup b --verify", "failed").replace(f"{Path.cwd()}/", "")
+    with opened("new") as new:
+        run("backup b --name empty", "new")
+        for line in ("restore b", "restore b --table chats", "backup b --verify"):
+            said = run(line, "new", status=1)
+            assert "2 clusters" in said and "backup real of" in said and "backup probe of" in said
+        shutil.rmtree("b/probe")
+        assert "using backup real of cluster" in run("restore b", "new")
+        new.table("chats").append("alice", b"later")
+        run("backup b --name successor", "new")
+    with opened("third") as third:
+        assert "using backup successor" in run("restore b", "third")
+        assert values(third, "alice") == [b"later", b"saved"]
+    run("backup b --name returned", "lost")
+    assert "choose one with --name" in run("backup b --verify", "nowhere", status=1)
+
+
+def test_a_backup_that_lacks_the_writes_of_an_earlier_one_is_not_taken_in_silence() -> None:
+    with opened("a") as store:
+        store.table("chats").append("alice", b"first")
+    shutil.copytree("a", "copy")
+    with opened("a") as store:
+        run("backup b --name old", "a")
+        store.table("chats").append("alice", b"second")
+        run("backup b --name full", "a")
+    run("backup b --name stale", "copy")
+    assert "lacks writes that the earlier backup full has" in run("backup b --verify", "nowhere")
+    shutil.rmtree("b/stale")
+    with opened("new"):
+        run("restore b --name old", "new")
+        run("backup b", "new")
+    assert "restored from old, and lacks writes that full has" in run("backup b --verify", "nowhere")
+
+
+def test_a_folder_that_has_lost_its_backups_is_reported_until_they_are_back_or_given_up() -> None:
+    lost = "has lost its earlier backups"
+    with opened("a") as store:
+        store.table("chats").append("alice", b"hello")
+        assert lost not in run("backup mnt/b --keep 1", "a") + run("backup mnt/b --keep 1", "a")
+        Path("mnt").rename("share")
+        for _ in range(2):
+            assert lost in run("backup mnt/b/ --keep 1", "a")
+        Path("mnt").rename("local")
+        Path("share").rename("mnt")
+        assert lost not in run("backup mnt/b --keep 1", "a") + run("backup other", "a")
+        shutil.rmtree("mnt")
+        assert lost not in run("backup mnt/b --start-anew", "a") + run("backup mnt/b", "a")
+    with opened("new"):
+        run("restore mnt/b", "new")
+        shutil.rmtree("mnt")
+        assert lost in run("backup mnt/b", "new")
+
+
+def test_no_restore_of_a_table_brings_an_erased_owner_back_unasked() -> None:
+    with opened("a") as store:
+        store.table("chats").append_many([("erin", b"secret"), ("bob", b"hello")])
+        run("backup b --name before", "a")
+        run("erase erin --yes --no-purge", "a")
+        store.table("chats").append("erin", b"new account")
+        for options, status in {"--as copy": 1, "--undelete --overwrite": 0, "--owner erin --overwrite": 1}.items():
+            said = run(f"restore b --table chats {options}", "a", status=status)
+            assert "kept out 1 owner erased since the backup: 'erin'" in said
+        assert (values(store, "erin"), values(store, "erin", "copy")) == ([b"new account"], [])
+        assert values(store, "bob", "copy") == [b"hello"]
+
+        run("backup b --name after", "a")
+        assert json.loads(run("restore b --name after --table chats --as later --json", "a"))["erased"] == 0
+        assert values(store, "erin", "later") == [b"new account"]
+        said = run("restore b --name before --table chats --as wanted --include-erased", "a")
+        assert "'erin'" in said and values(store, "erin", "wanted") == [b"secret"]
+    with opened("other") as other:  # it has no record, but the later backup has
+        assert "kept out 1 owner" in run("restore b --name before --table chats", "other", status=1)
+        assert (values(other, "erin"), values(other, "bob")) == ([], [b"hello"])
+
+
+def test_a_full_restore_erases_again_whom_a_later_backup_of_its_history_knows_as_erased(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def interrupted(*_: object) -> NoReturn:
+        raise timetier.Unavailable("interrupted")
+
+    for folder, erased in {"lost": "erin", "unrelated": "bob"}.items():
+        with opened(folder) as store:
+            store.table("chats").append_many([("erin", b"secret"), ("bob", b"hello")])
+            with store.table("chats").consume("search"):
+                run(f"backup b --name {folder}-before", folder)
+            run(f"erase {erased} --yes --no-purge", folder)
+            run(f"backup b --name {folder}-after", folder)
+    with opened("new") as new:
+        with monkeypatch.context() as patches:
+            patches.setattr(restore, "erase_again", interrupted)
+            run("restore b --name lost-before", "new", status=1)
+        assert "erased again 1 owner erased since the backup: 'erin'" in run("restore b --name lost-before", "new")
+        assert (values(new, "erin"), values(new, "bob")) == ([], [b"hello"])
+        with new.table("chats").consume("search", timeout_s=60) as consumer:
+            given = {work.owner: [change.value for change in work.changes] for work in islice(consumer, 2)}
+        assert given["bob"] == [b"hello"] and b"secret" not in given["erin"]
+        new.table("chats").append("erin", b"new account")
+        assert "is not empty" in run("restore b --name lost-before", "new", status=1)
+        assert values(new, "erin") == [b"new account"]
+    with opened("whole") as whole:
+        assert "'erin'" in run("restore b --name lost-before --include-erased", "whole")
+        assert values(whole, "erin") == [b"secret"]
