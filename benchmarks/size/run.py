@@ -45,8 +45,10 @@ _COSTS = {
     "restores": _Part("backups", "measure_by_item", 1_000_000, 300),
     "loads": _Part("loads", "measure", 500_000, 600),
     "exports": _Part("exports", "measure", 1_000_000, 300),
+    "postgres": _Part("postgres_copies", "measure", 1_000_000, 20_000),
 }
-_PARTS = (*_COSTS, "large", "scrub", "phases")
+_UNPAIRED = "bad-block", "postgres"  # an earlier release rejoins after a bad block
+_PARTS = (*_COSTS, "large", "killed", "scrub", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
@@ -87,8 +89,8 @@ def text(report: Report) -> str:
         columns = ["now", "earlier", "ratio"]
         rows = [[name, *(f"{one[of]:,.2f}" if of in one else "-" for of in columns)] for name, one in costs.items()]
         tables.append(table_of(["CPU of all processes, or bytes", *columns], rows))
-    if large := report.get("large"):
-        header, *rows = ([name, *(f"{one[name]:,.1f}" for one in large)] for name in large[0])
+    for runs in filter(None, (report.get("large"), report.get("killed"))):
+        header, *rows = ([name, *(f"{run[name]:,.1f}" for run in runs)] for name in runs[0])
         tables.append(table_of(header, rows))
     if scrub := report.get("scrub"):
         tables.append(scrubbing.text(scrub))
@@ -115,6 +117,14 @@ def text(report: Report) -> str:
     help="Of a replica in `large`; repeat it. The temporary folder needs three times as much.",
 )
 @click.option(
+    "--killed-gb",
+    type=click.FloatRange(0.05),
+    multiple=True,
+    default=(0.2, 2),
+    show_default=True,
+    help="Of a replica in `killed`; repeat it. The temporary folder needs eight times as much.",
+)
+@click.option(
     "--items",
     type=click.IntRange(phases.PER_OWNER),
     multiple=True,
@@ -132,10 +142,13 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name == "large":
                 large = [_Part("rejoin", "measure_beside_clients", gb, 0.01) for gb in sizes["gb"]]
                 report["large"] = [_figures(part, quick) for part in (large[:1] if quick else large)]
+            elif name == "killed":
+                killed = [_Part("killed_restore", "measure", gb, 0.05) for gb in sizes["killed_gb"]]
+                report["killed"] = [_figures(part, quick) for part in (killed[:1] if quick else killed)]
             elif name == "scrub":
                 report["scrub"] = scrubbing.measure(quick)
             else:
-                paired = None if name == "bad-block" else earlier  # an earlier release rejoins instead
+                paired = None if name in _UNPAIRED else earlier
                 report["costs"] |= _costs(_COSTS[name], quick, paired, rounds)
         return report
 

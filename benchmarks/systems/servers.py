@@ -260,7 +260,7 @@ class Postgres(_OtherSystem):
 
     def why_missing(self, modules: Mapping[str, str] | None = None) -> str | None:
         """`modules`: those of another client than asyncpg, with their packages."""
-        found = _postgres_programs()
+        found = postgres_programs()
         program = str(found / "initdb") if found else "initdb"
         return _why_missing(program, "postgresql", modules or {"asyncpg": "asyncpg"})
 
@@ -269,7 +269,7 @@ class Postgres(_OtherSystem):
         return {"servers": [pid for server in self.data_pids(info) for pid in (server, *_children(server))]}
 
     def start(self, folder: Path) -> None:
-        programs = _postgres_programs()
+        programs = postgres_programs()
         assert programs is not None, "`why_missing` has found it"
         data, disk = folder / POSTGRES_DATA, self._disk
         if self._data is not None:
@@ -312,7 +312,7 @@ def versions() -> dict[str, str]:
     servers = {
         "redis-server": "redis-server",
         "etcd": "etcd",
-        "postgres": str((_postgres_programs() or Path()) / "postgres"),
+        "postgres": str((postgres_programs() or Path()) / "postgres"),
     }
     for program, path in servers.items():
         try:
@@ -323,7 +323,7 @@ def versions() -> dict[str, str]:
     return found
 
 
-def _postgres_programs() -> Path | None:
+def postgres_programs() -> Path | None:
     """Return the folder with `initdb` and `postgres`, None if they are not installed."""
     on_path = shutil.which("initdb")
     folders = [Path(on_path).resolve().parent] if on_path else []

@@ -23,4 +23,5 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert all(cost["now"] > 0 for cost in report["costs"].values()) and "rejoin_s_a_gb" in text(report)
     assert {"load_us_an_item_at_100", "write_us_an_item_at_3"} <= set(report["costs"])
     assert report["large"][0]["rejoin_s"] > 0
+    assert report["killed"][0]["restore_again_seconds"] > 0
     assert [side["read_mib_per_s"] > 0 for side in report["scrub"]] == [False, True, True]
