@@ -40,6 +40,7 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
+from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.topology import BEGINNING, COPYING, TablePolicy
 from timetier.cluster.replica.state.rows import encode_row
 from timetier.cluster.sink.run_record import run_timeline
@@ -176,6 +177,26 @@ def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
                 await restore(new, target)
 
     asyncio.run(asyncio.wait_for(body(), 600))
+
+
+def test_a_cold_group_that_takes_no_files_gets_none(tmp_path: Path) -> None:
+    async def body() -> None:
+        target = Target.of(str(tmp_path / "to"))
+        async with ScriptedCluster(tmp_path / "a", cold_groups=2) as old:
+            timelines = [old.key("t", owner) for owner in OWNERS]
+            for timeline in timelines:
+                await old.put(timeline, {item_key(10): b"sunk"})
+            await old.sink("t", 300, "first")
+            await take_backup(old.view, old.client, target, "one")
+            expected = await old.pages(timelines)
+        assert {file.group for file in read_cold_files(target, find_backup(target, None))} == {0, 1}
+        async with ScriptedCluster(tmp_path / "b", name="b", cold_groups=2) as new:
+            new.change_topology(cold_growth=ColdRebalancing(1, first=2, before=1, goal=1))
+            new.view.update(new.topology)
+            await restore(new, target)
+            await expect_whole(new, expected)
+
+    fast_forward.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_end(
