@@ -8,11 +8,10 @@ for, and in whichever order, the rows are those that a scan of just that range w
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from math import inf
 from typing import TypeVar
-
-import msgspec
 
 from ...keys import bucket_of
 from ...timelines.erasures import is_deleted, last_version
@@ -75,7 +74,8 @@ class NewestRows:
         return [] if known is None else [known]
 
 
-class RowsPart(msgspec.Struct, gc=False):
+@dataclass(slots=True)
+class RowsPart:
     """Some `stored` rows of a timeline, and the result of `NewestRows` for the items that are complete with them.
 
     `has_more`: further rows may follow. The caller should end its slice, and then check that the version still holds.
