@@ -26,7 +26,7 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
     if cluster_id in clusters:
         return clusters[cluster_id][0]
     last, *others = clusters.values()
-    if all(other[0].began_us < last[-1].began_us and origin_among(target, last[0], other) for other in others):
+    if all(_has_replaced(target, last, other) for other in others):
         return last[0]
     listed = "; ".join(
         f"{_described(backups[0])}, with {size(backups[0].storage_bytes + backups[0].cold_bytes)}"
@@ -55,6 +55,15 @@ def describe_choice(target: Target, complete: Sequence[Manifest], chosen: Manife
                 "that one, pass --name"
             )
     return lines
+
+
+def _has_replaced(target: Target, backups: list[Manifest], others: list[Manifest]) -> bool:
+    """Return whether one cluster was restored from another, whose backups all came before. Both lists: latest first."""
+    return (
+        others[0].began_us < backups[-1].began_us
+        and origin_among(target, backups[0], others) is not None
+        and any(origin_among(target, backup, others, needs_proof=True) for backup in reversed(backups))
+    )
 
 
 def _described(manifest: Manifest) -> str:

@@ -3,13 +3,15 @@
 A restored cluster has a new id, and a backup does not name the one that its cluster came from. But a timeline is never
 removed, its version never falls, and a row keeps its version and its write time, in microseconds. So a later backup of
 the same history has every timeline of an earlier one, and up to that one's versions no other rows. A sample of
-timelines decides: unrelated clusters may share owners, but not write times.
+timelines decides, with the links of their buckets: unrelated clusters may share owners, but not write times. Once all
+rows of the sample were replaced, nothing speaks for a common history, and nothing against it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -21,7 +23,8 @@ from .target import Target
 
 _SAMPLE_TIMELINES = 1_000
 
-_Name = tuple[str, bytes]  # table and owner
+_Name = tuple[int, str, bytes]  # bucket, table and owner
+_name_of: Callable[[dict[str, Any]], _Name] = itemgetter("bucket", "table", "owner")
 
 
 class _Sample(NamedTuple):
@@ -49,11 +52,16 @@ def has_data(target: Target, manifest: Manifest) -> bool:
         return True
 
 
-def origin_among(target: Target, manifest: Manifest, others: Sequence[Manifest]) -> Manifest | None:
-    """Return the first of the backups of another cluster that `manifest` continues: one that it was restored from."""
+def origin_among(
+    target: Target, manifest: Manifest, others: Sequence[Manifest], *, needs_proof: bool = False
+) -> Manifest | None:
+    """Return the first of the backups of another cluster that `manifest` continues: one that it was restored from.
+
+    `needs_proof`: they must share a row. Else it is enough that nothing contradicts it.
+    """
     for other in others:
         with suppress(Corrupt):
-            if other.buckets == manifest.buckets and _continues(target, manifest, other):
+            if other.buckets == manifest.buckets and _continues(target, manifest, other, needs_proof):
                 return other
     return None
 
@@ -66,26 +74,31 @@ def lacks_writes_of(target: Target, manifest: Manifest, earlier: Manifest) -> bo
     return False
 
 
-def _continues(target: Target, manifest: Manifest, origin: Manifest) -> bool:
+def _continues(target: Target, manifest: Manifest, origin: Manifest, needs_proof: bool) -> bool:
     sample = _sample_of(target, origin)
     if sample is None or (parts := _parts_that_reach(target, manifest, sample)) is None:
         return False
     known = set(_writes(target, sample.part, sample))
-    return all(
-        (name, version, written) in known if name in sample.whole else written <= origin.ended_us
-        for part in parts
-        for name, version, written in _writes(target, part, sample)
-    )
+    shares_a_row = False
+    for part in parts:
+        for name, version, written in _writes(target, part, sample):
+            if (name, version, written) in known:
+                shares_a_row = True
+            elif name in sample.whole or written > origin.ended_us:
+                return False
+    return shares_a_row or not needs_proof
 
 
 def _sample_of(target: Target, manifest: Manifest) -> _Sample | None:
-    """Return the first timelines of applications in a backup, None if it has none."""
+    """Return the first timelines of applications in a backup, and their buckets' links; None if it has none."""
     for part in manifest.parts:
         timelines = _timelines(target, part)
         if rows := timelines.filter(pc.field("table") != "").slice(0, _SAMPLE_TIMELINES).to_pylist():
-            versions = {(row["table"], row["owner"]): row["version"] for row in rows}
-            whole = {(row["table"], row["owner"]) for row in rows if not (row["before"] or row["more"])}
-            return _Sample(part, {row["bucket"] for row in rows}, versions, whole)
+            buckets = {row["bucket"] for row in rows}
+            rows += timelines.filter((pc.field("table") == "") & pc.field("bucket").isin(sorted(buckets))).to_pylist()
+            versions = {_name_of(row): row["version"] for row in rows}
+            whole = {_name_of(row) for row in rows if not (row["before"] or row["more"])}
+            return _Sample(part, buckets, versions, whole)
     return None
 
 
@@ -94,7 +107,7 @@ def _parts_that_reach(target: Target, manifest: Manifest, sample: _Sample) -> li
     parts, waiting = [], set(sample.versions)
     for part in manifest.parts:
         rows = _timelines(target, part).filter(pc.field("bucket").isin(sorted(sample.buckets))).to_pylist()
-        found = {name: row["version"] for row in rows if (name := (row["table"], row["owner"])) in sample.versions}
+        found = {name: row["version"] for row in rows if (name := _name_of(row)) in sample.versions}
         if found:
             parts.append(part)
             waiting -= {name for name, version in found.items() if version >= sample.versions[name]}
@@ -111,9 +124,9 @@ def _timelines(target: Target, part: BackupPart) -> Any:
 def _writes(target: Target, part: BackupPart, sample: _Sample) -> Iterator[tuple[_Name, int, int]]:
     """Yield timeline, version and write time of a part's rows, up to the sample's versions."""
     items = PartTables.decode(target.read(part.timelines), target.read(part.items), part.items.name).items
-    owners = pa.array([owner for _, owner in sample.versions], pa.binary())
-    rows = items.select(["table", "owner", "version", "written"]).filter(pc.field("owner").isin(owners))
+    owners = pa.array([owner for _, _, owner in sample.versions], pa.binary())
+    rows = items.select(["bucket", "table", "owner", "version", "written"]).filter(pc.field("owner").isin(owners))
     for batch in rows.to_batches():
         for row in batch.to_pylist():
-            if row["version"] <= sample.versions.get(name := (row["table"], row["owner"]), 0):
+            if row["version"] <= sample.versions.get(name := _name_of(row), 0):
                 yield name, row["version"], row["written"]

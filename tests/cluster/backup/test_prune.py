@@ -27,7 +27,7 @@ from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import complete_backups, find_backup, read_cold_files
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import BackupFile, Target
-from timetier.cluster.errors import Unavailable
+from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key
 from timetier.jobs.loading.places import _matching
 
@@ -98,7 +98,9 @@ def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_backups_are_found_and_pruned_on_each_file_system(backups: Path, place: Target) -> None:
     target = copied(backups, place)
-    assert find_backup(target, None).name == "three"
+    with pytest.raises(InvalidRequest, match="has backups of 2 clusters"):  # with the same owners, whose rows have sunk
+        find_backup(target, None)
+    assert find_backup(target, None, "cluster-a").name == "three"
     assert find_backup(target, None, "cluster-b").name == "other"
     report = prune_backups(target, OURS, 1)
     assert (report.removed, report.cold_files_removed, report.warnings) == (["one", "two"], 2, [])
