@@ -55,7 +55,7 @@ def measure(folder: Path, items: int) -> dict[str, float]:
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, cwd=folder)
         return _cpu_s(server) - before
 
-    figures = {}
+    figures: dict[str, float] = {}
     try:
         for per_owner in (100, 3):
             data = Posts("owner-", -(-items // per_owner), 1_700_000_000_000_000, 1_000_000, per_owner, 100)
