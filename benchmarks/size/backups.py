@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,6 +31,7 @@ from timetier.cluster.support.garbage_collector import collect_rarely
 from ..harness.nodes import open_store, topology_in
 from ..harness.prefill import fill
 from ..harness.rejoins import until
+from .deferred_work import finish_deferred_work
 from .move import start_service
 from .phases import TABLE, Posts
 
@@ -78,26 +79,7 @@ async def _cpu_s(work: Awaitable[object]) -> float:
 async def _restore(group: _Group, target: Target, manifest: Manifest) -> None:
     """Restore a backup, and do at once what the replicas would put off."""
     await restore_backup(group.store.view, group.store.carrier, group, target, manifest, settings=_PATIENT)
-    lives = [service._life for service in group.services]
-    for life in lives:
-        object.__setattr__(life.replica.core.settings, "log_keep_s", 0.01)
-
-    async def has_no_visits() -> bool:
-        return all(life.replica.core.trim_queue.is_empty for life in lives)
-
-    async def has_compared() -> bool:
-        return all(service.status()["catch_up"]["rounds"] > count for service, count in rounds)
-
-    async def has_compacted() -> bool:
-        names = "rocksdb.compaction-pending", "rocksdb.num-running-compactions"
-        return not any(life.engine._db.property_int_value(name) for life in lives for name in names)
-
-    rounds = [(service, service.status()["catch_up"]["rounds"]) for service in group.services]
-    await until(has_no_visits)
-    await until(has_compared)
-    for life in lives:
-        life.engine.space.flush()
-    await until(has_compacted)
+    await finish_deferred_work(group.services)
 
 
 async def _measure(folder: Path, data: Posts) -> dict[str, float]:
@@ -138,11 +120,11 @@ async def _back_up_and_restore(folder: Path, data: Posts) -> dict[str, float]:
     return {"backup": backup, "restore": restore}
 
 
-def measure_by_item(folder: Path, items: int) -> dict[str, float]:
+def measure_by_item(folder: Path, items: int, shapes: Sequence[int] = (100, 3)) -> dict[str, float]:
     """Return microseconds of CPU of the job and all nodes for an item of 100 bytes, at 100 and at 3 items an owner."""
     pa.array([0])
     figures = {}
-    for per_owner in (100, 3):
+    for per_owner in shapes:
         data = Posts("owner-", -(-items // per_owner), _BASE_US, 1_000_000, per_owner, 100)
         own = folder / str(per_owner)
         (own / "new").mkdir(parents=True)

@@ -5,7 +5,6 @@ All nodes are in this process. The figures include what replicas put off: the vi
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
@@ -29,6 +28,7 @@ from timetier.jobs.loading.rows import Columns
 
 from ..harness.nodes import SECRET, make_service, open_store, topology_in
 from ..harness.sink_runs import until_it_answers
+from .deferred_work import finish_deferred_work
 from .move import start_service
 from .phases import TABLE, Posts
 
@@ -42,7 +42,6 @@ _CONFIG = Config.model_validate(
     }
 )
 _SAMPLE = 20  # timelines that are checked
-_POLL_S = 0.1
 
 
 def in_time_order(data: Posts) -> pa.Table:
@@ -91,23 +90,13 @@ def _running(folder: Path) -> Iterator[tuple[Table, list[Any]]]:
             store.run(stack.aclose())
 
 
-async def _finish_deferred_work(services: list[Any]) -> None:
-    replicas = [service._life.replica for service in services]
-    for replica in replicas:
-        object.__setattr__(replica.core.settings, "log_keep_s", _POLL_S)
-    while not all(replica.core.trim_queue.is_empty for replica in replicas):  # noqa: ASYNC110
-        await asyncio.sleep(_POLL_S)
-    for service in services:
-        service._life.engine.space.flush()
-
-
 def _cpu_us(folder: Path, data: Posts, write: Callable[[Table], object]) -> float:
     """Return the CPU for an item. Raises RuntimeError if a timeline is wrong afterwards."""
     with _running(folder) as (table, services):
         collect_rarely()  # as nodes do
         began = time.process_time()
         write(table)
-        table.store.run(_finish_deferred_work(services))
+        table.store.run(finish_deferred_work(services))
         cpu_s = time.process_time() - began
         times = [data.base + turn * data.step for turn in range(data.per_owner)]
         for owner in data.names[:: max(1, data.owners // _SAMPLE)]:

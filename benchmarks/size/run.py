@@ -35,6 +35,7 @@ class _Part(NamedTuple):
     quick_size: float
 
 
+_BULK_ITEMS = 1_000_000
 _COSTS = {
     "rejoin": _Part("rejoin", "measure", 8_000, 100),
     "bad-block": _Part("rejoin", "measure_bad_block", 16_000, 100),
@@ -42,11 +43,12 @@ _COSTS = {
     "move": _Part("move", "measure", 4_000, 100),
     "files": _Part("many_files", "bytes_for_a_get", 100, 1),
     "backups": _Part("backups", "measure", 8_000, 200),
-    "restores": _Part("backups", "measure_by_item", 1_000_000, 300),
-    "loads": _Part("loads", "measure", 500_000, 600),
-    "exports": _Part("exports", "measure", 1_000_000, 300),
-    "postgres": _Part("postgres_copies", "measure", 1_000_000, 20_000),
+    "restores": _Part("backups", "measure_by_item", _BULK_ITEMS, 300),
+    "loads": _Part("loads", "measure", _BULK_ITEMS, 600),
+    "exports": _Part("exports", "measure", _BULK_ITEMS, 300),
+    "postgres": _Part("postgres_copies", "measure", _BULK_ITEMS, 20_000),
 }
+_BULK = "restores", "loads", "exports", "postgres"
 _UNPAIRED = "bad-block", "postgres"  # an earlier release rejoins after a bad block
 _PARTS = (*_COSTS, "large", "killed", "scrub", "phases")
 
@@ -117,6 +119,13 @@ def text(report: Report) -> str:
     help="Of a replica in `large`; repeat it. The temporary folder needs three times as much.",
 )
 @click.option(
+    "--bulk-items",
+    type=click.IntRange(1_000),
+    default=_BULK_ITEMS,
+    show_default=True,
+    help=f"In {', '.join(_BULK)}.",
+)
+@click.option(
     "--killed-gb",
     type=click.FloatRange(0.05),
     multiple=True,
@@ -149,7 +158,8 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
                 report["scrub"] = scrubbing.measure(quick)
             else:
                 paired = None if name in _UNPAIRED else earlier
-                report["costs"] |= _costs(_COSTS[name], quick, paired, rounds)
+                part = _COSTS[name]._replace(size=sizes["bulk_items"]) if name in _BULK else _COSTS[name]
+                report["costs"] |= _costs(part, quick, paired, rounds)
         return report
 
     output.run("size", measure, text)
