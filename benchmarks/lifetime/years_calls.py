@@ -151,7 +151,7 @@ async def on_timetier(folder: Path, model: Model) -> Figures:
     ssd, hard_disk = SlowDisk.create(folder / "ssd"), SlowDisk.create(folder / "hard-disk")
     small_cache = [*ssd.prefix, sys.executable, str(Path(__file__).with_name("years_node.py"))]
     prefixes = {"cache-0-0": ssd.prefix} | {f"storage-0-{replica}": small_cache for replica in range(3)}
-    config = model.config(**_SCALED_CACHES)
+    config = model.config(**_SCALED_CACHES, client={"timeout_s": 60})  # a feed of release 0.6 takes seconds
     async with running(folder, config, prefixes | {"cold-0-0": hard_disk.prefix}) as (store, nodes):
         reader = _Reader(model, _OnTimeTier(store), nodes.pids.values())
         found |= await reader.all(ssd, hard_disk, lambda: _counted(store, "block_reads"))
