@@ -31,8 +31,7 @@ def table_sink(table: Table | AsyncTable) -> Any:
 
         def write(self, blocks: Iterable[Any], ctx: Any) -> int:
             if isinstance(table, Table):
-                return BulkWrite(table.asynchronous, ordered=False, sort=True).blocking(blocks, table.store.run)
-            # Unpickled, it serves any loop.
-            return BulkWrite(table, ordered=False, sort=True).blocking(blocks, asyncio.run)
+                return BulkWrite(table.asynchronous, ordered=False).blocking(blocks, table.store.run)
+            return BulkWrite(table, ordered=False).blocking(blocks, asyncio.run)  # unpickled, it serves any loop
 
     return TableSink()

@@ -51,6 +51,8 @@ class BulkWrite:
             raise InvalidRequest("write() makes many writes, and a OnceKey stands for one: pass a str, or use put_many")
         if sort and key is not None:
             raise InvalidRequest("an idempotency_key needs the rows in their order: leave out either it or sort=True")
+        if sort is None and not ordered:  # `TableSink` can't pass it: its code also runs in tasks of the release before
+            sort = True
         self._may_sort = sort if key is None else False
         self._sort: OwnerSort | None = None
         self._table = table.plain or table
