@@ -178,7 +178,9 @@ def test_no_report_and_no_error_tells_the_credentials_of_a_uri(tmp_path: Path, s
         return status, out.getvalue() + told.getvalue()
 
     status, text = verify(store.uri("b"), "--json")
-    assert (status, json.loads(text)["uri"]) == (0, f"s3://{BUCKET}/b?" + store.uri().partition("?")[2])
+    printed, note = text.splitlines()
+    assert "using backup one" in note and not tells_credentials(note)
+    assert (status, json.loads(printed)["uri"]) == (0, f"s3://{BUCKET}/b?" + store.uri().partition("?")[2])
     unquoted = store.uri("b").replace(quote(SECRET, safe=""), SECRET)
     for uri, options, expected in (
         (store.uri("b"), [], "is intact"),
