@@ -142,7 +142,7 @@ BUGS = [
     Bug(
         "changes skip a gap",
         "a position counts only while the journal has all rows after it",
-        [Edit("Journal.reaches", "self._facts.trimmed <= since[1:]", "since[1:]")],
+        [Edit("Journal.reaches", "first <= since[1:]", "since[1:]")],
         plans="indexer",
     ),
     # ---- watches
