@@ -38,6 +38,7 @@ class Stepped:
     def __init__(self, table: AsyncTable, at: int = -1, then: Callable[[], Awaitable[object]] | None = None) -> None:
         self.table, self.at, self.then = table, at, then
         self.name, self.policy, self.codec, self.plain = table.name, table.policy, None, None
+        self.store = table.store
         self.calls: list[str] = []
 
     def __getattr__(self, name: str) -> Any:
