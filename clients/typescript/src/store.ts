@@ -34,6 +34,11 @@ export class Store {
     this.transport.tokens = this.transport.tokens.end();
   }
 
+  /** Return the cluster's id. Ask before you read, and `${version}@${id}` is a mark that no restored cluster takes. */
+  async clusterId({ signal }: CallOptions = {}): Promise<string> {
+    return (await this.transport.call<{ cluster_id: string }>("GET", "/token", { signal })).cluster_id;
+  }
+
   /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */
   async issueToken(subject: string, { signal, ...rights }: TokenOptions): Promise<{ token: string; expires: Date }> {
     const body = fieldsOf({ ...rights, subject, owners: "owners" in rights ? ownersOf(rights.owners) : undefined });

@@ -11,6 +11,7 @@ import { hexOf, queryOf } from "./wire.js";
 // fetch does not show an upload's progress, so it gets time by its size: twice as much as a gateway gives it.
 const SLOWEST_BYTES_PER_MS = 4;
 const FIELDS_OF_WRITES = ["version", "versions", "items", "item", "subject"]; // the result of each write has one
+const MARK = /^([0-9]+)@([!-~]+)$/;
 
 interface Request {
   method: string;
@@ -83,7 +84,9 @@ export class Transport {
       throw invalid("idempotencyKey: pass 1 to 255 visible ASCII characters without `;`");
     }
     const headers: Record<string, string> = { "Idempotency-Key": once ? `${key};once` : key };
-    if (ifVersion !== undefined) headers["If-Match"] = `"${ifVersion}"`;
+    const [, version = ifVersion, cluster] = MARK.exec(`${ifVersion}`) ?? [];
+    if (version !== undefined) headers["If-Match"] = `"${version}"`;
+    if (cluster) headers["Versions-Of"] = cluster;
     if (ifAbsent) headers["If-None-Match"] = "*";
     const request = { method, path: path + queryOf(query), headers, body, signal, tokens, once };
 
@@ -97,7 +100,7 @@ export class Transport {
       });
     const result = await this.retry(attempt, signal).catch((error: unknown) => {
       if (!(error instanceof TimeTierError)) throw error;
-      throw Object.assign(isInDoubt ? afterDoubt(error, ifVersion) : error, { idempotencyKey });
+      throw Object.assign(isInDoubt ? afterDoubt(error, Number(version ?? -1)) : error, { idempotencyKey });
     });
     try {
       for (const warning of result.warnings ?? []) this.options.onWarning(warning);

@@ -13,7 +13,7 @@ export type Time = bigint | Date | string;
 export type Bound = Time | Position;
 /** What a table with the codec `bytes` takes besides a Uint8Array. It is read to its end before it is sent. */
 export type Raw = Blob | ArrayBuffer | ReadableStream<Uint8Array>;
-/** Where a watch resumes: one of `Watch.marks`, the version of a page, or `RESTART`. */
+/** A version, alone or with its cluster's id as in `Watch.marks`: `13@5f0c…`. For a watch also `RESTART`. */
 export type Mark = string | number;
 export type Verb = "read" | "write" | "append" | "delete" | "list";
 
@@ -48,8 +48,8 @@ export interface KeyedOptions extends CallOptions {
 }
 
 export interface WriteOptions extends KeyedOptions {
-  /** Write only if the timeline has this version. */
-  ifVersion?: number;
+  /** Write only if the timeline has this version. A mark is refused by a cluster that has not issued it. */
+  ifVersion?: Mark;
 }
 
 export interface TimedWriteOptions extends WriteOptions {

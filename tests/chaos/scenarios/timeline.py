@@ -127,7 +127,8 @@ class TableTimeline(Timeline):
 
     def write(self) -> None:
         key, value = self._new_key(), self._value()
-        expect(self._retry(self._table.write, [Put(self.owner, key[0], value, key[1])]), 1, "rows written")
+        rows, sort = [Put(self.owner, key[0], value, key[1])], self._context.random.random() < 0.5
+        expect(self._retry(self._table.write, rows, sort=sort), 1, "rows written")
         self.version += 1
         self.items[key] = value
 
@@ -144,7 +145,7 @@ class TableTimeline(Timeline):
     def delete_many(self) -> None:
         keys = {self._used_key(), self._new_key()}
         addresses = [(self.owner, *key) for key in keys]
-        self._wrote(self._retry(self._table.delete_many, addresses, if_version=self.version)[0])
+        self._wrote(self._retry(self._table.delete_many, addresses, if_version=self._table.mark(self.version))[0])
         self.items = {key: value for key, value in self.items.items() if key not in keys}
 
     def pop(self) -> None:
@@ -161,6 +162,7 @@ class TableTimeline(Timeline):
 
         expect_error(ItemExists, lambda: put(if_absent=True), f"put over an item of {self.owner}")
         expect_error(VersionConflict, lambda: put(if_version=self.version - 1), f"outdated put in {self.owner}")
+        expect_error(VersionConflict, lambda: put(if_version=f"{self.version}@lost"), f"foreign mark in {self.owner}")
 
     def get_many(self) -> None:
         keys = [self._used_key(), self._new_key()]
