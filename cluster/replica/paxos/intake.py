@@ -56,6 +56,13 @@ MAX_ITEM_KEY_BYTES = 8 + 2 * MAX_ID_BYTES + 2
 _ALONE = [bytes((kind,)) for kind in (PUT, DELETE)]  # the kinds of a request with one item
 _UNUSED_ID = stamp_at(LAST_STAMP).ljust(REQUEST_ID_BYTES, b"\0")  # later than all ids in a log
 
+# The fields of a `Write` that the fast path honours. A request that uses any other goes to the proposer.
+_FAST_PATH_FIELDS = {
+    *("epoch", "timelines", "request_ids", "seen", "if_version", "counts", "kinds", "keys", "values", "timeout_ms"),
+    *("is_retry", "by_item", "call", "any_time", "popped"),
+}
+_OTHER_OPTIONS = [field for field in Write.__struct_fields__ if field not in _FAST_PATH_FIELDS]
+
 _Rows = tuple[list[bytes], bytes, list[bytes], list[bytes]]
 """Columns: request ids, kinds, item keys and values."""
 
@@ -98,6 +105,17 @@ class _Columns(msgspec.Struct):
             popped=popped,
             alias=message.aliases[index] if message.aliases else b"",
         )
+
+    def users_of(self, option: str) -> Sequence[object]:
+        """Return for each request whether it uses a field that the message has set. If that is unknown, all do."""
+        match option:
+            case "guards":
+                return [guard != NO_GUARD for guard in self.guards]
+            case "aliases":
+                return self.message.aliases
+            case "keep_last":
+                return self.keep_last
+        return [True] * len(self.counts)
 
     def rows(self, indices: list[int], kinds: bytes, keys: list[bytes]) -> _Rows:
         """Return request id, kind, key and value of requests that have one item each. `kinds`, `keys`: of all items."""
@@ -194,12 +212,9 @@ class Intake:
         found = core.find_all(message.timelines)
         if columns.out_of_bounds:
             found = [None if index in columns.out_of_bounds else timeline for index, timeline in enumerate(found)]
-        if columns.guards:
-            found = [one if guard == NO_GUARD else None for one, guard in zip(found, columns.guards, strict=True)]
-        if message.aliases:
-            found = [None if alias else timeline for timeline, alias in zip(found, message.aliases, strict=True)]
-        if columns.keep_last:
-            found = [None if items else timeline for timeline, items in zip(found, columns.keep_last, strict=True)]
+        for option in _OTHER_OPTIONS:
+            if getattr(message, option):
+                found = [None if uses else one for one, uses in zip(found, columns.users_of(option), strict=True)]
         if held := self.proposer.values.shortening.holders:
             found = [None if key in held else timeline for timeline, key in zip(found, message.timelines, strict=True)]
         ids, all_seen = message.request_ids, columns.seen

@@ -140,7 +140,12 @@ def test_answers_and_rows_are_those_that_each_request_would_have_by_itself(
     assert len(rows[0]) > 500
 
 
-def test_nearly_all_requests_of_a_healthy_batch_go_the_usual_way(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_new_option", [False, True])
+def test_all_requests_of_a_healthy_batch_go_the_usual_way_unless_it_has_a_new_option(
+    monkeypatch: pytest.MonkeyPatch, has_new_option: bool
+) -> None:
+    if has_new_option:  # a field that every message sets stands in for one that the fast path does not know
+        monkeypatch.setattr("timetier.cluster.replica.paxos.intake._OTHER_OPTIONS", ["timeout_ms"])
     group = ScriptedGroup(5)
     client = Client(5)
     others: list[int] = []
@@ -160,7 +165,7 @@ def test_nearly_all_requests_of_a_healthy_batch_go_the_usual_way(monkeypatch: py
         answer = group.call(0, Write(1, client.timelines, ids, *columns, bytes(count), keys, values, 2000))
         assert isinstance(answer, Written)
         assert set(answer.outcomes) == {OK}
-    assert others == [0, 0, 0]
+    assert others == [count if has_new_option else 0] * 3
 
 
 def test_records_that_are_put_together_are_what_the_encoder_makes() -> None:
