@@ -9,11 +9,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from ..cluster.cache.service import CacheService
+from ..cluster.carriers.base import Then
 from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.cold.service import ColdService
-from ..cluster.errors import Unavailable
+from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
-from ..cluster.messages import AskClock, Message, Status, StatusRequest
+from ..cluster.messages import AskClock, AskSame, Message, Status, StatusRequest, failure
 from ..cluster.node_names import tier_of
 from ..cluster.placement.address import Address
 from ..cluster.placement.topology import Topology
@@ -27,6 +28,27 @@ from .clock import Clock
 
 STORAGE, CACHE, COLD = NODES = ("storage-0-0", "cache-0-0", "cold-0-0")
 _POLL_S = 0.002
+
+
+class _NodeCarrier(DirectCarrier):
+    """Hands the proofs of cached pages to the storage node on the same loop, without a socket.
+
+    That node answers them from memory and at once, so they need no time-out.
+    """
+
+    storage: StorageService | None = None
+
+    def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
+        answers: list[Message | Exception | None] = []
+        if self.storage is not None and type(message) is AskSame:
+            try:
+                self.storage.begin(message, answers.append)
+            except TimeTierError as error:
+                answers.append(failure(error))
+        if answers and isinstance(answers[0], Message):
+            then(answers[0])
+        else:
+            super().begin(node, message, timeout_s, then)
 
 
 class Nodes:
@@ -45,7 +67,7 @@ class Nodes:
         state.nodes.register_all(addresses)
         topology = state.topology()
         secret = bytes.fromhex(topology.secret)
-        carrier = DirectCarrier(secret, host_id=host_id(), is_reserved=True)
+        carrier = _NodeCarrier(secret, host_id=host_id(), is_reserved=True)
         stack.push_async_callback(carrier.close)
         carrier.update(addresses)
         identity, cold_identity = (self._open_folder(name, topology, stack) for name in (STORAGE, COLD))
@@ -73,6 +95,8 @@ class Nodes:
             await service.start()
             stack.push_async_callback(service.stop)
             await _listen(name, service, addresses[name], secret, config.network.max_connections, stack)
+        carrier.storage = storage
+        stack.callback(setattr, carrier, "storage", None)
         for one in (identity, cold_identity):
             state.nodes.formatted(one.node)
             one.mark_formatted()

@@ -589,7 +589,7 @@ class Table(Generic[V]):
         stored: Table[Any] = Table(self.store, self._table.plain or self._table)
         while True:
             page = stored.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
-            yield from page.items if codec is None else (codec.decode(owner, item) for item in page.items)
+            yield from page.items if codec is None else codec.decode_all(owner, page.items)
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)

@@ -590,8 +590,8 @@ class AsyncTable(Generic[V]):
             page = await (self.plain or self).timeline(
                 owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first
             )
-            for item in page.items:  # decoded one at a time, so that the items before a bad one come
-                yield item if self.codec is None else self.codec.decode(owner, item)
+            for item in page.items if self.codec is None else self.codec.decode_all(owner, page.items):
+                yield item
             if page.next is None:
                 return
             before, after = (before, page.next) if oldest_first else (page.next, after)

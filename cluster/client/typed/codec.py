@@ -85,10 +85,21 @@ class Codec:
             bad = bad_value(self._table, owner, item, f"is not {self.encoding.name}: it raises {type(error).__name__}")
         return item._replace(value=bad)
 
+    def decode_all(self, owner: Any, items: list[Item[Any]]) -> Iterator[Item[Any]]:
+        """Like `decode` for each item, when it is taken: so the items before a bad one come."""
+        from_bytes, new = self.encoding.from_bytes, tuple.__new__  # `_replace` costs more than decoding does
+        for item in items:
+            timestamp, stored, item_id, version, written_us = item
+            try:
+                decoded = new(Item, (timestamp, from_bytes(stored), item_id, version, written_us))
+            except Exception:
+                decoded = None  # `decode` says what is wrong
+            yield decoded or self.decode(owner, item)
+
     def decoded(self, owner: Any, found: T) -> T:
         """Decode an item or a page; None and errors stay as they are."""
         if isinstance(found, Page):
-            return cast(T, found._replace(items=[self.decode(owner, item) for item in found.items]))
+            return cast(T, Page(list(self.decode_all(owner, found.items)), found.version, found.next))
         return cast(T, self.decode(owner, found)) if isinstance(found, Item) else found
 
     async def read_items(self, keys: Any, read: Callable[[Any], Awaitable[list[Any]]]) -> list[Any]:
