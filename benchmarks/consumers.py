@@ -34,6 +34,7 @@ from timetier.jobs.bench.data import Dataset
 from timetier.jobs.commands.common import table_of
 
 from .harness.command import Output, Report, output_options, progress, temporary_folder
+from .harness.earlier import earlier_option
 from .harness.machine import describe_machine
 from .harness.nodes import NodeProcesses, open_store, topology_in, with_one_replica
 from .harness.prefill import fill
@@ -394,11 +395,7 @@ def text_of(report: Report) -> str:
 @click.option("--workers", type=click.IntRange(1), multiple=True, help="Only so many. Default: 1 and 4; 16 if slow.")
 @click.option("--owners", type=click.IntRange(100), help="Of the rows `now` and `million`.")
 @click.option("--rounds", default=3, show_default=True, type=click.IntRange(1), help="Of each row; the median counts.")
-@click.option(
-    "--earlier",
-    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help="A checkout of an earlier release with its C modules built.",
-)
+@earlier_option
 @click.option("--million", is_flag=True, help="Add the row `million`.")
 @click.option("--quick", is_flag=True, help="Small sizes and one replica, as a smoke test.")
 @output_options()

@@ -57,6 +57,7 @@ class Options:
     owners: int = 1_000_000
     mix_seconds: float = 5.0
     keep_awake: bool = True
+    cache_nodes: int = 1
     redis_unix: bool = False
     seed: int = 1
 
@@ -179,7 +180,7 @@ class Comparison:
 
     def _start(self) -> None:
         made: dict[str, Callable[[], System]] = {
-            "timetier": TimeTier,
+            "timetier": lambda: TimeTier(cache_nodes=self._options.cache_nodes),
             "redis": lambda: Redis(unix=self._options.redis_unix),
             "etcd": Etcd,
             "postgres": Postgres,
@@ -383,6 +384,7 @@ QUICK |= {"owners": FEWEST_OWNERS, "mix_seconds": 0.25}
 @click.option(
     "--keep-awake/--no-keep-awake", default=True, help="Keep cores from sleeping.  [default: keep them awake]"
 )
+@click.option("--cache-nodes", type=click.IntRange(1, 8), help="Of TimeTier, except for the large data.  [default: 1]")
 @click.option("--redis-unix", is_flag=True, help="Connect to Redis by a Unix socket, not by loopback.")
 @click.option(
     "--seed", default=1, show_default=True, help="Seed for choosing what is read and written, and in which order."

@@ -9,9 +9,9 @@ replica while clients call. `scrub` runs the mix with and without scrubbing. The
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
-import shutil
 import statistics
 import subprocess
 import sys
@@ -22,6 +22,7 @@ import click
 from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
+from ..harness.earlier import earlier_option, with_earlier_release
 from ..harness.processes import ROOT, WorkerError
 from . import phases, scrubbing
 
@@ -54,18 +55,13 @@ _PARTS = (*_COSTS, "large", "killed", "scrub", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
-    """Run a part. An earlier release gets this folder's modules, on top of its own harness. Raises WorkerError."""
-    with temporary_folder("size") as folder, temporary_folder("code") as code:
-        if earlier is not None:
-            (code / "timetier").symlink_to(earlier)
-            shutil.copytree(earlier / "benchmarks", code / "benchmarks")
-            shutil.copytree(Path(__file__).parent, code / "benchmarks" / "size", dirs_exist_ok=True)
+    """Run a part. Raises WorkerError."""
+    with temporary_folder("size") as folder, contextlib.ExitStack() as stack:
+        code = stack.enter_context(with_earlier_release(earlier, Path(__file__).parent)) if earlier else ROOT
         size = json.dumps(part.quick_size if quick else part.size)
         command = [sys.executable, "-m", "benchmarks.size.part", part.module, part.function, str(folder), size]
         environment = {**os.environ, "PYTHONPATH": str(code)} if earlier else None
-        ended = subprocess.run(
-            command, cwd=code if earlier else ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=False
-        )
+        ended = subprocess.run(command, cwd=code, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     if ended.returncode:
         raise WorkerError(f"{part.module} has failed")
     line = ended.stdout.splitlines()[-1]
@@ -105,11 +101,7 @@ def text(report: Report) -> str:
 @click.option("--quick", is_flag=True, help="A smoke test with few items.")
 @click.option("--part", "parts", type=click.Choice(_PARTS), multiple=True, default=_PARTS, help="Only this; repeat it.")
 @click.option("--rounds", type=click.IntRange(1), default=1, show_default=True, help="Of each cost.")
-@click.option(
-    "--earlier",
-    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help="A checkout of an earlier release with its C modules built.",
-)
+@earlier_option
 @click.option(
     "--gb",
     type=click.FloatRange(0.01),

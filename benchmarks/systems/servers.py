@@ -84,9 +84,11 @@ class TimeTier:
 
     name, title = "timetier", "TimeTier"
 
-    def __init__(self, *, engine: Path | None = None, cache_mb: int = 0) -> None:
+    def __init__(self, *, engine: Path | None = None, cache_mb: int = 0, cache_nodes: int = 1) -> None:
         """Prepare it. `engine`: what its storage nodes start on; then `cache_mb` is the budget of its cache node."""
-        self.client: dict[str, Any] = {} if engine is None else {"engine": str(engine), "cache_mb": cache_mb}
+        self.client: dict[str, Any] = (
+            {"cache_nodes": cache_nodes} if engine is None else {"engine": str(engine), "cache_mb": cache_mb}
+        )
         self._folder: Path | None = None
         self._ray: LocalRay | None = None
 

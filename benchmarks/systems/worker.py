@@ -19,6 +19,7 @@ from typing import Any, Protocol
 import numpy as np
 from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.runtime.ray_session import connect_ray
+from timetier.cluster.config.model import load_config
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.report import merging, storage_counters
 from timetier.jobs.bench.run import TimeTierSubject
@@ -81,8 +82,10 @@ class TimeTierClient:
         self.cold = cold
 
     @classmethod
-    async def open(cls, folder: Path, seed: int, engine: str | None = None, cache_mb: int = 0) -> TimeTierClient:
-        """Start the cluster with its data in `folder`, and connect to it. `engine`, `cache_mb`: see `TimeTier`."""
+    async def open(
+        cls, folder: Path, seed: int, engine: str | None = None, cache_mb: int = 0, cache_nodes: int = 1
+    ) -> TimeTierClient:
+        """Start the cluster with its data in `folder`, and connect to it. The rest: see `TimeTier`."""
         os.chdir(folder)  # Ray's workers look for modules in the folder of the program that starts them
         connect_ray(data_dir=folder)
         from timetier.actors.control.launch import start_cluster  # imports Ray, whose settings connect_ray has made
@@ -91,7 +94,9 @@ class TimeTierClient:
 
         namespace = NAMESPACE if engine is None else PREFILLED_NAMESPACE
         if engine is None:
-            start_cluster(None, namespace=namespace, data_dir=folder, timeout_s=_START_S)
+            config = load_config(None)
+            config = config.model_copy(update={"cache": config.cache.model_copy(update={"nodes": cache_nodes})})
+            start_cluster(config, namespace=namespace, data_dir=folder, timeout_s=_START_S)
         else:
             start_prefilled(namespace, folder, Path(engine), cache_mb, _START_S)
         store = await connect_async(namespace=namespace)

@@ -1,0 +1,5 @@
+"""`python -m benchmarks.ordinary`."""
+
+from .run import main
+
+main()

@@ -1,0 +1,21 @@
+"""The benchmarks of ordinary calls work."""
+
+from __future__ import annotations
+
+import pytest
+from support.benchmark_run import quick_report
+
+
+@pytest.mark.soak
+def test_each_workload_of_a_blocking_program_is_measured() -> None:
+    groups = quick_report("ordinary")["groups"]
+    assert set(groups["cluster"]) == set(groups["local"]) and len(groups["local"]) == 7
+    assert all(systems["timetier"]["cpu_us"] > 0 for systems in groups["cluster"].values())
+    assert all(systems["sqlite"]["our_cpu"] > 0 for systems in groups["local"].values())
+
+
+@pytest.mark.soak
+def test_each_shape_of_a_read_is_measured() -> None:
+    calls = quick_report("read_shapes")["calls"]
+    assert len(calls) == 8
+    assert all(0 < cost["client_us"] < cost["cpu_us"] for cost in calls.values())
