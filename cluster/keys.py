@@ -42,6 +42,7 @@ MAX_TIMESTAMP = (1 << 63) - 1
 _PARTS = b"+"  # ends the name of a parts table
 _SIGN = 1 << 63
 _BUCKET = struct.Struct(">I")
+_bucket_bytes_of = operator.itemgetter(slice(_BUCKET.size))
 _U64 = struct.Struct(">Q")
 _END = b"\x00\x01"
 _FILLED_END = _END + b"\x00\x00"
@@ -120,7 +121,7 @@ def bucket_prefix(bucket: int) -> bytes:
 
 def buckets_of(timelines: Sequence[bytes]) -> npt.NDArray[np.uint32]:
     """Return the buckets of many timeline keys: uint32[n]."""
-    joined = b"".join([key[:4] for key in timelines])
+    joined = b"".join(map(_bucket_bytes_of, timelines))
     return np.frombuffer(joined, dtype=">u4").astype(np.uint32)
 
 

@@ -53,6 +53,7 @@ from ...cluster.messages import (
     ReadItems,
     ReadPages,
     ReadSpan,
+    ReadSpans,
     Status,
     StatusRequest,
     Write,
@@ -132,7 +133,7 @@ class NodeActor:
         self._state_log = StateLog(self._status, SERVING_STATES | {STARTING, "joining"})
         self.counters = Counters()
         self._latencies = Latencies(
-            {**dict.fromkeys((ReadFeed, ReadItems, ReadPages, ReadSpan), "reads"), Write: "writes"}
+            {**dict.fromkeys((ReadFeed, ReadItems, ReadPages, ReadSpan, ReadSpans), "reads"), Write: "writes"}
         )
         self._sampler = Sampler()
         self._slow_calls = SlowCalls(self._latencies)

@@ -1,4 +1,4 @@
-"""The reads of one message of a client (*pure*). All four kinds take the same steps, which `service.py` runs.
+"""The reads of one message of a client (*pure*). All kinds take the same steps, which `service.py` runs.
 
 This file has the reads of items and of pages. The other kinds are in `feeds.py` and `spans.py`.
 """
@@ -91,7 +91,7 @@ class PagesRead(ClientRead):
         count = checked_count(message.timelines, message.before, self._limits)
         self.outcomes = bytearray(count)
         self.lookup = PageLookup(cache, message.timelines, message.before, self._limits)
-        self._max_bytes = min(max(_MIN_PAGE_BYTES, MAX_ANSWER_BYTES // 2 // max(count, 1)), _MAX_PAGE_BYTES)
+        self._max_bytes = share_of_answer(count)
         self._message, self._deadline, self.may_defer = message, deadline, message.may_defer
         self._reads: dict[int, Read] = {}
 
@@ -111,6 +111,11 @@ class PagesRead(ClientRead):
     def count(self, stats: ReadStats) -> None:
         if not self._message.own:
             stats.count_pages(self.timelines, self.lookup, self._message.before, self._limits, self._reads)
+
+
+def share_of_answer(count: int) -> int:
+    """Return the most bytes of each of `count` pages in one response, packed."""
+    return min(max(_MIN_PAGE_BYTES, MAX_ANSWER_BYTES // 2 // max(count, 1)), _MAX_PAGE_BYTES)
 
 
 def checked_count(timelines: list[bytes], *columns: Sequence[object]) -> int:

@@ -14,6 +14,7 @@ from ..placement.topology import TablePolicy
 from ..timelines.ages import add_to
 from ..timelines.packed_items import unpack_array
 from .lookups import Lookup
+from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .read_ages import ReadAgeCounter, ages_between
 from .reader.requests import Read
@@ -76,6 +77,13 @@ class ReadStats:
     def _note_found(self, weight: int, timelines: Sequence[bytes], places: Sequence[int], packed: bytes) -> None:
         keys = [item_key(item.timestamp, item.id) for item in unpack_array(packed)]
         self.read_ages.note_items(weight, [timelines[number] for number in places], keys)
+
+    def count_parts(self, timelines: Sequence[bytes], parts: Mapping[int, CachedPage]) -> None:
+        """Count the items of spans. `parts`: by index of their timeline."""
+        weight = self.read_ages.wants(sum(map(len, parts.values())))
+        if weight:
+            owners = [timelines[index] for index, part in parts.items() for _ in part.keys]
+            self._note(self.read_ages.note_items, weight, owners, [key for part in parts.values() for key in part.keys])
 
     def count_pages(
         self,

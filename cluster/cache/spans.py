@@ -1,4 +1,4 @@
-"""One request for a span of time of a timeline (*pure*)."""
+"""Requests for spans of time of timelines: one caller's, or a batch of them (*pure*)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Collection
 
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
-from ..messages import OK, ReadSpan, SpanPart
+from ..messages import DEFERRED, INVALID, OK, ReadSpan, ReadSpans, SpanPart, SpanParts, unpack_u32
 from ..timelines.packed_items import array_head
-from .client_reads import ClientRead
-from .lookups import NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
+from .client_reads import ClientRead, checked_count, share_of_answer
+from .lookups import MAX_ANSWER_BYTES, NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
 from .read_stats import ReadStats
@@ -20,57 +20,115 @@ SEARCH_SHARE = 0.5  # of a request's time, to look for a first item; then the ca
 
 
 class _SpanLookup(FeedLookup):
-    def __init__(self, cache: PageCache, read: Read) -> None:
-        super().__init__(cache, [read.timeline])
-        self._read = read
-        if not self.rest and not read.is_covered_by(self.pages[0]):
-            self.drop(list(self.pages))
+    """A page in memory answers a read only if it has all that is wanted of the span."""
+
+    def __init__(self, cache: PageCache, timelines: list[bytes], reads: list[Read]) -> None:
+        super().__init__(cache, timelines)
+        self._reads = reads
+        for index, page in enumerate(self.pages):
+            if page is not NO_PAGE and not (_is_valid(reads[index]) and reads[index].is_covered_by(page)):
+                self.pages[index] = NO_PAGE
+                self.rest.append(index)
 
     def replace(self, index: int, page: CachedPage) -> bool:
-        return self._read.is_covered_by(page) and super().replace(index, page)
+        return self._reads[index].is_covered_by(page) and super().replace(index, page)
 
 
-class SpanRead(ClientRead):
-    """A page in memory answers it only if it has the whole span."""
+class _Spans(ClientRead):
+    """What both requests share. `counted`: by read, whether only the number of items is wanted."""
 
-    def __init__(self, message: ReadSpan, cache: PageCache, now: float, deadline: float) -> None:
-        after, before = message.after, message.before
-        is_valid = is_page_read(after, message.limit) and is_page_read(before, message.limit)
-        if not is_valid or (before and after >= before):
-            raise InvalidRequest(
-                f"malformed ReadSpan: limit {message.limit} (1 to {MAX_BATCH_ITEMS}), from {after!r} to {before!r}"
-            )
-        limit = message.limit
-        self._read = Read(
-            message.timeline, before, limit, deadline, MAX_SPAN_BYTES, part=limit, after=after, oldest=message.oldest
-        )
-        self._read.searches_until = now + SEARCH_SHARE * (deadline - now)
-        self.timelines, self.outcomes = [message.timeline], bytearray(1)
-        self.lookup = _SpanLookup(cache, self._read)
-        self._message = message
-        self._count, self._found = 0, array_head(0)  # the items of the response
+    def __init__(self, reads: list[Read], counted: bytes, cache: PageCache, *, own: bool) -> None:
+        self.timelines = [read.timeline for read in reads]
+        self.outcomes = bytearray(len(reads))
+        self.lookup = _SpanLookup(cache, self.timelines, reads)
+        self._reads = reads
+        self._counted = counted
+        self._own = own
+        self._sent: dict[int, CachedPage] = {}  # the items of the response, by read
 
     def reads_of(self, indices: list[int]) -> Collection[Read]:
-        return [self._read] if indices else ()
+        for index in indices:
+            if not _is_valid(self._reads[index]):  # it must not fail the reads of other callers
+                self.outcomes[index] = INVALID
+        return [self._reads[index] for index in indices if self.outcomes[index] == OK]
 
     def count(self, stats: ReadStats) -> None:
-        if not (self._message.counted or self._message.own):
-            stats.count_found(self.timelines, [0] * self._count, self._found)
+        if not self._own:
+            stats.count_parts(self.timelines, self._sent)
 
-    def answer(self) -> SpanPart:
-        read, message, page, outcome = self._read, self._message, self.lookup.pages[0], self.outcomes[0]
+    def _part(self, index: int) -> SpanPart:
+        """Return the response to one read."""
+        read, page = self._reads[index], self.lookup.pages[index]
         if page is not NO_PAGE:
             part = read.part_of(page)
         elif isinstance(read.answer, PartAnswer):
             part = read.answer.page
+        elif self.outcomes[index] != OK:
+            return _without_items(self.outcomes[index])
         else:
-            outcome = outcome if outcome != OK else outcome_of(read)
-            return SpanPart(outcome, -1, 0, b"", [], damages_of({0: read}))
-        if message.oldest:
-            end = part.high if part.high and (not message.before or part.high < message.before) else b""
+            return SpanPart(outcome_of(read), -1, 0, b"", [], damages_of({0: read}))
+        if read.oldest:
+            end = part.high if part.high and (not read.key or part.high < read.key) else b""
         else:
-            end = part.low if part.low > message.after else b""
-        if message.counted:
-            return SpanPart(OK, part.version, len(part), end, [], horizon=part.horizon)
-        self._count, self._found = len(part), array_head(len(part)) + part.packed
-        return SpanPart(OK, part.version, len(part), end, raw(self._found), horizon=part.horizon)
+            end = part.low if part.low > read.after else b""
+        count = len(part)
+        if self._counted[index]:
+            return SpanPart(OK, part.version, count, end, [], horizon=part.horizon)
+        self._sent[index] = part
+        return SpanPart(OK, part.version, count, end, raw(array_head(count) + part.packed), horizon=part.horizon)
+
+
+class SpanRead(_Spans):
+    """One caller's span. The response may end early, and says where to continue."""
+
+    def __init__(self, message: ReadSpan, cache: PageCache, now: float, deadline: float) -> None:
+        after, before, limit = message.after, message.before, message.limit
+        read = Read(
+            message.timeline, before, limit, deadline, MAX_SPAN_BYTES, part=limit, after=after, oldest=message.oldest
+        )
+        if not _is_valid(read):
+            raise InvalidRequest(
+                f"malformed ReadSpan: limit {limit} (1 to {MAX_BATCH_ITEMS}), from {after!r} to {before!r}"
+            )
+        read.searches_until = now + SEARCH_SHARE * (deadline - now)
+        super().__init__([read], bytes([message.counted]), cache, own=message.own)
+
+    def answer(self) -> SpanPart:
+        return self._part(0)
+
+
+class SpansRead(_Spans):
+    """The spans of several callers, who all wait for the slowest: what one step does not complete is deferred."""
+
+    may_defer = True
+
+    def __init__(self, message: ReadSpans, cache: PageCache, now: float, deadline: float) -> None:
+        columns = message.after, message.before, unpack_u32(message.limits), message.oldest
+        max_bytes = share_of_answer(checked_count(message.timelines, *columns, message.counted))
+        reads = [
+            Read(timeline, before, limit, deadline, max_bytes, part=limit, after=after, oldest=bool(oldest))
+            for timeline, after, before, limit, oldest in zip(message.timelines, *columns, strict=True)
+        ]
+        super().__init__(reads, message.counted, cache, own=False)
+
+    def answer(self) -> SpanParts:
+        parts, room = [], MAX_ANSWER_BYTES
+        for index, read in enumerate(self._reads):
+            part = self._part(index)
+            size = len(self._sent[index].packed) if index in self._sent else 0
+            if (part.end and part.count < read.limit) or size > room:
+                self._sent.pop(index, None)
+                part = _without_items(DEFERRED)
+            else:
+                room -= size
+            parts.append(part)
+        return SpanParts(parts)
+
+
+def _is_valid(read: Read) -> bool:
+    after, before = read.after, read.key
+    return is_page_read(after, read.limit) and is_page_read(before, read.limit) and (not before or after < before)
+
+
+def _without_items(outcome: int) -> SpanPart:
+    return SpanPart(outcome, -1, 0, b"", [])

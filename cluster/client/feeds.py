@@ -5,20 +5,26 @@ Each cache node merges the timelines that it serves and sends no more than a pag
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Generic, NamedTuple
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain
+from operator import attrgetter, itemgetter
+from typing import Any, Generic, NamedTuple, cast
 
 from ..errors import TimeTierError
 from ..keys import item_key, split_timeline
 from ..messages import FeedPart, Message, ReadFeed, unpack_u32
-from ..scripting.effects import Call, Script
+from ..scripting.effects import CallFailed, Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item, V
 from .bounds import FeedPosition, feed_token
+from .transport.first_round import ask_first_choices, column_part, time_left_s
 from .transport.read_requests import ReadQueries
-from .transport.reads_and_writes import ReadBatch, fast_path_times, time_left_s
+from .transport.reads_and_writes import ReadBatch
 
 _BUCKET_BYTES = 4  # of a timeline key, before its name
+_item_of = itemgetter(1)  # of a row
+_timestamp_of = attrgetter("timestamp")
 
 
 class FeedItem(NamedTuple, Generic[V]):
@@ -68,38 +74,62 @@ class MergedItems(NamedTuple):
     more: bool
 
 
+class PartialFeed(NamedTuple):
+    """A feed of some of the timelines, such as one node's: its newest `items`, newest first. `more`: see `MergedItems`.
+
+    `places`: for each item the place of its timeline in `indices`, which are indices of the feed's timelines.
+    """
+
+    items: list[Item]
+    places: Sequence[int]
+    indices: Sequence[int]
+    more: bool
+
+    def rows(self) -> Iterator[tuple[int, Item]]:
+        """Return its rows, as in `MergedItems`."""
+        return zip(map(self.indices.__getitem__, self.places), self.items, strict=True)
+
+    def last_row(self) -> tuple[int, Item]:
+        return self.indices[self.places[-1]], self.items[-1]
+
+
 def read_feed(view: View, query: FeedQuery, timeout_s: float) -> Script[MergedItems]:
     """Read the newest items of all timelines. Raises the error of a timeline that can't be read."""
-    node, began, count = view.sole_cache, view.now(), len(query.timelines)
-    first = None
-    if node is not None and not view.is_suspect(node):
-        attempt_s, node_ms = fast_path_times(view, count, timeout_s)
-        message = _feed_message(view, query, query.timelines, node_ms)
-        (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
-        if isinstance(answer, FeedPart) and not answer.failed:
-            part = _part_of(answer, range(count))
-            if part is not None:
-                return part
-        first = (node, answer)
-    left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
-    batch = _FeedBatch(view, query, left_s)
-    for result in (yield from batch.run(first)):
+    began = view.now()
+    responses = yield from ask_first_choices(view, query.timelines, partial(_feed_message, view, query), timeout_s)
+    answers = [response.answer for response in responses]
+    if responses and all(isinstance(answer, FeedPart) and not answer.failed for answer in answers):
+        parts = [_part_of(response.answer, response.indices) for response in responses]
+        if None not in parts:
+            return merge_parts(cast("list[PartialFeed]", parts), query)
+    batch = _FeedBatch(view, query, time_left_s(view, responses, began, timeout_s))
+    for result in (yield from batch.run(responses)):
         if isinstance(result, TimeTierError):
             raise result
     return merge_parts(batch.parts, query)
 
 
-def merge_parts(parts: Sequence[MergedItems], query: FeedQuery) -> MergedItems:
+def merge_parts(parts: Sequence[PartialFeed], query: FeedQuery) -> MergedItems:
     """Merge parts into the newest items of all, as far down as every part is complete."""
+    timelines = query.timelines
 
     def order(row: tuple[int, Item]) -> tuple[int, bytes, bytes]:
         index, item = row
-        return item.timestamp, item.id, query.timelines[index][_BUCKET_BYTES:]
+        return item.timestamp, item.id, timelines[index][_BUCKET_BYTES:]
 
-    rows = sorted([row for part in parts for row in part.rows], key=order, reverse=True)
+    rows = list(chain.from_iterable(map(PartialFeed.rows, parts)))
     more = len(rows) > query.limit or any(part.more for part in parts)
-    rows = rows[: query.limit]
-    ends = [order(part.rows[-1]) for part in parts if part.more]
+    if len(parts) == 1:
+        return MergedItems(rows[: query.limit], more)
+    # Each part may be a whole page. Times alone are far cheaper to sort, and do unless some on the page are equal.
+    times = list(map(_timestamp_of, map(_item_of, rows)))
+    newest = sorted(range(len(rows)), key=times.__getitem__, reverse=True)[: query.limit + 1]
+    if len(set(map(times.__getitem__, newest))) == len(newest):
+        rows = list(map(rows.__getitem__, newest))
+    else:
+        rows.sort(key=order, reverse=True)
+    del rows[query.limit :]
+    ends = [order(part.last_row()) for part in parts if part.more and len(part.items) < query.limit]
     if ends:  # a part of large items ends early, and what it lacks may be newer than the other parts' items
         floor = max(ends)
         rows = [row for row in rows if order(row) >= floor]
@@ -112,29 +142,14 @@ class _FeedBatch(ReadBatch):
     def __init__(self, view: View, query: FeedQuery, timeout_s: float) -> None:
         bounds = [query.position.key] * len(query.timelines)
         super().__init__(view, ReadQueries(query.timelines, bounds), timeout_s)
-        self.parts: list[MergedItems] = []
+        self.parts: list[PartialFeed] = []
         self._query = query
 
-    def plan(self) -> dict[str, list[int]]:
-        """Choose nodes for all timelines at once, as long as none of the first choices is suspected."""
-        view = self.view
-        if not self._tried and view.routing.topology.cache_nodes:
-            by_node: dict[str, list[int]] = {}
-            timelines = [self._query.timelines[index] for index in self.pending]
-            for index, node in zip(self.pending, view.routing.first_cache_nodes(timelines), strict=True):
-                by_node.setdefault(node, []).append(index)
-            if not any(map(view.is_suspect, by_node)):
-                return by_node
-        return super().plan()
-
     def message(self, indices: list[int], timeout_ms: int) -> ReadFeed:
-        timelines = self._query.timelines
-        if len(indices) < len(timelines):
-            timelines = [timelines[index] for index in indices]
-        return _feed_message(self.view, self._query, timelines, timeout_ms)
+        return _feed_message(self.view, self._query, indices, timeout_ms)
 
     def take_response(self, node: str, indices: list[int], answer: Message) -> bool:
-        part = _part_of(answer, indices) if isinstance(answer, FeedPart) else None
+        part = _part_of(answer, indices)
         if part is None or not isinstance(answer, FeedPart):
             return False
         failed = unpack_u32(answer.failed)
@@ -151,22 +166,24 @@ class _FeedBatch(ReadBatch):
         return True
 
 
-def _feed_message(view: View, query: FeedQuery, timelines: list[bytes], timeout_ms: int) -> ReadFeed:
-    epoch = view.routing.topology.epoch
+def _feed_message(view: View, query: FeedQuery, indices: Sequence[int], timeout_ms: int) -> ReadFeed:
+    epoch, timelines = view.routing.topology.epoch, column_part(query.timelines, indices)
     before, after = query.position, query.end
     return ReadFeed(
         epoch, timelines, before.key, query.name_at(before), query.limit, timeout_ms, after.key, query.name_at(after)
     )
 
 
-def _part_of(answer: FeedPart, indices: Sequence[int]) -> MergedItems | None:
+def _part_of(answer: Message | CallFailed, indices: Sequence[int]) -> PartialFeed | None:
     """Return the part in a response, None if it is malformed. `indices`: of the timelines that were requested."""
+    if not isinstance(answer, FeedPart):
+        return None
     if len(answer.places) != 4 * len(answer.items) or (answer.more and not answer.items):
         return None
     places = unpack_u32(answer.places)
     if places and max(places) >= len(indices):
         return None
-    return MergedItems([(indices[place], item) for place, item in zip(places, answer.items, strict=True)], answer.more)
+    return PartialFeed(answer.items, places, indices, answer.more)
 
 
 def to_feed(part: MergedItems, query: FeedQuery, owners: Sequence[str | bytes]) -> Feed[Any]:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 from ..errors import TimeTierError
 from ..keys import encode_token, item_key
-from ..messages import OK, Message, ReadSpan, SpanPart
+from ..messages import OK, Message, ReadSpan, ReadSpans, SpanPart, SpanParts, pack_u32
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item
+from .transport.batch import MAX_MESSAGE_ITEMS, Response
+from .transport.first_round import ask_first_choices, time_left_s
 from .transport.read_requests import ReadQueries
 from .transport.reads_and_writes import ReadBatch, read_pages
+from .transport.write_requests import picked
 from .types import Page
 
 _PAGE_BYTES = 16 << 20  # size of values after which a page may be short of its limit
 _ATTEMPTS = 4  # to get a page with items; an empty one with a token is right too, but of less use
-_COUNTED = 10_000  # items counted in one step
+COUNTED_AT_ONCE = 10_000  # items counted in one step
 
 
 class TimelineSpan(NamedTuple):
@@ -27,28 +32,60 @@ class TimelineSpan(NamedTuple):
     before: bytes
     oldest: bool = False
 
+    @property
+    def is_empty(self) -> bool:
+        return bool(self.before) and self.after >= self.before
+
     def beyond(self, end: bytes) -> TimelineSpan:
         """Return the rest of the span after a response that reaches up to `end`."""
         return self._replace(after=end) if self.oldest else self._replace(before=end)
 
 
-def read_span(view: View, span: TimelineSpan, limit: int, timeout_s: float) -> Script[Page]:
-    """Read a page: all of its items are of one version. Raises the error of the read."""
-    if span.before and span.after >= span.before:  # no item, but a version
+class PartRequest(NamedTuple):
+    """A request for the first `limit` items of a span that is not empty. `counted`: only for their number."""
+
+    span: TimelineSpan
+    limit: int
+    counted: bool = False
+
+    @property
+    def items_sent(self) -> int:
+        """What it counts for in the limit of a message."""
+        return 1 if self.counted else self.limit
+
+
+def whole_page(span: TimelineSpan, limit: int, first: SpanPart) -> Page | None:
+    """Return the page of `read_span`, if its first part has all of it."""
+    if first.end and len(first.items) < limit:
+        return None
+    items = first.items if span.oldest else first.items[::-1]
+    return Page(items, first.version, _token(items, span) if first.end else None)
+
+
+def read_span(
+    view: View, span: TimelineSpan, limit: int, timeout_s: float, first: SpanPart | None = None
+) -> Script[Page]:
+    """Read a page: all of its items are of one version. Raises the error of the read.
+
+    `first`: its first part, if that was read already.
+    """
+    if span.is_empty:  # no item, but a version
         results = yield from read_pages(view, ReadQueries([span.timeline], [span.before], [1]), timeout_s)
         if results.errors:
             raise results.errors[0]
         return Page([], results.versions[0], None)
     for _ in range(_ATTEMPTS):
-        page = yield from _join_parts(view, span, limit, timeout_s)
+        first = first or (yield from _read_part(view, span, limit, timeout_s))
+        page = yield from _join_parts(view, span, limit, timeout_s, first)
         if page.items or page.next is None:
             break
+        first = None
     return page
 
 
-def _join_parts(view: View, span: TimelineSpan, limit: int, timeout_s: float) -> Script[Page]:
+def _join_parts(view: View, span: TimelineSpan, limit: int, timeout_s: float, first: SpanPart) -> Script[Page]:
     """Read parts until the page is full. If the timeline changes first, the page ends there, even without items."""
-    first = part = yield from _read_part(view, span, limit, timeout_s)
+    part = first
     items: list[Item] = []
     while part.version == first.version and part.horizon == first.horizon:  # expiry makes no new version
         items += part.items if span.oldest else reversed(part.items)
@@ -64,8 +101,8 @@ def _join_parts(view: View, span: TimelineSpan, limit: int, timeout_s: float) ->
 def count_span(view: View, span: TimelineSpan, timeout_s: float) -> Script[int]:
     """Count the items of a span, in steps. Raises the error of a read."""
     count = 0
-    while not span.before or span.after < span.before:
-        part = yield from _read_part(view, span, _COUNTED, timeout_s, counted=True)
+    while not span.is_empty:
+        part = yield from _read_part(view, span, COUNTED_AT_ONCE, timeout_s, counted=True)
         count += part.count
         if not part.end:
             break
@@ -77,7 +114,7 @@ def version_if_short(view: View, span: TimelineSpan, most: int, timeout_s: float
     """Return a current version at which a span has at most `most` items; None if it has more, or changes meanwhile."""
     version = None
     while True:
-        part = yield from _read_part(view, span, min(most + 1, _COUNTED), timeout_s, counted=True)
+        part = yield from _read_part(view, span, min(most + 1, COUNTED_AT_ONCE), timeout_s, counted=True)
         most -= part.count
         if most < 0 or version not in (None, part.version):
             return None
@@ -94,39 +131,64 @@ def _token(items: list[Item], rest: TimelineSpan) -> str:
     return encode_token((rest.after if rest.oldest else rest.before).removesuffix(b"\x00"))
 
 
+def read_parts(view: View, requests: Sequence[PartRequest], timeout_s: float) -> Script[list[SpanPart | TimeTierError]]:
+    """Read the first part of each span. The result is `SEND_AGAIN` for one that has to be read by itself."""
+    began, responses = view.now(), list[Response]()
+    if sum([request.items_sent for request in requests]) <= MAX_MESSAGE_ITEMS:
+        timelines = [request.span.timeline for request in requests]
+        responses = yield from ask_first_choices(view, timelines, partial(_message, view, requests), timeout_s)
+    batch = _SpanBatch(view, requests, time_left_s(view, responses, began, timeout_s))
+    results = yield from batch.run(responses)
+    return [result if isinstance(result, TimeTierError) else batch.parts[at] for at, result in enumerate(results)]
+
+
 def _read_part(
     view: View, span: TimelineSpan, limit: int, timeout_s: float, *, counted: bool = False
 ) -> Script[SpanPart]:
-    batch = _SpanBatch(view, span, limit, timeout_s, counted=counted)
-    (result,) = yield from batch.run()
+    (result,) = yield from read_parts(view, [PartRequest(span, limit, counted)], timeout_s)
     if isinstance(result, TimeTierError):
         raise result
-    assert batch.part is not None, "a batch without an error has a response"
-    return batch.part
+    return result
+
+
+def _message(
+    view: View, requests: Sequence[PartRequest], indices: Sequence[int], timeout_ms: int
+) -> ReadSpan | ReadSpans:
+    epoch = view.routing.topology.epoch
+    if len(indices) == 1:
+        span, limit, is_counted = requests[indices[0]]
+        return ReadSpan(epoch, span.timeline, span.after, span.before, limit, span.oldest, is_counted, timeout_ms)
+    spans, limits, counted = zip(*picked(requests, indices), strict=True)
+    timelines, after, before, oldest = map(list, zip(*spans, strict=True))
+    return ReadSpans(epoch, timelines, after, before, pack_u32(limits), bytes(oldest), bytes(counted), timeout_ms)
 
 
 class _SpanBatch(ReadBatch):
-    """One request for a part of a span. `part`: the response."""
+    """Requests for a part of a span each. `parts`: the responses, by index."""
 
-    def __init__(self, view: View, span: TimelineSpan, limit: int, timeout_s: float, *, counted: bool) -> None:
-        super().__init__(view, ReadQueries([span.timeline], [span.before], [limit]), timeout_s)
-        self.part: SpanPart | None = None
-        self._span = span
-        self._limit = limit
-        self._counted = counted
+    def __init__(self, view: View, requests: Sequence[PartRequest], timeout_s: float) -> None:
+        self._timelines = [request.span.timeline for request in requests]
+        super().__init__(view, ReadQueries(self._timelines, [b""] * len(requests)), timeout_s)
+        self.parts: dict[int, SpanPart] = {}
+        self.may_defer = len(requests) > 1
+        self._requests = requests
 
-    def message(self, indices: list[int], timeout_ms: int) -> ReadSpan:
-        epoch = self.view.routing.topology.epoch
-        return ReadSpan(epoch, *self._span[:3], self._limit, self._span.oldest, self._counted, timeout_ms)
+    def cost(self, index: int) -> tuple[int, int]:
+        request = self._requests[index]
+        return request.items_sent, len(request.span.timeline) + len(request.span.after) + len(request.span.before)
+
+    def message(self, indices: list[int], timeout_ms: int) -> ReadSpan | ReadSpans:
+        return _message(self.view, self._requests, indices, timeout_ms)
 
     def take_response(self, node: str, indices: list[int], answer: Message) -> bool:
-        if not isinstance(answer, SpanPart):
+        parts = answer.parts if isinstance(answer, SpanParts) else [answer] if isinstance(answer, SpanPart) else []
+        if len(parts) != len(indices):
             return False
-        if answer.outcome != OK:
-            damage = answer.damages[0] if answer.damages else None
-            self._not_ok(node, 0, answer.outcome, damage)
-            return True
-        self.part = answer
-        self.results[0] = True
-        self.view.remember(self._span.timeline, answer.version)
+        for index, part in zip(indices, parts, strict=True):
+            if part.outcome == OK:
+                self.parts[index] = part
+                self.results[index] = True
+                self.view.remember(self._timelines[index], part.version)
+            else:
+                self._not_ok(node, index, part.outcome, part.damages[0] if part.damages else None)
         return True

@@ -10,9 +10,9 @@ from typing import Any
 
 from ..errors import InvalidRequest
 from ..keys import MAX_OWNER_BYTES, MAX_TABLE_BYTES, is_internal, is_parts_table, is_system, split_timeline
-from ..messages import ReadFeed, ReadItems, ReadPages, ReadSpan, Write
+from ..messages import ReadFeed, ReadItems, ReadPages, ReadSpan, ReadSpans, Write
 
-CALLS = frozenset({ReadFeed, ReadItems, ReadPages, ReadSpan, Write})
+CALLS = frozenset({ReadFeed, ReadItems, ReadPages, ReadSpan, ReadSpans, Write})
 """Types of the messages in which clients read and write."""
 
 SAMPLES = 256  # in a period of steady load

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.packed_items import Item
 from .base import Message
 from .clients import Damage
+
+BATCHED_SPANS = Gate(5)  # the spans and counts of several callers share a message
 
 
 class ReadFeed(Message):
@@ -59,6 +64,32 @@ class SpanPart(Message):
     items: list[Item]
     damages: list[Damage] = []
     horizon: int = MIN_TIMESTAMP
+
+
+class ReadSpans(Message):
+    """Request for the spans of several callers: the columns of their `ReadSpan`. The flags have one byte each."""
+
+    gate: ClassVar[Gate] = BATCHED_SPANS
+
+    epoch: int
+    timelines: list[bytes]
+    after: list[bytes]
+    before: list[bytes]
+    limits: bytes  # uint32
+    oldest: bytes
+    counted: bytes
+    timeout_ms: int
+
+
+class SpanParts(Message):
+    """Response to `ReadSpans`. A part with the outcome OK is complete: it has `limit` items, or all of its span.
+
+    A span that would hold up the others, or take more than its share of the response, is DEFERRED: ask by `ReadSpan`.
+    """
+
+    gate: ClassVar[Gate] = BATCHED_SPANS
+
+    parts: list[SpanPart]
 
 
 class FeedPart(Message):

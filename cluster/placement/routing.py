@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import accumulate, chain, repeat
 
 import xxhash
 
@@ -25,7 +26,7 @@ from .static_map.map import StaticMap
 from .topology import TablePolicy, Topology
 
 _CACHE_SEED = 0xCAC4E  # independent of the hashes for bucket and priority
-_CACHE_SLOTS = 1 << 14
+_CACHE_SLOTS = 1 << 14  # a power of two
 _SCALAR_BATCH = 8  # up to this size, a loop is faster than array operations
 
 
@@ -84,6 +85,7 @@ class Routing:
             [topology.cache_node(group, number) for number in range(topology.cache_nodes)]
             for group in range(topology.storage_groups)
         ]
+        self._all_cache_names = list(chain.from_iterable(self._cache_names))
 
     # ------------------------------------------------------------ buckets and groups
 
@@ -157,16 +159,26 @@ class Routing:
         slot = xxhash.xxh3_64_intdigest(timeline, seed=_CACHE_SEED) % _CACHE_SLOTS
         return [names[number] for number in _rendezvous(slot, len(names))]
 
-    def first_cache_nodes(self, timelines: Sequence[bytes]) -> list[str]:
-        """Return each timeline's preferred cache node. The cluster must have cache nodes. Raises InvalidRequest."""
-        groups = self.storage_groups(timelines)
-        if self.topology.cache_nodes == 1:
-            return [self._cache_names[group][0] for group in groups]
-        nodes = self.topology.cache_nodes
-        return [
-            self._cache_names[group][_rendezvous(xxhash.xxh3_64_intdigest(key, _CACHE_SEED) % _CACHE_SLOTS, nodes)[0]]
-            for group, key in zip(groups, timelines, strict=True)
-        ]
+    def by_first_cache_node(self, timelines: Sequence[bytes]) -> dict[str, Sequence[int]]:
+        """Return the indices of timelines, ascending, by their preferred cache node.
+
+        The cluster must have cache nodes. Raises InvalidRequest.
+        """
+        count, nodes, names = len(timelines), self.topology.cache_nodes, self._all_cache_names
+        if len(names) == 1 and count:
+            return {names[0]: range(count)}
+        if count <= _SCALAR_BATCH:
+            by_node: dict[str, list[int]] = {}
+            for index, timeline in enumerate(timelines):
+                by_node.setdefault(self.cache_order(timeline)[0], []).append(index)
+            return dict(by_node)
+        numbers = _first_cache_numbers(timelines, nodes)
+        if self.topology.storage_groups > 1:
+            numbers += nodes * np.array(self.storage_groups(timelines))
+        in_order = numbers.argsort(kind="stable").tolist()
+        sizes = np.bincount(numbers).tolist()
+        ends = accumulate(sizes)
+        return {name: in_order[end - size : end] for name, size, end in zip(names, sizes, ends, strict=False) if size}
 
     def cold_order(self, bucket: int, window_start: int, named: int) -> list[str]:
         """Return the names of the cold nodes that hold a block of this bucket and window, in order of priority.
@@ -202,6 +214,25 @@ def _bucket(timeline: bytes) -> int:
     if len(timeline) < 4:
         raise InvalidRequest(f"{timeline!r} is not a timeline key")
     return bucket_of(timeline)
+
+
+def _first_cache_numbers(timelines: Sequence[bytes], nodes: int) -> npt.NDArray[np.int64]:
+    """Return the number in its group of each timeline's preferred cache node: the first of `Routing.cache_order`."""
+    hashes = np.fromiter(map(xxhash.xxh3_64_intdigest, timelines, repeat(_CACHE_SEED)), np.uint64, len(timelines))
+    slots = hashes.view(np.int64) & (_CACHE_SLOTS - 1)
+    known = _first_by_slot(nodes)
+    numbers = known[slots]
+    if numbers.min() < 0:
+        new = slots[numbers < 0]
+        known[new] = [_rendezvous(slot, nodes)[0] for slot in new.tolist()]
+        numbers = known[slots]
+    return numbers
+
+
+@lru_cache(maxsize=4)
+def _first_by_slot(nodes: int) -> npt.NDArray[np.int64]:
+    """Return a table of each slot's first node, -1 until it is needed: to fill it at once would hold up a call."""
+    return np.full(_CACHE_SLOTS, -1, np.int64)
 
 
 @lru_cache(maxsize=1 << 15)

@@ -34,6 +34,7 @@ from ..messages import (
     ReadItems,
     ReadPages,
     ReadSpan,
+    ReadSpans,
     Scan,
     Settle,
     Write,
@@ -50,7 +51,7 @@ PING_S = 2.0
 IDLE_S = 2.0  # after the last call, rounds end
 
 _PING = Ping()
-_READS = (ReadFeed, ReadItems, ReadPages, ReadSpan)
+_READS = (ReadFeed, ReadItems, ReadPages, ReadSpan, ReadSpans)
 _OF_READERS = (AskSame, AskVersions, BlockRead, Check, Settle)
 _OF_JOBS = (AskChosen, AskItems, AskOverlay, Dump, FileInfo, FileRead, Scan)
 _WATCHED = frozenset({Write, *_READS, *_OF_READERS, *_OF_JOBS})

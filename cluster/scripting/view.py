@@ -100,7 +100,6 @@ class View:
         wall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.routing = Routing(topology)
-        self.sole_cache = _sole_cache(topology)  # the cache node that serves all timelines, if there is only one
         self.now = now
         self.wall_s = wall_s
         self.random = random
@@ -132,7 +131,6 @@ class View:
         added = {name: now for name in topology.node_names() if name not in known}
         self._joined = {name: at for name, at in self._joined.items() if at > now - _JOINING_S} | added
         self.routing = Routing(topology)
-        self.sole_cache = _sole_cache(topology)
         self.suspicion.set_topology(topology)
 
     def next_request_ids(self, count: int) -> list[bytes]:
@@ -241,7 +239,3 @@ class View:
         """Return the pause before attempt `repeats` + 1: doubling, jittered between half and full length."""
         longest_s = doubled_s(self.settings.back_off_s, repeats, self.settings.back_off_max_s)
         return longest_s * (0.5 + 0.5 * self.random.random())
-
-
-def _sole_cache(topology: Topology) -> str | None:
-    return topology.cache_node(0, 0) if topology.cache_nodes == topology.storage_groups == 1 else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -48,6 +49,22 @@ class Reads(BadValues):
                 return
             keys = keys[len(page.items) :]
             options["after" if options.get("oldest_first") else "before"] = page.next
+
+    def spans_at_once(self, table: str, spans: list[tuple[Owner, dict[str, Any]]]) -> None:
+        """Read and count spans in concurrent calls, which share messages."""
+        handle = self.store.table(table).asynchronous
+
+        async def read(owner: Owner, options: dict[str, Any]) -> tuple[Page, int]:
+            bounds = {name: options.get(name) for name in ("after", "before")}
+            return await asyncio.gather(handle.timeline(owner, **options), handle.count(owner, **bounds))
+
+        async def read_all() -> list[tuple[Page, int]]:
+            return await asyncio.gather(*[read(*span) for span in spans])
+
+        for (owner, options), (page, count) in zip(spans, self.loop.run(read_all()), strict=True):
+            keys = self._keys(table, owner, options)
+            self._check_page(table, owner, page, keys, options["limit"])
+            assert count == len(keys)
 
     def timelines(self, table: str, owners: list[Owner], **options: Any) -> None:
         before, limit = options.get("before"), options.get("limit", 20)

@@ -238,7 +238,10 @@ class Steps:
     def _read(self) -> Step:
         table, owner, choice = self._table, self._owner, self._random.choice
         limit, pages, oldest = choice(LIMITS), choice([1, 3]), choice([None, True])
-        match choice(["timeline"] * 4 + ["count", "iterate", "get", "get_many", "timelines", "feed", "feed"]):
+        match choice(["timeline"] * 4 + ["count", "iterate", "get", "get_many", "timelines", "feed", "feed", "spans"]):
+            case "spans":
+                ways = [{"limit": choice(LIMITS), "oldest_first": self._once_in(2), **self._span()} for _ in range(5)]
+                return step("spans_at_once", table, [(self._any_owner(), options) for options in ways])
             case "timeline":
                 return step("timeline", table, owner, pages, limit=limit, oldest_first=oldest, **self._span())
             case "count":

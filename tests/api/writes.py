@@ -214,6 +214,8 @@ class Writes(BadValues):
         """Make a call. Return its result, or None if its condition does not hold."""
         call = partial(self._call, table, method)
         owners, wanted = list(dict.fromkeys(map(raw, owners))), options.get("if_version")
+        if wanted is not None and wanted % 2 and wanted < 1 << 62:  # a mark of this cluster means the same
+            options["if_version"] = self.store.table(table).mark(wanted)
         if wanted is not None and len(owners) > 1:
             with pytest.raises(InvalidRequest, match="if_version"):
                 call(*arguments, **options)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from ... import errors
 from ...errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
@@ -41,6 +41,14 @@ class TimelineRequest(Protocol):
     @property
     def timeline(self) -> bytes:
         """Key of the request's timeline."""
+
+
+class Response(NamedTuple):
+    """What came of one message to a node. `indices`: of the requests in it."""
+
+    node: str
+    indices: Sequence[int]
+    answer: Message | CallFailed
 
 
 Q = TypeVar("Q", bound=TimelineRequest)
@@ -84,11 +92,11 @@ class RequestBatch(ABC, Generic[Q, R]):
         self._late_rounds = 0  # rounds in which a node timed out, but answered pings
         self._silent_rounds = 0  # rounds in which a node did not respond at all
 
-    def run(self, first: tuple[str, Message | CallFailed] | None = None) -> Script[list[R | TimeTierError]]:
-        """Run the batch. `first`: a node that was already sent all requests, and its response."""
+    def run(self, first: Sequence[Response] = ()) -> Script[list[R | TimeTierError]]:
+        """Run the batch. `first`: the responses of a round in which all requests were already sent."""
         view = self.view
         while self.pending:
-            if first is None:  # a response counts however late it is: it may report a write that was applied
+            if not first:  # a response counts however late it is: it may report a write that was applied
                 left_s = self._left_s()
                 if left_s <= 0 or view.closing:
                     self._give_up()
@@ -96,7 +104,9 @@ class RequestBatch(ABC, Generic[Q, R]):
                 plan = [(node, part) for node, indices in self.plan().items() for part in self.split(indices)]
                 answers = yield [self._call(node, indices, left_s) for node, indices in plan]
             else:
-                plan, answers, first = [(first[0], self.pending)], [first[1]], None
+                plan = [(response.node, list(response.indices)) for response in first]
+                answers = [response.answer for response in first]
+                first = ()
             self.must_wait, self._busy_s, self._is_moving = False, 0.0, False
             for (node, indices), answer in zip(plan, answers, strict=True):
                 if not isinstance(answer, CallFailed) or any(self.results[index] is None for index in indices):

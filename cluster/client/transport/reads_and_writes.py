@@ -33,8 +33,9 @@ The store remembers the ids of requests with an idempotency key for longer: see 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Sequence
-from typing import Annotated
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Annotated, Any, TypeVar
 
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...keys import bucket_of, split_timeline
@@ -78,16 +79,8 @@ from ...support.formatting import instant
 from ...timelines.erasures import MAX_ERASURES
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import is_keyed
-from .batch import (
-    MAX_MESSAGE_BYTES,
-    MAX_MESSAGE_ITEMS,
-    MAX_TIMEOUT_FACTOR,
-    WORK_TIMEOUT_FACTOR,
-    RequestBatch,
-    attempt_times,
-    describe_timeline,
-    version_conflict,
-)
+from .batch import MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, RequestBatch, Response, describe_timeline, version_conflict
+from .first_round import READ_SLACK_S, ask_first_choices, column_part, time_left_s
 from .read_requests import (
     ITEM_SHAPE,
     PAGE_SHAPE,
@@ -96,6 +89,8 @@ from .read_requests import (
     PageResults,
     ReadQueries,
     ReadQuery,
+    ReadResults,
+    ReadShape,
     item_results,
     page_results,
     with_deferred,
@@ -118,12 +113,13 @@ from .write_requests import (
 
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
+T = TypeVar("T")
+
 _FINAL: Annotated[bytes, DEFERRED_READS] = bytes((OK, DEFERRED))  # outcomes of reads
 SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
 SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests
 _SLOW_BYTES_PER_S = 2 << 20  # minimum write speed: the time-out of a large request grows accordingly
-_READ_SLACK_S = 0.001  # additional time-out for each read in a message
 _NOT_COUNTED = "counting the items to keep needs the storage group, and the cold tier for those that have sunk"
 
 
@@ -156,67 +152,61 @@ def read_pages(
     If its items are large, a page may be shorter than its limit even though `more` is set. `own`: see `ReadPages`.
     Without `values`, these are dropped from each response as it comes: all together could take gigabytes.
     """
-    node, began = view.sole_cache, view.now()
-    first, may_defer = None, requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
-    if values and node is not None and view.is_well(node) and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
-        attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
-        message = _pages_message(view, requests, node_ms, own, may_defer)
-        (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
-        if _has_all_pages(answer, len(requests)) and not answer.outcomes.strip(_FINAL) and _can_continue(answer):
-            results = page_results(answer)
-            view.remember_all(requests.timelines, results.versions)
-            return with_deferred(results, answer.outcomes)
-        first = (node, answer)
-    left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
-    batch = _PageBatch(view, requests, left_s, own, values)
+    began, may_defer = view.now(), _may_defer(view, requests)
+    responses: list[Response] = []
+    if values and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
+        message = partial(_pages_message, view, requests, own, may_defer)
+        responses = yield from ask_first_choices(view, requests.timelines, message, timeout_s)
+    if responses and all(map(_settles_pages, responses)):
+        results = _gathered(PAGE_SHAPE, len(requests), responses, page_results)
+        view.remember_all(requests.timelines, results.versions)
+        return results
+    batch = _PageBatch(view, requests, time_left_s(view, responses, began, timeout_s), own, values)
     batch.may_defer = may_defer
-    yield from batch.run(first)
+    yield from batch.run(responses)
     return batch.columns()
 
 
 def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[ItemResults]:
     """Read single items: from the cache nodes, or from the storage nodes if no cache node responds."""
-    node, began = view.sole_cache, view.now()
-    first, may_defer = None, requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
-    if node is not None and view.is_well(node) and len(requests) <= MAX_MESSAGE_ITEMS:
-        attempt_s, node_ms = fast_path_times(view, len(requests), timeout_s)
-        epoch = view.routing.topology.epoch
-        message = ReadItems(epoch, requests.timelines, requests.keys, node_ms, own or view.reads_are_own, may_defer)
-        (answer,) = yield [Call(node, message, attempt_s, view.settings.quiet_s, view.silence_s(node, stays=False))]
-        if _has_all_items(answer, len(requests)) and not answer.outcomes.strip(_FINAL):
-            return with_deferred(item_results(answer), answer.outcomes)
-        first = (node, answer)
-    left_s = timeout_s if first is None else time_left_s(view, first[1], began, timeout_s)
-    batch = _ItemBatch(view, requests, left_s, own)
+    began, may_defer = view.now(), _may_defer(view, requests)
+    responses: list[Response] = []
+    if len(requests) <= MAX_MESSAGE_ITEMS:
+        message = partial(_items_message, view, requests, own, may_defer)
+        responses = yield from ask_first_choices(view, requests.timelines, message, timeout_s)
+    if responses and all(map(_settles_items, responses)):
+        return _gathered(ITEM_SHAPE, len(requests), responses, item_results)
+    batch = _ItemBatch(view, requests, time_left_s(view, responses, began, timeout_s), own)
     batch.may_defer = may_defer
-    yield from batch.run(first)
+    yield from batch.run(responses)
     return batch.columns()
 
 
-def fast_path_times(view: View, reads: int, timeout_s: float) -> tuple[float, int]:
-    """Return the time-outs of the fast path, which needs none of a batch's bookkeeping.
-
-    They are seconds for the call, and milliseconds to send to the node.
-    """
-    return attempt_times(
-        WORK_TIMEOUT_FACTOR * view.attempt_timeout_s() + _READ_SLACK_S * reads,
-        MAX_TIMEOUT_FACTOR * timeout_s,
-        stays=False,
-    )
+def _may_defer(view: View, requests: ReadQueries) -> bool:
+    return requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
 
 
-def time_left_s(view: View, answer: Message | CallFailed, began: float, timeout_s: float) -> float:
-    """Return the time left after an unsuccessful first response: all of it, if the node made progress.
+def _settles_pages(response: Response) -> bool:
+    """Return whether none of the response's reads needs another attempt in this batch."""
+    answer: Any = response.answer
+    return _has_all_pages(answer, len(response.indices)) and not answer.outcomes.strip(_FINAL) and _can_continue(answer)
 
-    A node that was silent has not used up more than its share, however long earlier stalls made the client wait.
-    """
-    if isinstance(answer, CallFailed):
-        if answer.alive or answer.heard:
-            return timeout_s
-        return max(0.001, timeout_s - min(view.now() - began, timeout_s / 2))
-    if isinstance(answer, FoundItems | Pages) and OK in answer.outcomes:
-        return timeout_s
-    return max(0.001, timeout_s - (view.now() - began))
+
+def _settles_items(response: Response) -> bool:
+    """Return whether none of the response's reads needs another attempt in this batch."""
+    answer: Any = response.answer
+    return _has_all_items(answer, len(response.indices)) and not answer.outcomes.strip(_FINAL)
+
+
+def _gathered(
+    shape: ReadShape[T], count: int, responses: list[Response], results_of: Callable[[Any], ReadResults[T]]
+) -> ReadResults[T]:
+    """Return the results of all `count` reads, from responses that settle them."""
+    parts = []
+    for response in responses:
+        answer: Any = response.answer
+        parts.append((response.indices, with_deferred(results_of(answer), answer.outcomes)))
+    return parts[0][1] if len(parts) == 1 else shape.gathered(count, parts)
 
 
 def _has_all_items(answer: Message | CallFailed, requests: int) -> bool:
@@ -242,9 +232,20 @@ def _can_continue(answer: Pages) -> bool:
     return all(answer.items) or all(items for more, items in zip(answer.more, answer.items, strict=True) if more)
 
 
-def _pages_message(view: View, queries: ReadQueries, timeout_ms: int, own: bool, may_defer: bool) -> ReadPages:
-    epoch, own = view.routing.topology.epoch, own or view.reads_are_own
-    return ReadPages(epoch, queries.timelines, queries.keys, pack_u32(queries.limits), timeout_ms, own, may_defer)
+def _pages_message(
+    view: View, queries: ReadQueries, own: bool, may_defer: bool, indices: Sequence[int], timeout_ms: int
+) -> ReadPages:
+    timelines, bounds = column_part(queries.timelines, indices), column_part(queries.keys, indices)
+    limits = pack_u32(column_part(queries.limits, indices))
+    epoch = view.routing.topology.epoch
+    return ReadPages(epoch, timelines, bounds, limits, timeout_ms, own or view.reads_are_own, may_defer)
+
+
+def _items_message(
+    view: View, queries: ReadQueries, own: bool, may_defer: bool, indices: Sequence[int], timeout_ms: int
+) -> ReadItems:
+    timelines, keys = column_part(queries.timelines, indices), column_part(queries.keys, indices)
+    return ReadItems(view.routing.topology.epoch, timelines, keys, timeout_ms, own or view.reads_are_own, may_defer)
 
 
 def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Message | CallFailed]]:
@@ -496,7 +497,7 @@ class ReadBatch(RequestBatch[ReadQuery, bool]):
     """A batch of reads. Subclasses keep the results; `results` only marks the requests that have one, or an error."""
 
     may_defer = False
-    slack_s = _READ_SLACK_S
+    slack_s = READ_SLACK_S
     unavailable = "it is overloaded, or the nodes that it asked did not respond in time"
 
     def candidates(self, index: int) -> list[str]:
@@ -512,15 +513,13 @@ class ReadBatch(RequestBatch[ReadQuery, bool]):
         return super().pick(index)
 
     def plan(self) -> dict[str, list[int]]:
-        if self._tried or not self.view.all_well or not self.view.routing.topology.cache_nodes:
-            return super().plan()
-        if self.view.sole_cache is not None:
-            return {self.view.sole_cache: self.pending}
-        by_node: dict[str, list[int]] = {}
-        timelines = [self.requests[index].timeline for index in self.pending]
-        for index, node in zip(self.pending, self.view.routing.first_cache_nodes(timelines), strict=True):
-            by_node.setdefault(node, []).append(index)
-        return by_node
+        """Choose nodes for all requests at once, as long as none of the first choices is suspected."""
+        routing = self.view.routing
+        if not self._tried and routing.topology.cache_nodes:
+            by_node = routing.by_first_cache_node([self.requests[index].timeline for index in self.pending])
+            if not any(map(self.view.is_suspect, by_node)):
+                return {node: picked(self.pending, places) for node, places in by_node.items()}
+        return super().plan()
 
     def retry(self, node: str, indices: Sequence[int], reason: str, *, wait: bool = False) -> None:
         # Reads need no cache node, so its failure must not hide that of a storage node.
@@ -548,7 +547,8 @@ class _PageBatch(ReadBatch):
         super().__init__(view, requests, timeout_s)
         self._own = own
         self._values = values
-        self.limits = list(requests.limits)
+        self.limits = list(requests.limits)  # `shrink` lowers them
+        self._queries = ReadQueries(requests.timelines, requests.keys, self.limits)
         self._parts: list[tuple[Sequence[int], PageResults]] = []
 
     def columns(self) -> PageResults:
@@ -563,8 +563,7 @@ class _PageBatch(ReadBatch):
         return self.limits[index], len(self.requests[index].timeline) + len(self.requests[index].key)
 
     def message(self, indices: list[int], timeout_ms: int) -> ReadPages:
-        queries = ReadQueries.of(self.requests[index]._replace(limit=self.limits[index]) for index in indices)
-        return _pages_message(self.view, queries, timeout_ms, self._own, self.may_defer)
+        return _pages_message(self.view, self._queries, self._own, self.may_defer, indices, timeout_ms)
 
     def shrink(self, indices: list[int], error: TimeTierError) -> None:
         if len(indices) == 1 and self.limits[indices[0]] > 1:
@@ -599,7 +598,7 @@ class _ItemBatch(ReadBatch):
 
     def __init__(self, view: View, requests: ReadQueries, timeout_s: float, own: bool) -> None:
         super().__init__(view, requests, timeout_s)
-        self._own = own or view.reads_are_own
+        self._own = own
         self._queries = requests
         self._parts: list[tuple[Sequence[int], ItemResults]] = []
 
@@ -620,10 +619,7 @@ class _ItemBatch(ReadBatch):
         return [indices[low : low + most] for low in range(0, len(indices), most)]
 
     def message(self, indices: list[int], timeout_ms: int) -> ReadItems:
-        timelines, keys = self._queries.timelines, self._queries.keys
-        if len(indices) < len(keys):
-            timelines, keys = [timelines[index] for index in indices], [keys[index] for index in indices]
-        return ReadItems(self.view.routing.topology.epoch, timelines, keys, timeout_ms, self._own, self.may_defer)
+        return _items_message(self.view, self._queries, self._own, self.may_defer, indices, timeout_ms)
 
     def take_response(self, node: str, indices: list[int], answer: Message) -> bool:
         requests = len(indices)

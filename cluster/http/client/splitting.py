@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from ...client.bulk_writes import is_refused_by_proxy
-from ...client.feeds import FeedQuery, MergedItems, merge_parts
+from ...client.feeds import FeedQuery, MergedItems, PartialFeed, merge_parts
 from ...client.keyed_writes import Outcomes
 from ...client.transport.write_requests import WriteRequest
 from ...errors import Corrupt, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable
@@ -81,9 +81,12 @@ async def read_feed_in_parts(query: FeedQuery, read: Callable[[FeedQuery], Await
     except TooLarge as error:
         if not half or not is_refused_by_proxy(error):
             raise
-    first = await read_feed_in_parts(query._replace(timelines=query.timelines[:half]), read)
-    rows, more = await read_feed_in_parts(query._replace(timelines=query.timelines[half:]), read)
-    return merge_parts([first, MergedItems([(half + index, item) for index, item in rows], more)], query)
+    parts = []
+    for indices in (range(half), range(half, len(query.timelines))):
+        timelines = query.timelines[indices.start : indices.stop]
+        rows, more = await read_feed_in_parts(query._replace(timelines=timelines), read)
+        parts.append(PartialFeed([item for _, item in rows], [place for place, _ in rows], indices, more))
+    return merge_parts(parts, query)
 
 
 def _with_reason(error: TimeTierError, reason: str) -> TooLarge:

@@ -96,7 +96,7 @@ class _CountedStore:
 
     async def read_feed(self, query: FeedQuery) -> MergedItems:
         routing = self._store.view.routing
-        nodes = routing.first_cache_nodes if routing.topology.cache_nodes else routing.first_storage_nodes
+        nodes = routing.by_first_cache_node if routing.topology.cache_nodes else routing.first_storage_nodes
         while True:
             async with scan_slot(self._call, len(set(nodes(query.timelines))) * page_bytes(query.limit)):
                 feed = await self._store.read_feed(query, heads=True)

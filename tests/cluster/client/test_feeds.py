@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import random
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,14 @@ import pytest
 from clusters.sync_tiers import tiers_in_thread
 from fakes.client_model import FixedSource, ModelStore, make_topology
 from support import virtual_time
-from timetier.cluster.client.bounds import after_key, before_key, feed_position, feed_token
-from timetier.cluster.client.feeds import FeedItem
+from support.topologies import small_topology
+from timetier.cluster.client.bounds import FeedPosition, after_key, before_key, feed_position, feed_token
+from timetier.cluster.client.feeds import FeedItem, FeedQuery, read_feed
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.errors import InvalidRequest, TooLarge
-from timetier.cluster.keys import encode_token, item_key, timestamp_floor
-from timetier.cluster.messages import AskReads, ReadAges, unpack_i64
-from timetier.cluster.scripting.view import ClientSettings
+from timetier.cluster.keys import encode_token, item_key, timeline_key, timestamp_floor
+from timetier.cluster.messages import AskReads, FeedPart, ReadAges, unpack_i64
+from timetier.cluster.scripting.view import ClientSettings, View
 
 HOUR_US = 3_600_000_000
 START_US = 1_600_000_000_000_000
@@ -130,6 +132,36 @@ def test_parts_of_several_nodes_are_merged_whatever_node_fails(groups: int, cach
             assert await table.count("author 7") == 5
 
     virtual_time.run(scenario())
+
+
+@pytest.mark.parametrize(("groups", "caches"), [(1, 1), (1, 3), (16, 3)])
+def test_a_client_runs_no_python_for_each_owner_of_a_feed(groups: int, caches: int) -> None:
+    topology = small_topology(buckets=1_024, storage_groups=groups, cache_nodes=caches)
+    view = View(topology, now=lambda: 0.0, random=random.Random(1))
+
+    def lines_run(owners: int) -> int:
+        query = FeedQuery([timeline_key(b"t", b"%d" % at, 1_024) for at in range(owners)], FeedPosition(b""), 20)
+        lines = 0
+
+        def trace(*_: object) -> Any:
+            nonlocal lines
+            lines += 1
+            return trace
+
+        earlier = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            script = read_feed(view, query, 1.0)
+            calls: Any = next(script)
+            with pytest.raises(StopIteration):
+                script.send([FeedPart(b"", [], False)] * len(calls))
+        finally:
+            sys.settrace(earlier)
+        assert len(calls) == groups * caches
+        return lines
+
+    lines_run(2_000)  # fills the table of first choices
+    assert lines_run(2_000) - lines_run(1_000) < 100
 
 
 def test_bounds_mean_the_same_in_every_form() -> None:

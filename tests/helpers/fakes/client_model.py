@@ -34,7 +34,9 @@ from timetier.cluster.messages import (
     ReadItems,
     ReadPages,
     ReadSpan,
+    ReadSpans,
     SpanPart,
+    SpanParts,
     Status,
     StatusRequest,
     Write,
@@ -140,6 +142,10 @@ class ModelStore:
             return self._feed(message)
         if isinstance(message, ReadSpan):
             return self._span(message)
+        if isinstance(message, ReadSpans):
+            columns = message.after, message.before, unpack_u32(message.limits), message.oldest, message.counted
+            spans = zip(message.timelines, *columns, strict=True)
+            return SpanParts([self._span(ReadSpan(message.epoch, *span, message.timeout_ms)) for span in spans])
         if isinstance(message, Ping):
             return Pong()
         assert isinstance(message, StatusRequest)

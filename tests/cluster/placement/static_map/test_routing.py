@@ -208,6 +208,18 @@ def test_each_cache_node_of_a_group_is_first_for_an_equal_share(nodes: int) -> N
         assert abs(count - 60_000 / nodes) < 0.06 * 60_000 / nodes
 
 
+@pytest.mark.parametrize(("groups", "nodes"), [(1, 1), (1, 3), (4, 1), (16, 3)])
+@pytest.mark.parametrize("count", [0, 1, 8, 9, 500])
+def test_a_batch_goes_to_the_cache_nodes_that_its_timelines_would_go_to_alone(
+    groups: int, nodes: int, count: int
+) -> None:
+    routing, keys = Routing(topology(storage_groups=groups, cache_nodes=nodes)), timelines(count)
+    alone: dict[str, list[int]] = {}
+    for index, key in enumerate(keys):
+        alone.setdefault(routing.cache_order(key)[0], []).append(index)
+    assert {node: list(indices) for node, indices in routing.by_first_cache_node(keys).items()} == alone
+
+
 def test_cache_order_names_every_cache_node_of_the_timelines_group_once() -> None:
     routing = Routing(topology(cache_nodes=3))
     for key in timelines(500):
