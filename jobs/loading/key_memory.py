@@ -99,6 +99,19 @@ class KeyMemory:
         self._flags[conflicting] = 1
         return Repeats(int((known & equal).sum()), len(replaced), sorted(replaced.tolist()))
 
+    def count(self, digests: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+        """Return for each row of a batch how many rows have had its key, itself included. Do not mix with `note`."""
+        self._reserve(len(digests))
+        slots, fresh = self._slots_of(digests)
+        self.keys += len(np.unique(slots[fresh]))
+        order = np.argsort(slots, kind="stable")
+        grouped = slots[order]
+        earlier_in_batch = np.arange(len(order)) - np.searchsorted(grouped, grouped)
+        counts = np.empty(len(order), dtype=np.uint64)
+        counts[order] = self._values[grouped] + earlier_in_batch.astype(np.uint64) + np.uint64(1)
+        np.maximum.at(self._values, slots, counts)
+        return counts
+
     def take_final(self, digests: npt.NDArray[np.uint64], values: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
         """Return which rows of a batch hold their key's last value: one row per key, over all calls together.
 

@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 MAX_RECORD_MB = 4
+FIXED_OWNER = "--fixed-owner"  # the column that all rows get from that option
+
+Repeats = Literal["keep", "merge"]
+"""What becomes of rows of one file with the same owner, time and id: an item each, or one item."""
 
 
 @dataclass(frozen=True)

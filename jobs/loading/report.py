@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from .options import Repeats
 from .rows import ItemBatch
 
 MAX_EXAMPLES = 20  # conflicting rows listed in the report
@@ -28,6 +29,7 @@ class LoadReport:
     * `dry_run`: nothing was written; `loaded` counts the items that a load would write, `sample` has the first ones.
     * `unchanged`: already in the table with the same value.
     * `duplicates`: equal to an earlier row of the files.
+    * `merged`: rows with the key of an earlier row of the same file. They are among duplicates and overwritten rows.
     * `overwritten`: replaced by a later row with the same key and another value. `conflicting_keys` is the number of
       such keys. `conflicts` lists the first rows that replaced another: which row, and the fields that differ.
     * `expired`: older than the table's retention, i.e. before `expired_before` (in the table's unit; None without
@@ -60,11 +62,16 @@ class LoadReport:
     conflicts: list[dict[str, Any]] = field(default_factory=list)
     sample: list[dict[str, Any]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    merged: int = 0
 
     @property
     def partial(self) -> bool:
         """Whether some row of the files is missing from the table for another reason than its age."""
         return self.rejected > 0 or self.overwritten > 0
+
+    def fails_strictly(self, repeats: Repeats | None) -> bool:
+        """Return whether a strict load refuses the files: equal rows may be separate events, unless the user says."""
+        return self.partial or (self.merged > 0 and repeats is None)
 
     def note_times(self, timestamps: list[int]) -> None:
         """Extend the span of times."""
@@ -82,6 +89,10 @@ class FileNames:
     def with_file(self, rows: npt.NDArray[np.int64], file: int) -> npt.NDArray[np.int64]:
         """Add the number of their file to the numbers of rows."""
         return rows + (file << _FILE_SHIFT) if file else rows
+
+    def file_of(self, row: int) -> int:
+        """Return the number of the file in a result of `with_file`."""
+        return row >> _FILE_SHIFT
 
     def name(self, file: int) -> dict[str, str]:
         """Return `{"file": ..}` if there are several files, else nothing."""

@@ -29,7 +29,7 @@ from .csv_files import SAMPLE_CHARS, distinct, find_layout, read_csv
 from .encodings import as_utf8
 from .json_files import find_records, read_json
 from .json_scanner import MalformedJson
-from .options import FileOptions
+from .options import FIXED_OWNER, FileOptions
 from .places import InputPlace
 from .rejects import Rejects
 from .unpacking import COMPRESSED_SUFFIXES, keep_copy, unpacked
@@ -125,8 +125,8 @@ def open_source(
         elif kind == "jsonl":
             source = _open_json(place, rejects, options, wanted, notes)
         elif kind == "whatsapp":
-            chat = _open_utf8(place, options, notes)
-            source = Source(None, None, (RecordChunk(*chunk) for chunk in read_chat(chat, rejects)), notes)
+            chat = read_chat(_open_utf8(place, options, notes), rejects, wanted, notes)
+            source = Source(None, None, (RecordChunk(*chunk) for chunk in chat), notes)
         else:
             source = _open_csv(place, rejects, options, wanted, notes, "\t" if kind == "tsv" else ",")
     except _UNREADABLE as error:
@@ -160,7 +160,8 @@ def _with_constants(source: Source, constants: dict[str, str | None]) -> Source:
     missing = {name: value for name, value in constants.items() if name not in (source.names or ())}
     if not missing:
         return source
-    source.notes.append(f"{', '.join(missing)}: from the names of folders")
+    if of_folders := [name for name in missing if name != FIXED_OWNER]:
+        source.notes.append(f"{', '.join(of_folders)}: from the names of folders")
 
     def chunks() -> Iterator[ColumnChunk | RecordChunk]:
         for chunk in source.chunks:

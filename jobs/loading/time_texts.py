@@ -84,7 +84,8 @@ _COMPACT = re.compile(r"(\d{8})(\d{6}(?:\.\d+)?Z)")  # of directories (LDAP)
 _MONTH_ALONE = re.compile(r"(\d{4})-(\d{2})")
 _ISO_DATE_AND_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[ Tt]\d\d.*)?|\d{8}[Tt ]\d.*|\d{4}-?W.*", re.DOTALL)
 # In "20.49" and "20:49.30", Python would take the last number for a fraction of a second.
-_FRACTION_WITHOUT_SECONDS = re.compile(r"[ Tt]\d\d(?::?\d\d)?[.,][0.]*[1-9]")
+_FRACTION_WITHOUT_SECONDS = re.compile(r"(?:[ Tt]|W\d\d(?:-?\d)?\D)\d\d(?::?\d\d)?[.,][0.]*[1-9]")
+_WEEK_DATE = re.compile(r"(\d{4}-?W\d\d-?\d)\D(.*)")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 _NUMBERS_ALONE = re.compile(
     rf"(?P<one>\d{{1,2}}) (?P<dash>[-/.]) (?P<two>\d{{1,2}}) (?P=dash) (?P<three>\d{{4}}|\d{{2}}) \b \.?"
@@ -128,6 +129,8 @@ def read_text(text: str) -> Moment:
             return _read_iso(text)
         except ValueError:
             pass  # perhaps another form, which explains better what is wrong
+    if found := _WEEK_DATE.fullmatch(text):
+        text = f"{date.fromisoformat(found[1])} {found[2]}"
     if found := _DATE_AND_ZONE.fullmatch(text):
         return _read_iso(f"{found[1]}T00:00{found[2]}")
     if found := _COMPACT.fullmatch(text):

@@ -31,6 +31,7 @@ from ...cluster.support.arrow_cells import cells_of, decoded, is_text
 from .clock_texts import is_empty, joined, usual_form
 from .date_order import DateOrder
 from .options import TimeOptions
+from .repeated_hour import JUMP_S, RepeatedHour
 from .time_numbers import (
     CALENDAR_UNITS,
     EPOCH_UNITS,
@@ -62,8 +63,6 @@ _MISSING = ("time is missing",)
 _UNREADABLE = "time can't be read"
 _OVERFLOW = (_UNREADABLE, "does not fit in 64 bits in the table's unit")
 _AMONG_DATES = (_UNREADABLE, "a small number among dates (pass its unit by --time-unit)")
-_BACK_S = 900  # times that go back by this much, in the hour that comes twice, are of the second one
-_CONTEXT = 1_000  # times that are kept to recognise hourly data
 _DAY_S = 86_400
 _CALENDAR_S = (-62_135_510_400, 253_402_214_400)  # the years 1 to 9999, less a day on each side
 _NUMBER = re.compile(r"[+-]?[0-9]{1,20}(?:\.[0-9]*)?")
@@ -108,14 +107,12 @@ class TimeReader:
         self._column = ""
         self._texts_read = False
         self._small_texts = False  # small numbers were read from text
-        self._repeated: tuple[int, bool] | None = None  # the last time, if clocks showed it twice; is it the second?
-        self._local_times = np.zeros(0, dtype=np.int64)  # the last times, as clocks showed them
+        self._repeated_hour = RepeatedHour()
         self._notes: dict[str, str] = {}
 
     def begin_file(self) -> None:
         """Forget the order of the times before: call it before each file, in both passes."""
-        self._repeated = None
-        self._local_times = self._local_times[:0]
+        self._repeated_hour = RepeatedHour()
 
     @property
     def notes(self) -> list[str]:
@@ -447,49 +444,16 @@ class TimeReader:
                 self._note_change(int(minutes[changes][0]) * 60, twice)
         repeated = (offsets[1] < offsets[0])[places]
         utc: Numbers = local_times - np.where(
-            self._are_second(local_times, repeated), offsets[1][places], offsets[0][places]
+            self._repeated_hour.are_second(local_times, repeated), offsets[1][places], offsets[0][places]
         )
         return utc
-
-    def _are_second(self, local_times: Numbers, twice: Flags) -> Flags:
-        """Return which times lie in the repeated hour after clocks are turned back: those that follow a later row.
-
-        `twice`: clocks showed these times twice. Going back a few minutes is no evidence: logs are not exactly sorted.
-        """
-        second = np.zeros(len(local_times), dtype=bool)
-        before, last = self._repeated, -1
-        for at in np.flatnonzero(twice).tolist():
-            local_time = int(local_times[at])
-            if before is None or at != last + 1 or abs(local_time - before[0]) >= 3 * 3_600:
-                before = local_time, False
-            else:
-                before = local_time, before[1] or before[0] - local_time >= _BACK_S
-            second[at] = before[1]
-            last = at
-        self._repeated = before if len(twice) and twice[-1] else None
-        if twice.any():
-            second |= self._are_hourly(local_times, twice)
-        self._local_times = np.concatenate([self._local_times, local_times])[-_CONTEXT:]
-        return second
-
-    def _are_hourly(self, local_times: Numbers, twice: Flags) -> Flags:
-        """Return which times are of the second hour in hourly data: the same time comes twice as often as the last."""
-        local_times = np.concatenate([self._local_times, local_times])
-        starts = np.flatnonzero(np.diff(local_times, prepend=local_times[0] - 1))
-        lengths = np.diff(starts, append=len(local_times))
-        doubled = np.zeros(len(starts), dtype=bool)
-        doubled[1:] = (np.diff(local_times[starts]) == 3_600) & (lengths[1:] == 2 * lengths[:-1])
-        second = np.zeros(len(local_times), dtype=bool)
-        for start, length in zip(starts[doubled].tolist(), lengths[doubled].tolist(), strict=True):
-            second[start + length // 2 : start + length] = True
-        return second[len(self._local_times) :] & twice
 
     def _note_change(self, local_time: int, twice: bool) -> None:
         shown = formatting.instant(local_time * 1_000_000).removesuffix(":00 UTC")
         if twice:
             text = (
-                "comes twice, as clocks are turned back: such times are taken as the first, and as the second after a "
-                f"row that is {_BACK_S // 60} minutes later or more, or if hourly rows repeat them"
+                "comes twice, as clocks are turned back: such times are taken as the first, and as the second if the "
+                f"rows jump by {JUMP_S // 60} minutes or more against their order, or if hourly rows repeat them"
             )
         else:
             text = "does not exist, as clocks are turned forward: such times are taken as an hour later"

@@ -122,6 +122,16 @@ def test_a_dry_run_and_a_strict_load_of_bad_rows_write_nothing(run: Run, tmp_pat
     assert run("rows.csv", "--strict")[0] == 0
 
 
+def test_merged_rows_are_named_and_can_be_kept(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "rows.csv").write_text("who,at,v\n" + "a,2024-01-15,x\n" * 2)
+    status, _, err = run("rows.csv", "--strict")
+    assert (status, "of their file: 1;" in err, "--repeats keep" in err) == (1, True, True)
+    status, out, err = run("rows.csv", "--strict", "--repeats", "keep")
+    assert (status, "loaded: 2" in out.splitlines(), "merged" in err) == (0, True, False)
+    status, _, err = run("rows.csv", "--fixed-owner", "b")
+    assert (status, "either --owner" in err) == (2, True)
+
+
 def test_paths_may_be_relative_patterns_and_several(run: Run, tmp_path: Path) -> None:
     for name, at in (("a1", 1), ("a2", 2), ("b", 3)):
         (tmp_path / f"{name}.csv").write_text(f"who,at\na,2024-01-0{at}\n")

@@ -42,9 +42,10 @@ def chat(folder: Path, text: str, **times: str) -> Any:
 def test_a_chat_has_the_times_of_its_language(tmp_path: Path, wanted: str, clock: str) -> None:
     days = ["14/3/2024,", "2024-03-14", "2024. 3. 14.", "14\u200f/3\u200f/2024،"]
     for day in days:
-        loaded = chat(tmp_path, f"{day} {clock} - Ana: a - b\nmore\n[{day} {clock}] Bo: c\n")
-        assert times_of(loaded) == [f"2024-03-14 {wanted}"] * 2, day
-        assert sorted(loaded.items.values()) == [b"a - b\nmore", b"c"]
+        for start in (f"{day} {clock} - ", f"[{day} {clock}] "):
+            loaded = chat(tmp_path, f"{start}Ana: a - b\nmore\n{start}Bo: c\n")
+            assert times_of(loaded) == [f"2024-03-14 {wanted}"] * 2, day
+            assert sorted(loaded.items.values()) == [b"a - b\nmore", b"c"]
 
 
 def test_the_time_may_come_first(tmp_path: Path) -> None:

@@ -113,7 +113,8 @@ def test_a_strict_load_writes_all_rows_or_none(tmp_path: Path, bad: str) -> None
     partial = write(tmp_path, "partial.csv", "who,at,v", "a,7,x", "a,8,x", bad)
     report = load_all(table, [partial], strict=True)
     assert (table.puts, report.dry_run, report.partial) == (0, True, True)
-    report = load_all(table, [write(tmp_path, "whole.csv", "who,at,v", "a,7,x", "a,8,x", "a,8,x")], strict=True)
+    whole = write(tmp_path, "whole.csv", "who,at,v", "a,7,x", "a,8,x", "a,8,x")
+    report = load_all(table, [whole], strict=True, repeats="merge")
     assert (table.puts, report.dry_run, report.partial) == (2, False, False)
 
 

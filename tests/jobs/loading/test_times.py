@@ -298,7 +298,7 @@ def test_the_hour_that_comes_twice_or_not_at_all_is_said() -> None:
         "2024-03-31 02:30 in Europe/Berlin does not exist, as clocks are turned forward: such times are taken as an "
         "hour later",
         "2024-10-27 02:30 in Europe/Berlin comes twice, as clocks are turned back: such times are taken as the first, "
-        "and as the second after a row that is 15 minutes later or more, or if hourly rows repeat them",
+        "and as the second if the rows jump by 15 minutes or more against their order, or if hourly rows repeat them",
     ]
 
 
