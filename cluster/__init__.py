@@ -2,12 +2,15 @@
 
 Read `keys.py` first (how timelines and items are named), then `placement/` (which nodes serve them) and `errors.py`.
 `node_names.py` names the nodes, `service.py` is their interface, and `version.py` and `gates.py` say which releases
-work together. The folders, in layers from the bottom up; the first two lines are one layer:
+work together. The folders in the layers that `pyproject.toml` enforces, from the bottom up:
 
-- `timelines/`, `placement/`, `identity/`, `blocks/`, `status/`: the model that all parts share;
-- `support/`, `config/`, `messages/`, `carriers/`, `scripting/`, `logs/`, `object_stores/`: what nodes build on;
-- `replica/` (the protocol) in `storage/` (its node), `cache/`, `cold/`: the three tiers;
-- `client/`, `datasets/`, `http/`: what applications call;
-- `sink/`, `scaling/`, `backup/`, `admin/`, `dashboard/`: work on a whole cluster;
-- `router/`, `connection/`, `service_options.py`: what `actors/` and `local_store/` both make a running store of.
+- `status/`, `support/`: the types of what nodes report, and tools that know nothing of timelines;
+- `placement/`, `timelines/`: the model that all parts share;
+- `messages/`, `carriers/`, `config/`, `identity/`, `scripting/`, `blocks/`, `logs/`, `object_stores/`: what nodes and
+  clients build on;
+- `replica/` (the protocol), `cache/` (the memory tier), `admin/` (inspection), `datasets/` (scans of tables);
+- `client/`, `http/`: what applications call;
+- `sink/`, `scaling/`: jobs that move data;
+- `storage/` (the node around a replica), `cold/` (the cold tier), `backup/`, `dashboard/`;
+- `router/`, `connection/`: with `service_options.py`, what `actors/` and `local_store/` make a running store of.
 """

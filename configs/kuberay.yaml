@@ -181,7 +181,7 @@ data:
     default_table: {cold_after: 30d, window: 30d}   # <-
 ---
 # Keeps Kubernetes from draining machines of two zones at once, or of a second zone while the first still rejoins. It
-# counts one Pod of each zone, and lets it continuely while the other two are ready.
+# counts one Pod of each zone, and lets it be evicted only while the other two are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -9,7 +9,7 @@ import click
 import pytest
 import timetier
 import yaml
-from reference import api, commands, configuration, routes
+from reference import api, commands, configuration, openapi_file, routes
 from reference.api import CLASSES, FUNCTIONS, arguments_of, description_of, members_of, methods_of, page
 from timetier.cluster.config.changes import _FIXED, changed_keys
 from timetier.cluster.config.model import Config, load_config
@@ -31,7 +31,9 @@ USED_BY_TABLES |= {
 USED_BY_TABLES |= {"read_span", "count_span", "read_feed", "list_owners", "open_watch", "require_direct", "cluster_id"}
 
 
-@pytest.mark.parametrize("module", [api, commands, configuration, routes], ids=lambda module: module.PAGE.name)
+@pytest.mark.parametrize(
+    "module", [api, commands, configuration, openapi_file, routes], ids=lambda module: module.PAGE.name
+)
 def test_the_page_is_up_to_date(module: ModuleType) -> None:
     assert module.PAGE.read_text(encoding="utf-8") == module.page(), "run `python -m tests.reference`"
 

@@ -19,9 +19,9 @@ _INTRODUCTION = """\
 
 <!-- Written from the gateway's OpenAPI document by `python -m tests.reference`. Edit the routes, not this page. -->
 
-A running gateway describes these routes, and every field of their JSON types, as OpenAPI 3.1 at `/v1/openapi.json`. The
-[HTTP guide](../guide/http.md) has examples, and [the gateway's page](gateway.md) explains retries, event streams and
-errors.
+[openapi.json](openapi.json) describes these routes, and every field of their JSON types, as OpenAPI 3.1. A gateway
+serves it at `/v1/openapi.json`. The [HTTP guide](../guide/http.md) has examples, and [the gateway's page](gateway.md)
+explains retries, event streams and errors.
 
 Send a token in the header `Authorization: Bearer TOKEN`. It needs the right that a route names."""
 _SECTIONS = {

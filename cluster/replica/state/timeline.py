@@ -229,7 +229,6 @@ class Timeline:
         "asked_until",
         "backoff_s",
         "ballot",
-        "by_id",
         "checked",
         "chosen",
         "digest",

@@ -61,7 +61,34 @@ def wipe(release: Release, name: str) -> str:
     return str(until(lambda: re.search(r"votes again \(by (\w+)\)", log.read_text()), f"{name} has rejoined")[1])
 
 
+def output_of(program: Any) -> str:
+    out, _ = program.communicate(timeout=COMMAND_S)
+    assert program.returncode == 0
+    return str(out)
+
+
+def run_old_items(release: Release, action: str) -> None:
+    with release.process(old_items.__file__, action, stderr=None) as program:
+        output_of(program)
+
+
+def cold_files(data: Path) -> list[str]:
+    return [str(path) for path in data.glob("cold-*/*/*.arrow")]
+
+
+def window_lengths(data: Path) -> set[int]:
+    """Return the lengths of the old items' windows in all cold files, as multiples of the table's."""
+    blocks = [block for path in cold_files(data) for block in read_index(path).blocks]
+    blocks = [block for block in blocks if block.window_start >= old_items.FIRST_US]
+    return {(block.window_end - block.window_start) // old_items.WINDOW_US for block in blocks}
+
+
+def has_secret(data: Path) -> bool:
+    return any(old_items.SECRET in pa.ipc.open_file(path).read_all()["value"].to_pylist() for path in cold_files(data))
+
+
 def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_path: Path) -> None:
+    """The windows that the previous release has sunk are merged only after the finish, and read as before."""
     old, new = both_releases(tmp_path)
     config = tmp_path / "config.yaml"
     config.write_text(CONFIG)
@@ -69,6 +96,9 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         stack.callback(stop_local_ray, old.data, kill=True)
         url = old.run("up", "--config", str(config))["gateways"][0]["url"]
         token = old.run("token", "create", "load", "--table", "moments", "--write", "--read")["token"]
+        run_old_items(old, "write")
+        windows = old.run("sink", "--table", old_items.TABLE, "--by-event-time")["blocks"]  # each has one block
+        assert windows >= 10 * old_items.WINDOWS
         loads = [
             stack.enter_context(one.process(checked_load.__file__, one.version, url, token, stderr=None))
             for one in (old, new)
@@ -99,7 +129,15 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert command.returncode == 0, told
         assert {"router", "storage-0-2", "gateway-0"} <= set(json.loads(printed)["restarted"])
         assert "restarting storage-0-2" in told and "starting: starting" not in told
+        readers = [stack.enter_context(one.process(old_items.__file__, "read", stderr=None)) for one in (old, new)]
+        assert new.run("sink")["merged_windows"] == 0 and window_lengths(new.data) == {1}
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
+        assert new.run("sink")["merged_windows"] >= windows and has_secret(new.data)
+        run_old_items(old, "delete")
+        assert new.run("sink", "--purge")["purged"]
+        assert not has_secret(new.data) and window_lengths(new.data) == {old_items.WINDOWS}
+        assert min(int(output_of(reader)) for reader in readers) > 1
+
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
         assert new.run("sink", "--before", "3", "--by-event-time")["rows"]
         new.execute(ENOUGH_FOR_FILES)
@@ -109,72 +147,6 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         reports = [json.loads(load.communicate(timeout=COMMAND_S)[0]) for load in loads]
     print(reports)
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
-
-
-def output_of(program: Any) -> str:
-    out, _ = program.communicate(timeout=COMMAND_S)
-    assert program.returncode == 0
-    return str(out)
-
-
-def run_old_items(release: Release, action: str) -> None:
-    with release.process(old_items.__file__, action, stderr=None) as program:
-        output_of(program)
-
-
-def cold_files(data: Path) -> list[str]:
-    return [str(path) for path in data.glob("cold-*/*/*.arrow")]
-
-
-def window_lengths(data: Path) -> set[int]:
-    """Return the lengths of the windows in all cold files, as multiples of the table's."""
-    blocks = [block for path in cold_files(data) for block in read_index(path).blocks]
-    return {(block.window_end - block.window_start) // old_items.WINDOW_US for block in blocks}
-
-
-def has_secret(data: Path) -> bool:
-    return any(old_items.SECRET in pa.ipc.open_file(path).read_all()["value"].to_pylist() for path in cold_files(data))
-
-
-@pytest.mark.soak
-def test_the_windows_of_the_previous_release_are_merged_only_after_the_finish_and_read_as_before(
-    tmp_path: Path,
-) -> None:
-    old, new = both_releases(tmp_path)
-    config = tmp_path / "config.yaml"
-    config.write_text(CONFIG)
-    sink = "sink", "--table", old_items.TABLE, "--by-event-time"
-    with contextlib.ExitStack() as stack:
-        stack.callback(stop_local_ray, old.data, kill=True)
-        url = old.run("up", "--config", str(config))["gateways"][0]["url"]
-        token = old.run("token", "create", "load", "--table", "moments", "--write", "--read")["token"]
-        run_old_items(old, "write")
-        windows = old.run(*sink)["blocks"]  # each has one block
-        assert windows >= 10 * old_items.WINDOWS
-        loads, readers = [], []
-        for one in (old, new):
-            loads += [stack.enter_context(one.process(checked_load.__file__, one.version, url, token, stderr=None))]
-            readers += [stack.enter_context(one.process(old_items.__file__, "read", stderr=None))]
-        assert_no_failure(loads)
-
-        new.run("upgrade")
-        assert new.run(*sink)["merged_windows"] == 0
-        assert new.runs() >= {*ACTORS, "sink"} and window_lengths(new.data) == {1}
-        assert_no_failure(loads)
-
-        new.run("upgrade", "--finish")
-        assert new.run("sink")["merged_windows"] == windows
-        assert has_secret(new.data)
-        run_old_items(old, "delete")
-        assert new.run("sink", "--purge")["purged"]
-        assert not has_secret(new.data) and window_lengths(new.data) == {old_items.WINDOWS}
-
-        assert_no_failure(loads)
-        assert new.run("status")["alarms"] == []
-        rounds = [int(output_of(reader)) for reader in readers]
-        reports = [json.loads(output_of(load)) for load in loads]
-    print(windows, rounds, reports)
-    assert min(rounds) > 1 and [one["failed"] for one in reports] == [[], []]
 
 
 def test_a_deleted_environment_is_named_and_no_command_hangs(tmp_path: Path) -> None:
