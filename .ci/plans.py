@@ -49,6 +49,7 @@ GATE: Plan = [
         Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
         Step("lowest", "test_the_lowest_versions", _PYTHON),
         Step("demo", "run_the_demo", _PYTHON),
+        Step("wheel", "test_the_wheel", (*_PYTHON, "demo")),
         Step(
             "long",
             _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"),

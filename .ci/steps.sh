@@ -105,6 +105,24 @@ assert report["events_loaded"] + report["events_rejected"] == 264_513, report
 PY
 }
 
+# The README's program from a wheel: outside the checkout, without a compiler, and with the demo's dependencies.
+test_the_wheel() {
+  cd "$work/demo-source"
+  bash .ci/build
+  sed -n '/^```python$/,/^```$/{/^```/d;p}' README.md >"$work/first_program.py"
+  cd "$work"
+  local python=$work/demo/bin/python
+  CC=false pip --python "$python" install --quiet --no-index --no-deps --force-reinstall --only-binary :all: \
+    demo-source/dist/timetier-*manylinux*.whl
+  [[ $(PATH=$work/demo/bin "$python" -I first_program.py) == $'good morning\ncoffee?' ]]
+  "$python" -I - <<'PY'
+from timetier.cluster.cache.pages import native as pages
+from timetier.cluster.messages import native as messages
+from timetier.cluster.replica.state import native as replicas
+assert pages.IN_USE and messages.IN_USE and replicas.IN_USE
+PY
+}
+
 # A cluster runs, cold files are written and read, and quick tests of each part pass.
 test_the_lowest_versions() {
   enter_new_environment lowest
