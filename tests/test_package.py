@@ -124,6 +124,16 @@ def test_the_import_contracts_are_kept() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_the_map_of_the_folders_has_them_in_the_order_of_their_layers() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (layers,) = [contract["layers"] for contract in contracts if contract["name"] == "Layers of cluster/"]
+    heights = {name: height for height, layer in enumerate(reversed(layers)) for name in layer.split(" | ")}
+    named = re.findall(r"`(\w+)/`", (ROOT / "cluster/__init__.py").read_text().partition("from the bottom up")[2])
+    folders = [name for name in named if (ROOT / "cluster" / name).is_dir()]
+    assert set(folders) == {name for name in heights if (ROOT / "cluster" / name).is_dir()}
+    assert folders == sorted(folders, key=heights.__getitem__)
+
+
 def test_no_files_import_each_other_in_a_circle() -> None:
     """The contracts compare siblings, so they would miss a circle through a folder's own `__init__.py`."""
     graph = grimp.build_graph("timetier", cache_dir=None)

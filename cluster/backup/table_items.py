@@ -29,7 +29,7 @@ from ..keys import (
 )
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
-from ..timelines.erasures import decode_erasures, encode_erasures, is_erased
+from ..timelines.erasures import decode_erasures, encode_erasures, is_deleted
 from ..timelines.heads import Head, checksum_of
 from .format import Manifest, buckets_in
 from .reader import ColdSource, links_of, read_part
@@ -125,7 +125,7 @@ class TableItems:
         for wiped, encoded, floor in self._rows.execute(query, (timeline,)).fetchall():
             erasures = decode_erasures(encoded)
             for key, version, value in self._rows.execute(select, (timeline, max(low, floor), high, wiped)):
-                if value is not None and not is_erased(erasures, key, version):
+                if value is not None and not is_deleted(wiped, erasures, key, version):
                     yield key, value, version
 
     def large_value(self, timeline: bytes, head: Head) -> bytes:

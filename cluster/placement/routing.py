@@ -221,7 +221,7 @@ def _first_cache_numbers(timelines: Sequence[bytes], nodes: int) -> npt.NDArray[
     hashes = np.fromiter(map(xxhash.xxh3_64_intdigest, timelines, repeat(_CACHE_SEED)), np.uint64, len(timelines))
     slots = hashes.view(np.int64) & (_CACHE_SLOTS - 1)
     known = _first_by_slot(nodes)
-    numbers = known[slots]
+    numbers: npt.NDArray[np.int64] = known[slots]
     if numbers.min() < 0:
         new = slots[numbers < 0]
         known[new] = [_rendezvous(slot, nodes)[0] for slot in new.tolist()]

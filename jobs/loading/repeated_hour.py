@@ -64,7 +64,8 @@ class RepeatedHour:
             if steps[at] < 0:
                 found[start : start + half] = True
             found[start + half : start + 2 * half] = steps[at] > 0
-        return found[known:] & twice
+        in_chunk: Flags = found[known:] & twice
+        return in_chunk
 
 
 def _runs(times: Numbers, twice: Flags) -> list[tuple[int, int]]:

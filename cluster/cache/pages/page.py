@@ -21,7 +21,7 @@ from msgspec import Struct, field
 
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
-from ...timelines.erasures import Erasure, Erasures, erases_any, is_erased, span_of
+from ...timelines.erasures import Erasure, Erasures, erases_any, is_deleted, span_of
 from ...timelines.packed_items import Item, pack_item, pack_items, unpack_items
 
 _BYTES_HEADER = 40  # header of a bytes object: 33, and on average 7 of padding to a multiple of 16
@@ -329,7 +329,7 @@ def merge(
         for key, kind, value, version, written in zip(
             rows.keys, rows.kinds, rows.values, rows.versions, rows.written, strict=True
         ):
-            if version > wiped and key >= floor and not (erasures and is_erased(erasures, key, version)):
+            if key >= floor and not is_deleted(wiped, erasures, key, version):
                 known = best.get(key)
                 if known is None or version > known[0]:
                     best[key] = (version, kind, value, written)

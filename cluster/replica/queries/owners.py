@@ -291,8 +291,7 @@ class OwnerLists:
         """Count the visible items in the storage tier, newest first, up to a limit."""
         prefix = rows_prefix(timeline.key)
         start, floor = len(prefix), timestamp_floor(horizon)
-        chosen, wiped = timeline.chosen.to_bytes(VERSION_BYTES, "big"), timeline.wiped.to_bytes(VERSION_BYTES, "big")
-        erasures = timeline.erasures
+        chosen = timeline.chosen.to_bytes(VERSION_BYTES, "big")
         items = rows = size = 0
         last = newest = b""
         for name, row in self._core.engine.scan(prefix, prefix_end(prefix), reverse=True):
@@ -306,7 +305,7 @@ class OwnerLists:
             if items >= ITEMS_COUNTED or rows > ROWS_COUNTED or size > BYTES_COUNTED:
                 return _Count(items, newest, rows, size, has_more=True)
             last = key
-            if version > wiped and row[_KIND_AT] == PUT and not (erasures and timeline.hides(key, version_of(name))):
+            if row[_KIND_AT] == PUT and not timeline.hides(key, version_of(name)):
                 items += 1
                 newest = newest or key
         return _Count(items, newest, rows, size)

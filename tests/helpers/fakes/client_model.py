@@ -144,8 +144,9 @@ class ModelStore:
             return self._span(message)
         if isinstance(message, ReadSpans):
             columns = message.after, message.before, unpack_u32(message.limits), message.oldest, message.counted
-            spans = zip(message.timelines, *columns, strict=True)
-            return SpanParts([self._span(ReadSpan(message.epoch, *span, message.timeout_ms)) for span in spans])
+            timeouts = [message.timeout_ms] * len(message.timelines)
+            spans = zip(message.timelines, *columns, timeouts, strict=True)
+            return SpanParts([self._span(ReadSpan(message.epoch, *span)) for span in spans])
         if isinstance(message, Ping):
             return Pong()
         assert isinstance(message, StatusRequest)

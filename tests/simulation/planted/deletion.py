@@ -86,7 +86,7 @@ BUGS = [
         "deleted span shown from blocks",
         "a reader leaves out the rows of blocks that lie in a deleted span",
         [
-            Edit("merge", "not (erasures and is_erased(erasures, key, version))", "True"),
+            Edit("merge", "is_deleted(wiped, erasures, key, version)", "is_deleted(wiped, (), key, version)"),
             Edit("merge", "not erases_any(erasures, joined.keys)", "True"),
             Edit("visible_end", "while at >= 0 and high > low:", "while False:"),
         ],

@@ -321,7 +321,31 @@ def test_arguments_of_other_types_or_lengths_are_refused(name: str) -> None:
         call(*good_calls(Timeline(b"key", TimelineMeta(), bytes(16)))[name][:-1])
 
 
-def test_timelines_with_attributes_of_other_types_are_refused() -> None:
+@pytest.mark.parametrize(
+    ("name", "slots"),
+    [
+        ("claim_all", ["chosen", "ids", "key", "stamp"]),
+        ("admit_all", ["chosen", "key"]),
+        ("accept_all", ["chosen", "key"]),
+        ("choose_all", ["chosen", "ids", "log_bytes", "log_low", "open_bytes", "stamp"]),
+        ("changes", ["digest", "dirty", "noted"]),
+    ],
+)
+def test_a_timeline_is_refused_if_an_attribute_that_a_loop_computes_with_has_another_type(
+    name: str, slots: list[str]
+) -> None:
+    _, *others = good_calls(Timeline(b"", TimelineMeta()))[name]
+    for slot in slots:
+        timeline = Timeline(b"key", TimelineMeta(), bytes(16))
+        if name in ("choose_all", "changes"):
+            timeline.accepted, timeline.facts = BALLOT, (1, b"id", 0, b"item")
+        setattr(timeline, slot, 1.5)
+        with pytest.raises((TypeError, ValueError, AttributeError)):
+            getattr(loops_in_c(), name)([timeline], *others)
+
+
+def test_no_attribute_of_another_type_ends_the_process() -> None:
+    """Many attributes are only compared or passed on, so an error is not always due. A crash fails the test."""
     for name, arguments in good_calls(Timeline(b"", TimelineMeta())).items():
         for slot in Timeline.__slots__:
             for wrong in (None, 1.5, (1, 2, 3, 4), "absent"):
