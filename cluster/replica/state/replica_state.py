@@ -118,16 +118,7 @@ _NEVER: Ballot = (1 << 63, NO_LIFE)  # above all that are proposed, and more tha
 
 
 class ReplicaState:
-    """Shared context of one replica.
-
-    `on_chosen(timeline, entry, request_ids)` is called after each chosen entry. Many entries that are chosen together
-    first go to `on_all_chosen(timelines, request_ids, indices)`, which returns the indices of those that it has left.
-    If `on_chosen` is `skips_idle`, it is then only called for those, and for long logs: it would do nothing for others.
-
-    `isolates_errors`: whether errors lead to a quarantine (`isolate`). `is_half_written`: set between writes that must
-    reach the disk together. `subject`: the timeline that a query is reading, b"" for none. `on_quarantine(key,
-    timelines)`: ends what is in progress on the timelines in memory that go into quarantine with that key.
-    """
+    """Shared context of one replica: its timelines, timers and outbox. `__init__` explains each field."""
 
     def __init__(
         self,
@@ -145,54 +136,76 @@ class ReplicaState:
         quarantine: Quarantine | None = None,
         deletion_time_us: Callable[[], int] | None = None,
     ) -> None:
-        self.replica = replica
+        # Its place in the group.
+        self.replica = replica  # its number
         self.replicas = replicas
         self.majority = replicas // 2 + 1
         self.peers = [r for r in range(replicas) if r != replica]
-        self.life = life
+        self.life = life  # of this process
         self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
         self.makes_offers = True  # its node may forbid them; see `paxos/round_zero.py`
-        self.buckets = buckets
+        self.lives: dict[int, Life] = {}  # the latest that is known of each peer
+        self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]  # by replica
+
+        # What its node provides, so that the protocol itself has no I/O, clock or chance.
         self.engine = engine
         self.settings = settings
         self.rng = rng
-        self.wall_us = wall_us
-        self.deletion_time_us = deletion_time_us or wall_us
+        self.wall_us = wall_us  # the time of writes
+        self.deletion_time_us = deletion_time_us or wall_us  # the time by which old things are removed
         self.counters = counters
-        self.durable = 0
-        self.eviction_batch = 0  # engine batch that must be durable before more timelines can leave memory
-        self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority
-        self.versions = VersionTracker(versions)
-        self.upcoming = Upcoming()
-        self.lives: dict[int, Life] = {}
-        self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]
+
+        # Its buckets.
+        self.buckets = buckets  # of the whole cluster
         self.owned = BucketSet.of((), buckets)  # those that this replica serves
-        self.coming: Set[int] = frozenset()  # buckets that are being copied from another group
-        self.copied_batch = 0  # engine batch that makes the last buckets durable that were copied from another group
-        self._guests: dict[bytes, Timeline] = {}  # timelines of those buckets
-        self.relearned: dict[bytes, Timeline] = {}  # lost timelines that are being copied from peers
-        self.tasks_due: list[tuple[bytes, int]] = []
-        self.on_chosen: Callable[[Timeline, int, list[bytes]], None] = lambda _t, _e, _i: None
-        self.skips_idle: Callable[[Timeline, int, list[bytes]], None] | None = None
-        self.on_all_chosen: Callable[[list[Timeline], list[bytes], list[int]], list[int]] = lambda _t, _r, busy: busy
-        self._timelines = Timelines()
-        self.unsaved: dict[bytes, Timeline] = {}
-        self._timers: list[tuple[float, int, list[Timeline]]] = []
-        self._timer_number = 0
+        self.coming: Set[int] = frozenset()  # those that are being copied from another group
+
+        # Numbers of engine batches. What depends on a batch leaves the replica only when that is durable.
+        self.durable = 0  # the last one that is on the disk
+        self.eviction_batch = 0  # must be durable before more timelines can leave memory
+        self.copied_batch = 0  # has the last timelines that were copied from another group, or from a backup
+        self.is_half_written = False  # set between writes that must reach the disk together
+
+        # Timelines in memory, by key.
+        self._timelines = Timelines()  # of the owned buckets
+        self._guests: dict[bytes, Timeline] = {}  # of the coming buckets
+        self.relearned: dict[bytes, Timeline] = {}  # lost ones that are being copied from peers
+        self.unsaved: dict[bytes, Timeline] = {}  # those whose meta row is behind their state
+        self._held: OrderedDict[bytes, tuple[Timeline, int]] = OrderedDict()  # those with `held`, and its bytes
+        self._held_bytes = 0  # the sum
+
+        # What is known of timelines, also of those that are not in memory.
+        self.versions = VersionTracker(versions)  # answers readers without loading a timeline
+        self.ids = RequestIds(engine, settings)  # of the last entries, so that a retry is applied once
+        self.receipts = Receipts(engine, settings, wall_us, self.deletion_time_us)  # of idempotency keys
+
+        # Work that is due later.
+        self._timers: list[tuple[float, int, list[Timeline]]] = []  # a heap of (time, number, timelines to wake)
+        self._timer_number = 0  # keeps timers of one time in order
+        self.adaptive_timeout = AdaptiveTimeout()  # times of proposals, from the first sending to the majority
+        self.tasks_due: list[tuple[bytes, int]] = []  # timeline and entry of the new tasks for maintenance
+        self.upcoming = Upcoming()  # what work in slices will read next, so that the node can prefetch it
+
+        # The outbox. `after`: the engine batch that must be durable first.
         self.messages: list[tuple[int, int, PeerMessage]] = []  # (after, peer, message)
         self.replies: list[tuple[int, int, Message]] = []  # (after, reply_id, message)
-        self._large: list[tuple[int, int]] = []  # (after, bytes) of large messages in the outbox
-        self._large_bytes = 0
-        self._held: OrderedDict[bytes, tuple[Timeline, int]] = OrderedDict()  # timelines with `held`, and its bytes
-        self._held_bytes = 0
-        self.ids = RequestIds(engine, settings)
-        self.receipts = Receipts(engine, settings, wall_us, self.deletion_time_us)
-        self.on_touched: Callable[[bytes], None] = lambda _timeline: None
-        self.on_meta_saved: Callable[[], None] = lambda: None
+        self._large: list[tuple[int, int]] = []  # (after, bytes) of the large messages among them
+        self._large_bytes = 0  # the sum
+
+        # Called after each chosen entry, with timeline, entry and request ids.
+        self.on_chosen: Callable[[Timeline, int, list[bytes]], None] = lambda _t, _e, _i: None
+        # Entries that are chosen together come here first, with request ids and indices. It returns those it has left.
+        self.on_all_chosen: Callable[[list[Timeline], list[bytes], list[int]], list[int]] = lambda _t, _r, busy: busy
+        # If `on_chosen` is this one, it would do nothing for the others: it is called only for those, and long logs.
+        self.skips_idle: Callable[[Timeline, int, list[bytes]], None] | None = None
+        self.on_touched: Callable[[bytes], None] = lambda _timeline: None  # tells the journal of a change
+        self.on_meta_saved: Callable[[], None] = lambda: None  # tells it that no meta row is behind any more
+
+        # Unforeseen errors.
         self.quarantine = Quarantine() if quarantine is None else quarantine
-        self.isolates_errors = quarantine is not None
-        self.is_half_written = False
-        self.subject = b""
+        self.isolates_errors = quarantine is not None  # they lead to a quarantine (`isolate`)
+        self.subject = b""  # the timeline that a query is reading, which is blamed for one; b"" for none
+        # Ends what is in progress on the timelines in memory that go into quarantine with a key.
         self.on_quarantine: Callable[[bytes, list[Timeline]], None] = lambda _key, _timelines: None
 
     def incarnations(self) -> list[int]:

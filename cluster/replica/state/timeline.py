@@ -211,17 +211,9 @@ ItemPosition = tuple[int, bytes]
 
 
 class Timeline:
-    """State of one timeline on a replica, as acceptor and as proposer.
+    """State of one timeline on a replica, as acceptor and as proposer. `__init__` explains each field.
 
-    * `chosen`, `ballot`, `origin`: the last chosen entry, the ballot at which it was chosen and the life that first
-      proposed it.
-    * `promised`, `accepted`, `record` (or `facts`): of entry chosen+1, the only one that can be open.
-    * `learned`: that entry chosen+1 was accepted is copied knowledge, not a vote of this replica.
-    * `dirty`: number of the engine batch that must be durable before this state may be reported to others.
-    * `stamp`: no request id in the records of chosen entries has a greater one; `LAST_STAMP` if that is not known.
-    * `digest`, `noted`: its name in the version cache, and the version that was last recorded there.
-    * `newest`: entry and ballot of the last appends that this replica has proposed, and the place of the newest item
-      after them. Valid while that is the last chosen entry, chosen at that ballot.
+    Its entries are decided one after the other, so only entry `chosen` + 1 can be open.
     """
 
     __slots__ = (
@@ -264,40 +256,60 @@ class Timeline:
 
     def __init__(self, key: bytes, meta: TimelineMeta, digest: bytes = b"") -> None:
         self.key = key
-        self.digest = digest
-        self.noted = NOT_NOTED
+        self.digest = digest  # its name in the version cache
+        self.noted = NOT_NOTED  # the version that was last recorded there
+
+        # The last chosen entry, which is the timeline's version.
         self.chosen = meta.chosen
-        self.floor = meta.floor
-        self.log_low = meta.log_low
-        self.log_split = meta.log_split
-        self.log_bytes = meta.log_bytes
-        self.open_bytes = 0  # size of entry chosen+1: record and values
-        self.wiped = meta.wiped
-        self.erasures = meta.erasures
-        self.checked = meta.checked
-        self.forgotten = meta.forgotten
-        self.written = meta.written
-        self.ballot = meta.ballot
-        self.origin = meta.origin
-        self.stamp = meta.stamp if meta.log_low <= meta.chosen else 0
-        self.promised: Ballot = NO_BALLOT
-        self.accepted: Ballot = NO_BALLOT
-        self.facts: PlainEntry | Record | None = None
-        self.learned = False
+        self.ballot = meta.ballot  # at which it was chosen
+        self.origin = meta.origin  # the life that first proposed it, and so has the right to round 0 of the next
+        # The engine batch that must be durable before this state may be reported to others.
         self.dirty = 0
-        self.ids: dict[bytes, int] | None = None  # of the last W entries, oldest first
-        self.proposal: Proposal | None = None
-        self.waiting: dict[bytes, Waiter] = {}
-        self.settles: list[SettleWaiter] = []
-        self.backoff_s = 0.0
-        self.held: tuple[int, Prepare | Accept] | None = None
-        self.asked_until = 0.0
-        self.linked = 0  # greatest version that cold links rely on, as of version `linked_at` of the system timeline
-        self.linked_at = -1
-        self.incoming: IncomingState | None = None
-        self.mending = False  # its state is to be replaced, even by one of the same version
-        self.wakes_at = math.inf  # time of its earliest timer
+
+        # The log of chosen entries.
+        self.floor = meta.floor  # entries up to here can't be sent any more, since rows that they refer to are gone
+        self.log_low = meta.log_low  # the oldest entry that still has its record
+        self.log_split = meta.log_split  # where the younger part of the log begins: see `Maintenance.trim`
+        self.log_bytes = meta.log_bytes  # size of that part
+        self.checked = meta.checked  # the rows that entries up to here have replaced or deleted are removed
+        self.written = meta.written  # no write is later whose record is gone; microseconds, 0 if unknown
+
+        # What tells a retry from a new request.
+        self.ids: dict[bytes, int] | None = None  # entries by request id, of the last ones; None until they are read
+        # No request id in the records of chosen entries has a greater stamp. `LAST_STAMP` if that is not known.
+        self.stamp = meta.stamp if meta.log_low <= meta.chosen else 0
+        self.forgotten = meta.forgotten  # the greatest stamp of the ids whose records are gone
+
+        # Deletions of many items at once: see `hides`.
+        self.wiped = meta.wiped  # all items of a version up to this one are deleted
+        self.erasures = meta.erasures  # deleted spans, each with the version up to which it hides items
+
+        # As acceptor of the open entry.
+        self.promised: Ballot = NO_BALLOT  # it accepts nothing below this ballot
+        self.accepted: Ballot = NO_BALLOT  # the ballot of the value that it has accepted
+        self.facts: PlainEntry | Record | None = None  # that value without its items' values: use `record`
+        self.open_bytes = 0  # its size: record and values
+        self.learned = False  # the acceptance was copied from a peer, so it is no vote of this replica
+
+        # As proposer.
+        self.proposal: Proposal | None = None  # its attempt to have the open entry chosen
+        self.waiting: dict[bytes, Waiter] = {}  # writes that have no answer yet, by request id
+        self.settles: list[SettleWaiter] = []  # readers that wait until an open entry is decided
+        self.backoff_s = 0.0  # the longest pause after a lost round; it doubles with each, and halves with a success
+        # Entry and ballot of the last appends that it has proposed, and the place of the newest item after them. Valid
+        # while that is the last chosen entry, chosen at that ballot.
         self.newest: tuple[int, Ballot, ItemPosition] | None = None
+        self.wakes_at = math.inf  # time of its earliest timer
+
+        # While it catches up with its peers.
+        self.held: tuple[int, Prepare | Accept] | None = None  # a message about a later entry, with its sender
+        self.asked_until = 0.0  # until then it waits for what it has asked a peer for, and does not ask again
+        self.incoming: IncomingState | None = None  # a whole state that arrives in pieces
+        self.mending = False  # its state is to be replaced, even by one of the same version
+
+        # The greatest version that cold links rely on, as of version `linked_at` of the bucket's system timeline.
+        self.linked = 0
+        self.linked_at = -1
 
     @property
     def record(self) -> Record | None:
