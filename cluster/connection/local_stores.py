@@ -105,7 +105,11 @@ def remark_on_process(pid: int) -> str:
 def process_state(pid: int) -> Literal["running", "suspended", "ended"]:
     try:
         os.kill(pid, 0)
-        code = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+        try:
+            code = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+        except FileNotFoundError:
+            os.kill(pid, 0)  # it may have been reaped just now
+            raise
     except ProcessLookupError:
         return "ended"
     except OSError:  # it is another user's, or the system does not tell

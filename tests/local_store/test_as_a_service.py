@@ -99,6 +99,17 @@ def test_a_claim_counts_unless_its_process_has_certainly_ended(differences, is_r
     assert msgspec.structs.replace(own, **differences).may_be_hidden_from(own) == is_refused
 
 
+def test_a_process_that_is_reaped_while_it_is_looked_at_has_ended(monkeypatch):
+    child, send_signal = subprocess.Popen(["true"]), os.kill
+
+    def send_and_reap(pid, number):
+        send_signal(pid, number)
+        child.wait()
+
+    monkeypatch.setattr(os, "kill", send_and_reap)
+    assert process_state(child.pid) == "ended"
+
+
 def test_mounts_with_their_own_locks_are_known_by_type_or_option():
     kinds = ["fuse.sshfs a: rw", "virtiofs a rw", "nfs a:/ rw,nolock", "nfs4 a:/ local_lock=none", "fuseblk a rw"]
     found = [has_own_locks(os.makedev(0, 9), f"2 1 0:9 / /mnt rw shared:1 - {kind}") for kind in kinds]
