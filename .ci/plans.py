@@ -24,7 +24,7 @@ _APPS = Step("apps", "add_the_apps", _PYTHON)
 INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MKDOCS, _APPS]
 
 # A cluster on Ray uses CPU for as long as it runs, so it costs least if it never has to wait for a processor. Hence
-# only two lanes have full priority, and the steps with clusters come first.
+# only two lanes have full priority while one runs, and the steps with clusters come first.
 GATE: Plan = [
     [
         _PROGRAMS,
@@ -47,9 +47,6 @@ GATE: Plan = [
         Step("manual", 'mkdocs build --strict -d "$work/site"', (*_PYTHON, "mkdocs")),
         _APPS,
         Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
-        Step("lowest", "test_the_lowest_versions", _PYTHON),
-        Step("demo", "run_the_demo", _PYTHON),
-        Step("wheel", "test_the_wheel", (*_PYTHON, "demo")),
         Step(
             "long",
             _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"),
@@ -65,6 +62,11 @@ GATE: Plan = [
         Step("client", "bash .ci/client", _PYTHON, niceness=_LOW),
         # Each machine has a full share, which would starve the directed tests among these.
         Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, after=("machines",), niceness=_LOWER),
+    ],
+    [  # `long` ends last, and alone it would leave a processor idle
+        Step("lowest", "test_the_lowest_versions", _PYTHON, after=("own-ray",)),
+        Step("demo", "run_the_demo", _PYTHON),
+        Step("wheel", "test_the_wheel", (*_PYTHON, "demo")),
     ],
 ]
 
