@@ -145,8 +145,12 @@ def _cluster(folder: Path, stack: contextlib.ExitStack) -> System:
 
 
 def _local(folder: Path, stack: contextlib.ExitStack) -> System:
-    """`timetier.local()`, whose nodes run in the first caller."""
-    return System(lambda: _TimeTier(timetier.local(folder / "data", config=_SETTINGS)))
+    """`timetier.local()`. Its nodes run in a helper process, which leaves a claim; in release 0.6, in a caller."""
+    data = folder / "data"
+    return System(
+        lambda: _TimeTier(timetier.local(data, config=_SETTINGS)),
+        lambda: [msgspec.json.decode(claim.read_bytes())["pid"] for claim in data.glob("*.claim")],
+    )
 
 
 def _sqlite(folder: Path, stack: contextlib.ExitStack) -> System:
