@@ -50,8 +50,9 @@ _COSTS = {
     "postgres": _Part("postgres_copies", "measure", _BULK_ITEMS, 20_000),
 }
 _BULK = "restores", "loads", "exports", "postgres"
+_ON_RAY = {"killed": "measure", "clock": "measure_by_the_clock"}
 _UNPAIRED = "bad-block", "postgres"  # an earlier release rejoins after a bad block
-_PARTS = (*_COSTS, "large", "killed", "scrub", "phases")
+_PARTS = (*_COSTS, "large", "killed", "clock", "scrub", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
@@ -87,7 +88,7 @@ def text(report: Report) -> str:
         columns = ["now", "earlier", "ratio"]
         rows = [[name, *(f"{one[of]:,.2f}" if of in one else "-" for of in columns)] for name, one in costs.items()]
         tables.append(table_of(["CPU of all processes, or bytes", *columns], rows))
-    for runs in filter(None, (report.get("large"), report.get("killed"))):
+    for runs in filter(None, (report.get("large"), report.get("killed"), report.get("clock"))):
         header, *rows = ([name, *(f"{run[name]:,.1f}" for run in runs)] for name in runs[0])
         tables.append(table_of(header, rows))
     if scrub := report.get("scrub"):
@@ -123,7 +124,7 @@ def text(report: Report) -> str:
     multiple=True,
     default=(0.2, 2),
     show_default=True,
-    help="Of a replica in `killed`; repeat it. The temporary folder needs eight times as much.",
+    help="Of a replica in `killed` and `clock`; repeat it. The temporary folder needs eight times as much.",
 )
 @click.option(
     "--items",
@@ -143,9 +144,9 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name == "large":
                 large = [_Part("rejoin", "measure_beside_clients", gb, 0.01) for gb in sizes["gb"]]
                 report["large"] = [_figures(part, quick) for part in (large[:1] if quick else large)]
-            elif name == "killed":
-                killed = [_Part("killed_restore", "measure", gb, 0.05) for gb in sizes["killed_gb"]]
-                report["killed"] = [_figures(part, quick) for part in (killed[:1] if quick else killed)]
+            elif name in _ON_RAY:
+                runs = [_Part("commands_on_ray", _ON_RAY[name], gb, 0.05) for gb in sizes["killed_gb"]]
+                report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
             elif name == "scrub":
                 report["scrub"] = scrubbing.measure(quick)
             else:

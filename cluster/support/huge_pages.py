@@ -4,8 +4,7 @@ A request touches small objects that are spread over hundreds of megabytes. With
 look most of their addresses up, which costs most in a virtual machine. Linux 6.1 and later replace 512 such pages by
 one on request (`MADV_COLLAPSE`); addresses and contents stay the same.
 
-In paired runs of the steps of `benchmarks.read_budget` (30,000 timelines) and `write_budget` (60,000), that saved 12 %
-of the processor time of 1,000 item reads, 7 % of 50 page reads, and 4 % of 1,000 writes.
+It saves about 6 % of the CPU of large calls (benchmarks/README.md).
 
 Only memory that is in use is collapsed, and in a thread. Huge pages from the first access on (`MADV_HUGEPAGE`) would
 waste memory, and make requests wait while the kernel looks for one.

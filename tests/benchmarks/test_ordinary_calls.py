@@ -19,3 +19,10 @@ def test_each_shape_of_a_read_is_measured() -> None:
     calls = quick_report("read_shapes")["calls"]
     assert len(calls) == 8
     assert all(0 < cost["client_us"] < cost["cpu_us"] for cost in calls.values())
+
+
+@pytest.mark.soak
+def test_each_call_is_paired_with_another_checkout() -> None:
+    (workloads,) = quick_report("pairs")["ratios"].values()
+    assert len(workloads) == 10
+    assert all(ratio > 0 for figures in workloads.values() for ratio in figures.values())

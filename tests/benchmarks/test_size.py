@@ -24,4 +24,5 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert {"load_us_an_item_at_100", "write_us_an_item_at_3"} <= set(report["costs"])
     assert report["large"][0]["rejoin_s"] > 0
     assert report["killed"][0]["restore_again_seconds"] > 0
+    assert report["clock"][0]["restore_hours_for_250_gb"] > 0
     assert [side["read_mib_per_s"] > 0 for side in report["scrub"]] == [False, True, True]

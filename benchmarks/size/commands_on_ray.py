@@ -1,4 +1,4 @@
-"""A backup and a restore by the commands, on Ray, each of which is killed half way and run again.
+"""A backup and a restore by the commands, on Ray: killed half way and run again, or undisturbed and by the clock.
 
 The clusters have the default configuration. An owner has 100 items of 100 bytes of text. The restore's three replicas
 are killed with its command.
@@ -13,15 +13,16 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import timetier
 from timetier.actors.temporary import running_cluster
-from timetier.cluster.config.model import load_config
+from timetier.cluster.config.model import Config, load_config
 
 from ..harness.command import progress
+from ..harness.nodes import with_one_replica
 from ..harness.prefill import fill_engine
 from ..harness.processes import cpu_seconds, peak_memory_bytes
 from ..harness.rejoins import WAIT_S
@@ -29,6 +30,7 @@ from .phases import TABLE, Posts
 
 _OLD, _NEW = "timetier-old", "timetier-new"
 _ITEMS_A_GB = 8_400_000
+_LARGEST_GB = 250  # of a replica, by the manual
 _PER_OWNER = 100
 _HALF = 0.4  # of the source's size: a backup and a restored replica lack most of its log
 _SAMPLE = 200
@@ -60,7 +62,7 @@ def _stored_bytes(replica: Path) -> float:
 
 
 def _replica_pids(namespace: str, unlike: frozenset[int] = frozenset()) -> list[int]:
-    """Return the processes of the three replicas, once all have other ones than `unlike`."""
+    """Return the processes of the replicas, once all have other ones than `unlike`."""
     with timetier.connect(namespace=namespace) as store:
         ends_s = time.monotonic() + WAIT_S
         while time.monotonic() < ends_s:
@@ -100,8 +102,10 @@ def _figures(name: str, run: _Run) -> dict[str, float]:
     return figures
 
 
-def _check_sample(data: Posts) -> None:
-    """Raise RuntimeError unless some timelines are whole, and can be written at their versions."""
+def _check_restored(restore: _Run, data: Posts) -> None:
+    """Raise RuntimeError unless all items came, and some timelines are whole and can be written at their versions."""
+    if restore.report["items"] != len(data):
+        raise RuntimeError(f"{restore.report['items']} of {len(data)} items were restored")
     times = range(data.base, data.base + data.per_owner * data.step, data.step)
     with timetier.connect(namespace=_NEW) as store:
         table = store.table(TABLE)
@@ -112,29 +116,44 @@ def _check_sample(data: Posts) -> None:
             table.put(owner, times.stop, b"new", if_version=data.per_owner)
 
 
+def _fill(folder: Path, gb: float) -> tuple[Posts, int]:
+    """Write the files of a replica of about that size. Return its items and bytes."""
+    data = Posts("owner-", round(gb * _ITEMS_A_GB / _PER_OWNER), 1_700_000_000_000_000, 1_000_000, _PER_OWNER, 100)
+    fill_engine(folder / "engine", load_config(None), TABLE, data)
+    return data, _bytes_in(folder / "engine", "*.sst")
+
+
+def _empty_cluster(folder: Path, config: Config) -> contextlib.AbstractContextManager[Path]:
+    return running_cluster(config, namespace=_NEW, data_dir=folder / "new", num_cpus=2, timeout_s=WAIT_S)
+
+
+@contextlib.contextmanager
+def _filled_cluster(folder: Path) -> Iterator[list[int]]:
+    """Run a cluster on the files of `_fill`, in the Ray of the empty one. Yield the processes of its replicas."""
+    from timetier.actors.control.launch import stop_cluster  # only after Ray's settings are applied
+
+    from ..systems.prefilled import start_prefilled
+
+    start_prefilled(_OLD, folder / "old", folder / "engine", load_config(None).cache.budget_mb, WAIT_S)
+    try:
+        yield _replica_pids(_OLD)
+    finally:
+        stop_cluster(_OLD)
+
+
+def _command(verb: str, folder: Path, namespace: str) -> list[str]:
+    return [verb, str(folder / "backups"), "--data-dir", str(folder / "new"), "--namespace", namespace]
+
+
 def measure(folder: Path, gb: float) -> dict[str, float]:
     """Return time, CPU and peak memory of the runs, for a replica of about that size."""
-    data = Posts("owner-", round(gb * _ITEMS_A_GB / _PER_OWNER), 1_700_000_000_000_000, 1_000_000, _PER_OWNER, 100)
-    config = load_config(None)
-    fill_engine(folder / "engine", config, TABLE, data)
-    size = _bytes_in(folder / "engine", "*.sst")
+    data, size = _fill(folder, gb)
     figures = {"gb": size / 1e9, "items": float(len(data))}
-    backups = folder / "backups"
-    with running_cluster(config, namespace=_NEW, data_dir=folder / "new", num_cpus=2, timeout_s=WAIT_S) as new:
-        from timetier.actors.control.launch import stop_cluster  # only after Ray's settings are applied
-
-        from ..systems.prefilled import start_prefilled
-
-        start_prefilled(_OLD, folder / "old", folder / "engine", config.cache.budget_mb, WAIT_S)
-        try:
-            backup = ["backup", str(backups), "--data-dir", str(new), "--namespace", _OLD]
-            replicas = _replica_pids(_OLD)
-            _run(backup, replicas, lambda: _bytes_in(backups, "*.arrow") >= _HALF * size)
+    backup, restore = _command("backup", folder, _OLD), _command("restore", folder, _NEW)
+    with _empty_cluster(folder, load_config(None)) as new:
+        with _filled_cluster(folder) as replicas:
+            _run(backup, replicas, lambda: _bytes_in(folder / "backups", "*.arrow") >= _HALF * size)
             figures |= _figures("backup", _run(backup, replicas))
-        finally:
-            stop_cluster(_OLD)
-
-        restore = ["restore", str(backups), "--data-dir", str(new), "--namespace", _NEW]
         replicas = _replica_pids(_NEW)
         first = _run(restore, replicas, lambda: _stored_bytes(new / "storage-0-0") >= _HALF * size)
         for pid in replicas:
@@ -142,7 +161,22 @@ def measure(folder: Path, gb: float) -> dict[str, float]:
         figures |= _figures("restore_until_killed", first)
         second = _run(restore, _replica_pids(_NEW, frozenset(replicas)))
         figures |= _figures("restore_again", second)
-        if second.report["items"] != len(data):
-            raise RuntimeError(f"{second.report['items']} of {len(data)} items were restored")
-        _check_sample(data)
+        _check_restored(second, data)
     return figures
+
+
+def measure_by_the_clock(folder: Path, gb: float) -> dict[str, float]:
+    """Return the same for a restore to a single replica, and how long one of the largest group would take.
+
+    In production each replica has a machine of its own, and all work at once. Three would share this one's cores.
+    """
+    data, size = _fill(folder, gb)
+    figures = {"gb": size / 1e9, "items": float(len(data))}
+    with _empty_cluster(folder, with_one_replica(load_config(None))):
+        with _filled_cluster(folder) as replicas:
+            figures |= _figures("backup", _run(_command("backup", folder, _OLD), replicas))
+        os.sync()  # else the disk would write the backup during the restore
+        restore = _run(_command("restore", folder, _NEW), _replica_pids(_NEW))
+        _check_restored(restore, data)
+    hours = restore.seconds * _LARGEST_GB / figures["gb"] / 3_600
+    return figures | _figures("restore", restore) | {f"restore_hours_for_{_LARGEST_GB}_gb": hours}

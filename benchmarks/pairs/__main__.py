@@ -1,0 +1,5 @@
+"""`python -m benchmarks.pairs`."""
+
+from .run import main
+
+main()
