@@ -5,10 +5,8 @@ Each cache node merges the timelines that it serves and sends no more than a pag
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
-from itertools import chain
-from operator import attrgetter, itemgetter
 from typing import Any, Generic, NamedTuple, cast
 
 from ..errors import TimeTierError
@@ -23,8 +21,6 @@ from .transport.read_requests import ReadQueries
 from .transport.reads_and_writes import ReadBatch
 
 _BUCKET_BYTES = 4  # of a timeline key, before its name
-_item_of = itemgetter(1)  # of a row
-_timestamp_of = attrgetter("timestamp")
 
 
 class FeedItem(NamedTuple, Generic[V]):
@@ -85,11 +81,8 @@ class PartialFeed(NamedTuple):
     indices: Sequence[int]
     more: bool
 
-    def rows(self) -> Iterator[tuple[int, Item]]:
-        """Return its rows, as in `MergedItems`."""
-        return zip(map(self.indices.__getitem__, self.places), self.items, strict=True)
-
     def last_row(self) -> tuple[int, Item]:
+        """Return its oldest item, as a row of `MergedItems`."""
         return self.indices[self.places[-1]], self.items[-1]
 
 
@@ -117,17 +110,21 @@ def merge_parts(parts: Sequence[PartialFeed], query: FeedQuery) -> MergedItems:
         index, item = row
         return item.timestamp, item.id, timelines[index][_BUCKET_BYTES:]
 
-    rows = list(chain.from_iterable(map(PartialFeed.rows, parts)))
-    more = len(rows) > query.limit or any(part.more for part in parts)
-    if len(parts) == 1:
-        return MergedItems(rows[: query.limit], more)
+    items: list[Item] = []
+    indices: list[int] = []  # of their timelines
+    more = False
+    for part in parts:
+        items += part.items
+        indices += map(part.indices.__getitem__, part.places)
+        more |= part.more
+    more |= len(items) > query.limit
     # Each part may be a whole page. Times alone are far cheaper to sort, and do unless some on the page are equal.
-    times = list(map(_timestamp_of, map(_item_of, rows)))
-    newest = sorted(range(len(rows)), key=times.__getitem__, reverse=True)[: query.limit + 1]
-    if len(set(map(times.__getitem__, newest))) == len(newest):
-        rows = list(map(rows.__getitem__, newest))
+    times = [item.timestamp for item in items]
+    newest = sorted(range(len(items)), key=times.__getitem__, reverse=True)[: query.limit + 1]
+    if len({times[at] for at in newest}) == len(newest):
+        rows = [(indices[at], items[at]) for at in newest]
     else:
-        rows.sort(key=order, reverse=True)
+        rows = sorted(zip(indices, items, strict=True), key=order, reverse=True)
     del rows[query.limit :]
     ends = [order(part.last_row()) for part in parts if part.more and len(part.items) < query.limit]
     if ends:  # a part of large items ends early, and what it lacks may be newer than the other parts' items

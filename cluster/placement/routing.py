@@ -27,6 +27,7 @@ from .topology import TablePolicy, Topology
 
 _CACHE_SEED = 0xCAC4E  # independent of the hashes for bucket and priority
 _CACHE_SLOTS = 1 << 14  # a power of two
+_UNKNOWN, _UNKNOWN_BYTE = 0xFFFF, 0xFF  # in the place of a cache node's number
 _SCALAR_BATCH = 8  # up to this size, a loop is faster than array operations
 
 
@@ -105,14 +106,17 @@ class Routing:
         """Return the storage group (and cache group) of each timeline key. Raises InvalidRequest."""
         if len(timelines) <= _SCALAR_BATCH:
             return [self.storage_group_of(_bucket(timeline)) for timeline in timelines]
+        groups: list[int] = self._group_column(timelines).tolist()
+        return groups
+
+    def _group_column(self, timelines: Sequence[bytes]) -> npt.NDArray[np.uint16]:
         try:
             buckets = buckets_of(timelines)
             if len(buckets) == len(timelines):
-                groups: list[int] = self._storage_owners[buckets].tolist()
-                return groups
+                return self._storage_owners.take(buckets)
         except (IndexError, ValueError):
             pass  # one of them is invalid: the loop below finds out which
-        return [self.storage_group_of(_bucket(timeline)) for timeline in timelines]
+        return np.array([self.storage_group_of(_bucket(timeline)) for timeline in timelines], np.uint16)
 
     def buckets_of_storage_group(self, group: int) -> npt.NDArray[np.uint32]:
         """Return the buckets that a storage group owns: increasing, uint32[n]. Raises InvalidRequest."""
@@ -172,9 +176,9 @@ class Routing:
             for index, timeline in enumerate(timelines):
                 by_node.setdefault(self.cache_order(timeline)[0], []).append(index)
             return dict(by_node)
-        numbers = _first_cache_numbers(timelines, nodes)
+        numbers = _first_cache_numbers(timelines, nodes) if nodes > 1 else np.zeros(count, np.uint16)
         if self.topology.storage_groups > 1:
-            numbers += nodes * np.array(self.storage_groups(timelines))
+            numbers += nodes * self._group_column(timelines)
         in_order = numbers.argsort(kind="stable").tolist()
         sizes = np.bincount(numbers).tolist()
         ends = accumulate(sizes)
@@ -216,23 +220,26 @@ def _bucket(timeline: bytes) -> int:
     return bucket_of(timeline)
 
 
-def _first_cache_numbers(timelines: Sequence[bytes], nodes: int) -> npt.NDArray[np.int64]:
+def _first_cache_numbers(timelines: Sequence[bytes], nodes: int) -> npt.NDArray[np.uint16]:
     """Return the number in its group of each timeline's preferred cache node: the first of `Routing.cache_order`."""
     hashes = np.fromiter(map(xxhash.xxh3_64_intdigest, timelines, repeat(_CACHE_SEED)), np.uint64, len(timelines))
     slots = hashes.view(np.int64) & (_CACHE_SLOTS - 1)
     known = _first_by_slot(nodes)
-    numbers: npt.NDArray[np.int64] = known[slots]
-    if numbers.min() < 0:
-        new = slots[numbers < 0]
+    numbers: npt.NDArray[np.uint16] = known.take(slots)
+    if _UNKNOWN_BYTE in numbers.tobytes():  # far quicker than a comparison in NumPy, for so few
+        new = slots[numbers == _UNKNOWN]
         known[new] = [_rendezvous(slot, nodes)[0] for slot in new.tolist()]
         numbers = known[slots]
     return numbers
 
 
 @lru_cache(maxsize=4)
-def _first_by_slot(nodes: int) -> npt.NDArray[np.int64]:
-    """Return a table of each slot's first node, -1 until it is needed: to fill it at once would hold up a call."""
-    return np.full(_CACHE_SLOTS, -1, np.int64)
+def _first_by_slot(nodes: int) -> npt.NDArray[np.uint16]:
+    """Return a table of each slot's first node, filled as it is needed: to do that at once would hold up a call.
+
+    Numbers of 16 bits keep it in the processor's cache, and NumPy sorts them in linear time.
+    """
+    return np.full(_CACHE_SLOTS, _UNKNOWN, np.uint16)
 
 
 @lru_cache(maxsize=1 << 15)
