@@ -138,7 +138,7 @@ test_the_lowest_versions() {
   # As for a user who has an old NumPy: it stays, and pip adds the newest pyarrow that it may.
   local project
   for project in pyproject.toml clients/python/pyproject.toml; do
-    install_into lowest --upgrade-package pyarrow "$(grep -o -m1 'pyarrow>=[^"]*' "$project")"
+    install_into lowest --upgrade-package pyarrow -r <(grep -o '"pyarrow[<>][^"]*' "$project" | tr -d '"')
     python -c 'import numpy, pyarrow; pyarrow.array(numpy.arange(3))'
   done
 }
