@@ -47,7 +47,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.state.native import open_cache
 from timetier.cluster.replica.state.version_cache import CacheOwner
 from timetier.cluster.replica.state.version_tracker import VersionTracker
-from timetier.cluster.scripting.suspicion import Suspicion
+from timetier.cluster.scripting.health.suspicion import Suspicion
 from timetier.cluster.support.counters import Counters
 
 T = TypeVar("T")

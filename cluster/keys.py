@@ -138,6 +138,18 @@ def split_timeline(timeline: bytes) -> tuple[int, bytes, bytes]:
     return bucket_of(timeline), table, owner
 
 
+def table_in(timeline: bytes) -> bytes:
+    """Return the table in a timeline key. Raises InvalidRequest."""
+    _, table, _ = split_timeline(timeline)
+    return table
+
+
+def owner_in(timeline: bytes) -> bytes:
+    """Return the owner in a timeline key. Raises InvalidRequest."""
+    _, _, owner = split_timeline(timeline)
+    return owner
+
+
 def has_right_bucket(timeline: bytes, buckets: int) -> bool:
     """Return whether a timeline key names the bucket that its hash gives."""
     bucket, table, owner = split_timeline(timeline)

@@ -1,7 +1,7 @@
 """Which nodes work, but are slow: by their disks, their processors or their links. For alarms and for restarts.
 
 A node is slow if it is much slower than its peers, or if a disk of it is slow whatever theirs do. Callers go round the
-former by themselves (`cluster/scripting/slow_nodes.py`). An alarm takes more, and longer.
+former by themselves (`cluster/scripting/health/slow_nodes.py`). An alarm takes more, and longer.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ...cluster.node_names import tier_of
-from ...cluster.scripting.slow_nodes import FACTOR, STAYS_SLOW
+from ...cluster.scripting.health.slow_nodes import FACTOR, STAYS_SLOW
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.nodes import DiskDelay, NodeStatus, disk_latencies, is_node_status, latency_of
 from ...cluster.support.disk_probes import why_hung

@@ -39,7 +39,7 @@ from ..scripting.bucket_ownership import await_move
 from ..scripting.effects import Call, CallFailed, Script, reason_of
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Verdict, Votes
-from ..timelines.erasures import Erasure
+from ..timelines.deleted_spans import DeletedSpan
 from ..timelines.heads import length_of
 from .explain_erasure import hidden_in_blocks, newer_rows, rounds_so_far
 from .explain_items import ColdRow, item_view
@@ -209,7 +209,9 @@ def _explain(
         links=[_link_view(link, best.horizon, cold) for link in links],
         links_left_out=left_out,
         items=items,
-        deleted_spans=[_span_view(erasure) for erasure in best.erasures if not erasure.is_beyond_items],
+        deleted_spans=[
+            _span_view(deleted_span) for deleted_span in best.deleted_spans if not deleted_span.is_beyond_items
+        ],
         to_erase=replace(to_erase, unread_blocks=to_erase.unread_blocks + left_out),
     )
 
@@ -240,9 +242,9 @@ def _to_erase(
     )
 
 
-def _span_view(erasure: Erasure) -> SpanView:
-    first, last = erasure.instants
-    return SpanView(first if erasure.low else None, last if erasure.high else None, erasure.version)
+def _span_view(deleted_span: DeletedSpan) -> SpanView:
+    first, last = deleted_span.instants
+    return SpanView(first if deleted_span.low else None, last if deleted_span.high else None, deleted_span.version)
 
 
 def _bounds(timestamp: int, item_id: bytes | None) -> tuple[bytes, bytes]:

@@ -25,7 +25,7 @@ from ..messages import (
 )
 from ..scripting.effects import Call, Script
 from ..scripting.view import View
-from ..timelines.erasures import is_deleted
+from ..timelines.deleted_spans import is_deleted
 from .explanation import ErasureView
 
 MAX_BLOCKS = 32  # blocks that are read at most
@@ -71,7 +71,7 @@ def hidden_in_blocks(
         unread -= 1
         keys, _, versions, _ = decoded.rows_of(owner, block.low, block.high)
         for key, version in zip(keys, versions, strict=True):
-            if is_deleted(facts.wiped, facts.erasures, key, version) or key < floor or version < newer.get(key, 0):
+            if is_deleted(facts.wiped, facts.deleted_spans, key, version) or key < floor or version < newer.get(key, 0):
                 rows += 1
                 files.add(block.file)
     return ErasureView(cold_rows=rows, cold_files=sorted(files), unread_blocks=unread)
@@ -79,7 +79,7 @@ def hidden_in_blocks(
 
 def _may_be_deleted(link: LinkFacts, block: BlockFacts, facts: TimelineFacts) -> bool:
     """Return whether the block was made before a bulk deletion that may affect it."""
-    up_to = max([facts.wiped, *(one.version for one in facts.erasures if one.meets(block.low, block.high))])
+    up_to = max([facts.wiped, *(one.version for one in facts.deleted_spans if one.meets(block.low, block.high))])
     return up_to > 0 and max((version for version, _, _ in link.rules), default=0) <= up_to
 
 

@@ -103,7 +103,7 @@ def item_view(
 
 def _bulk_deletion(key: bytes, facts: TimelineFacts) -> _BulkDeletion:
     """Return the latest bulk deletion that covers the item."""
-    erased = max([one.version for one in facts.erasures if one.covers(key)], default=0)
+    erased = max([one.version for one in facts.deleted_spans if one.covers(key)], default=0)
     if erased > facts.wiped:
         return _BulkDeletion(erased, "delete_range")
     # `wiped` also covers old deletions of any kind.

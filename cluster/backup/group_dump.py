@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from ..carriers.base import Carrier
+from ..client.consumers.erased_owners import erased_timeline
 from ..client.consumers.groups import Group, list_timeline
 from ..client.consumers.membership import Membership
 from ..client.consumers.positions import POSITION, RECORD, PartitionRecord
-from ..client.erased_owners import erased_timeline
+from ..client.consumers.work_keys import RESTORED
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import read_pages
-from ..client.work_keys import RESTORED
 from ..keys import bucket_of, item_key, split_item_key
 from ..messages import PUT
 from ..replica.state.rows import VERSION_BYTES, decode_row

@@ -15,13 +15,13 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
+from ..client.consumers.erased_owners import erased_timeline
 from ..client.consumers.groups import Group, list_groups
 from ..client.consumers.positions import POSITION, OtherGeneration
-from ..client.erased_owners import erased_timeline
+from ..client.consumers.work_keys import RESTORED
 from ..client.group_calls import Progress, digest_of
 from ..client.transport.single_calls import write_one
 from ..client.transport.write_requests import WriteRequest
-from ..client.work_keys import RESTORED
 from ..errors import VersionConflict
 from ..keys import item_key
 from ..messages import PUT

@@ -29,7 +29,7 @@ from ..keys import (
 )
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, decode_row, version_of
-from ..timelines.erasures import decode_erasures, encode_erasures, is_deleted
+from ..timelines.deleted_spans import decode_spans, encode_spans, is_deleted
 from ..timelines.heads import Head, checksum_of
 from .format import Manifest, buckets_in
 from .reader import ColdSource, links_of, read_part
@@ -39,7 +39,7 @@ BATCH_BYTES = 32 << 20  # after which no further bucket joins a batch
 _ROW_BYTES = 100
 _SCHEMA = """
 PRAGMA journal_mode = OFF;
-CREATE TABLE timelines (timeline BLOB PRIMARY KEY, wiped INTEGER, erasures BLOB, floor BLOB, has_parts INTEGER);
+CREATE TABLE timelines (timeline BLOB PRIMARY KEY, wiped INTEGER, spans BLOB, floor BLOB, has_parts INTEGER);
 CREATE TABLE items (timeline BLOB, key BLOB, version INTEGER, value BLOB, UNIQUE (timeline, key));
 CREATE INDEX history ON items (timeline, version, key);
 """
@@ -121,11 +121,11 @@ class TableItems:
         return self._visible(_HISTORY, timeline, b"", _ABOVE_ALL)
 
     def _visible(self, select: str, timeline: bytes, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes, int]]:
-        query = "SELECT wiped, erasures, floor FROM timelines WHERE timeline = ?"
+        query = "SELECT wiped, spans, floor FROM timelines WHERE timeline = ?"
         for wiped, encoded, floor in self._rows.execute(query, (timeline,)).fetchall():
-            erasures = decode_erasures(encoded)
+            deleted_spans = decode_spans(encoded)
             for key, version, value in self._rows.execute(select, (timeline, max(low, floor), high, wiped)):
-                if value is not None and not is_deleted(wiped, erasures, key, version):
+                if value is not None and not is_deleted(wiped, deleted_spans, key, version):
                     yield key, value, version
 
     def large_value(self, timeline: bytes, head: Head) -> bytes:
@@ -187,7 +187,7 @@ class TableItems:
             return
         if not state.before:
             floor = timestamp_floor(horizons.get(table, MIN_TIMESTAMP))
-            facts = state.timeline, state.wiped, encode_erasures(state.erasures), floor, is_parts_table(table)
+            facts = state.timeline, state.wiped, encode_spans(state.deleted_spans), floor, is_parts_table(table)
             self._rows.execute("INSERT OR IGNORE INTO timelines VALUES (?, ?, ?, ?, ?)", facts)
         rows = zip(state.row_keys, map(decode_row, state.rows), strict=True)
         self._rows.executemany(

@@ -33,7 +33,7 @@ from ..errors import TimeTierError, Unavailable
 from ..keys import bucket_of, is_system, main_table, split_item_key, timeline_hash, timeline_key
 from ..messages import PUT, TimelineState
 from ..replica.state.rows import VERSION_BYTES, encode_row, version_of
-from ..timelines.erasures import is_deleted
+from ..timelines.deleted_spans import is_deleted
 from .cold_files import ColdTier
 from .format import UnlinkedFile
 from .reader import links_of
@@ -193,7 +193,7 @@ class UnlinkedFiles:
             state.version, state.request_ids = highest, []  # a log has no gaps
         size, select = 0, "SELECT key, version, row, file FROM found WHERE timeline = ? ORDER BY key"
         for key, version, row, file in rows.execute(select, (timeline,)):
-            if file and is_deleted(first.wiped, first.erasures, key, version):
+            if file and is_deleted(first.wiped, first.deleted_spans, key, version):
                 continue
             if size >= _PIECE_BYTES:
                 yield replace(state, more=True)

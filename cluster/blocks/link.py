@@ -22,7 +22,7 @@ from ..gates import Gate
 from ..keys import MIN_TIMESTAMP, item_key, timeline_hash
 from ..placement.cold_rebalancing import BY_THE_MAP
 from ..support.lazy_numpy import np, npt
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 
 FORMAT = 1
 RECORDS_AT = MIN_TIMESTAMP
@@ -210,11 +210,11 @@ class Link(msgspec.Struct, array_like=True, frozen=True):
             return False
         return max([rule.version for rule in self.rules_of(owner_hash)], default=0) <= wiped
 
-    def holds_deleted(self, owner_hash: int, wiped: int, erasures: Erasures) -> bool:
+    def holds_deleted(self, owner_hash: int, wiped: int, deleted_spans: DeletedSpans) -> bool:
         """Like `holds_wiped`, but for deleted spans of the timeline too."""
         if self.holds_wiped(owner_hash, wiped):
             return True
-        for one in erasures:
+        for one in deleted_spans:
             first, last = one.instants
             if first < self.window_end and self.window_start <= last and self.holds_wiped(owner_hash, one.version):
                 return True

@@ -10,20 +10,20 @@ from bisect import bisect_left
 from operator import attrgetter
 
 from ..keys import timeline_hash
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .link import Block, Link
 
 _low_of = attrgetter("low")
 
 
-def visible_end(erasures: Erasures, version: int, low: bytes, high: bytes) -> bytes:
+def visible_end(deleted_spans: DeletedSpans, version: int, low: bytes, high: bytes) -> bytes:
     """Return where [low, high) ends without the deleted spans at its newer end, `low` if all of it is deleted.
 
     `version`: no row of the range has a greater one. `high` is a bound, not b"".
     """
-    at = bisect_left(erasures, high, key=_low_of) - 1
+    at = bisect_left(deleted_spans, high, key=_low_of) - 1
     while at >= 0 and high > low:
-        one = erasures[at]
+        one = deleted_spans[at]
         if one.version < version or (one.high and one.high < high):
             break
         high, at = one.low, at - 1
@@ -31,7 +31,7 @@ def visible_end(erasures: Erasures, version: int, low: bytes, high: bytes) -> by
 
 
 def visible_blocks(
-    link: Link, owner: bytes, low: bytes, high: bytes, *, wiped: int, erasures: Erasures
+    link: Link, owner: bytes, low: bytes, high: bytes, *, wiped: int, deleted_spans: DeletedSpans
 ) -> tuple[list[Block], int]:
     """Return the blocks that may hold visible items of an owner in [low, high) (b"" = no bound).
 
@@ -43,9 +43,11 @@ def visible_blocks(
     version = link.needed_version(timeline_hash(link.table, owner))
     if 0 < version <= wiped:
         return [], version
-    if version and erasures:
+    if version and deleted_spans:
         spans = [(max(block.low, low), min(block.high, high or block.high)) for block in blocks]
         blocks = [
-            block for block, span in zip(blocks, spans, strict=True) if visible_end(erasures, version, *span) > span[0]
+            block
+            for block, span in zip(blocks, spans, strict=True)
+            if visible_end(deleted_spans, version, *span) > span[0]
         ]
     return blocks, version

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
@@ -30,6 +31,15 @@ _TIMELINES_AT_ONCE = 256
 _FIRST_COLD_TIMELINES = 16  # timelines whose older items are read at once; doubles each round
 _PARTS_BYTES = 16 << 20  # of the parts of all timelines, unless single items are larger than their share
 _MAX_HELD_BYTES = 40 << 20  # beyond that, further timelines fail: the client asks for them in another message
+
+
+class _Merged(NamedTuple):
+    """The result so far, as in `FeedPart`. `short`: the timelines that may have further items in it."""
+
+    places: bytes
+    items: bytes
+    more: bool
+    short: list[int]
 
 
 class FeedRead(ClientRead):
@@ -56,7 +66,7 @@ class FeedRead(ClientRead):
         self._cold_timelines = _FIRST_COLD_TIMELINES
         self._round: dict[int, Read] = {}  # the reads in progress
         self._damaged: dict[int, Read] = {}
-        self._merged: tuple[bytes, bytes, bool, list[int]] = (b"", b"", False, [])
+        self._merged = _Merged(b"", b"", False, [])
 
     def reads_of(self, indices: list[int]) -> Collection[Read]:
         self._unread += indices
@@ -87,8 +97,8 @@ class FeedRead(ClientRead):
 
     def _merge(self, floor: bytes = b"") -> list[int]:
         position = self._before, self._name, self._after, self._after_name, floor
-        self._merged = newest_of_all(self._pages, self.timelines, position, self._limit, MAX_FEED_BYTES)
-        return self._merged[3]
+        self._merged = _Merged(*newest_of_all(self._pages, self.timelines, position, self._limit, MAX_FEED_BYTES))
+        return self._merged.short
 
     def _reads(self, indices: Sequence[int], *, in_part: bool) -> dict[int, Read]:
         reads = {}
@@ -121,7 +131,7 @@ class FeedRead(ClientRead):
                 self._damaged[index] = read
 
     def count(self, stats: ReadStats) -> None:
-        stats.count_found(self.timelines, unpack_u32(self._merged[0]), self._merged[1])
+        stats.count_found(self.timelines, unpack_u32(self._merged.places), self._merged.items)
 
     def answer(self) -> FeedPart:
         places, items, more, _ = self._merged

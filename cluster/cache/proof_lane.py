@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -21,6 +21,13 @@ Unproven = Mapping[CachedPage, CachedPage | None]
 """The pages that could not be proven current, each with a later one that is proven in its place, if any."""
 
 OnProofDone = Callable[[Unproven], None]
+
+
+class _Queued(NamedTuple):
+    """Pages that wait for the next proof."""
+
+    pages: list[CachedPage]
+    on_done: OnProofDone
 
 
 class Cancellable(Protocol):
@@ -62,7 +69,7 @@ class ProofLane:
         self._batch_pages = batch_pages
         self._max_batches = max_batches
         self._stall_s = stall_s
-        self._queue: deque[tuple[list[CachedPage], OnProofDone]] = deque()
+        self._queue: deque[_Queued] = deque()
         self._running: set[_Proof] = set()
         self._blocking = 0  # number of those that delay the next one
         self._timer: asyncio.TimerHandle | None = None  # set while pages are queued
@@ -79,7 +86,7 @@ class ProofLane:
         elif not self._queue and self._may_start():
             self._start(pages, on_done)
         else:
-            self._queue.append((pages, on_done))
+            self._queue.append(_Queued(pages, on_done))
             if self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(self._stall_s, self._skip_stalled)
 
@@ -138,14 +145,14 @@ class ProofLane:
     def _start_waiting(self) -> None:
         while self._queue and self._may_start() and not self._stopped:
             batch = [self._queue.popleft()]
-            size = len(batch[0][0])
-            while self._queue and size + len(self._queue[0][0]) <= self._batch_pages:
+            size = len(batch[0].pages)
+            while self._queue and size + len(self._queue[0].pages) <= self._batch_pages:
                 batch.append(self._queue.popleft())
-                size += len(batch[-1][0])
+                size += len(batch[-1].pages)
             if len(batch) == 1:
                 self._start(*batch[0])
             else:
-                pages = list(dict.fromkeys(page for queued in batch for page in queued[0]))  # each once
+                pages = list(dict.fromkeys(page for queued in batch for page in queued.pages))  # each once
                 self._start(pages, partial(_call_all, [on_done for _, on_done in batch]))
 
 

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -29,12 +30,21 @@ from ..messages import BlockBytes, BlockRead, Check, Checked, Message, Ping
 from ..scripting.effects import Call
 from ..support.counters import Counters
 from ..support.formatting import seconds
-from .reader.block_reader import NO_TURN
+from .reader.block_reader import NOT_SENT
 
 _MAX_KEPT = 64  # blocks that were prefetched and that no caller has asked for yet
 _MAX_KEPT_BYTES = 4 << 20
 
-_ReadKey = tuple[str, str, int, int, bytes]  # node, file, offset, length, owner
+
+class _ReadKey(NamedTuple):
+    """What makes two reads the same."""
+
+    node: str
+    file: str
+    offset: int
+    length: int
+    owner: bytes
+
 
 BlocksToPrefetch = Callable[[Check, Checked], Iterable[Call]]
 """Returns the calls for blocks that a reader will need according to the first response to its query."""
@@ -57,7 +67,7 @@ class _Read:
 
 
 def _key_of(node: str, message: BlockRead) -> _ReadKey:
-    return node, message.file, message.offset, message.length, message.owner
+    return _ReadKey(node, message.file, message.offset, message.length, message.owner)
 
 
 class _Caller:
@@ -160,7 +170,8 @@ class SharedBlockReads(CarrierLayer):
         self._kept[place] = block
         self._kept_bytes += len(block.data)
         while len(self._kept) > _MAX_KEPT or self._kept_bytes > _MAX_KEPT_BYTES:
-            self._kept_bytes -= len(self._kept.popitem(last=False)[1].data)
+            _, oldest = self._kept.popitem(last=False)
+            self._kept_bytes -= len(oldest.data)
 
     def _take_kept(self, place: _ReadKey) -> BlockBytes | None:
         block = self._kept.pop(place, None)
@@ -171,7 +182,7 @@ class SharedBlockReads(CarrierLayer):
     def _on_ping_result(self, node: str, then: Then, outcome: Message | Exception) -> None:
         """Pass on the result of a ping. If it failed, abort the node's reads, so that they don't block others."""
         if isinstance(outcome, Exception):
-            for read in [read for read in self._in_flight if read.place[0] == node]:
+            for read in [read for read in self._in_flight if read.place.node == node]:
                 self._ended(read, CallError(f"{node} did not answer a ping", sent=True))
         then(outcome)
 
@@ -216,7 +227,7 @@ class SharedBlockReads(CarrierLayer):
         query = structs.replace(read.message, timeout_ms=max(1, int(read.timeout_s * 1_000)))
         ended = partial(self._ended, read)
         try:
-            self._carrier.begin(read.place[0], query, read.timeout_s, ended)
+            self._carrier.begin(read.place.node, query, read.timeout_s, ended)
         except Exception as error:
             ended(error)
 
@@ -244,7 +255,7 @@ class SharedBlockReads(CarrierLayer):
         is_queued = caller.read in self._queue
         self._leave(caller)
         reason = (
-            NO_TURN if is_queued else f"{caller.read.place[0]} returned no block within {seconds(caller.timeout_s)}"
+            NOT_SENT if is_queued else f"{caller.read.place.node} returned no block within {seconds(caller.timeout_s)}"
         )
         caller.then(CallError(reason, sent=not is_queued))
 

@@ -34,7 +34,7 @@ from ..keys import (
 )
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
-from ..timelines.erasures import span_key
+from ..timelines.deleted_spans import span_key
 from .columns import item_columns, put_columns, timeline_keys_of
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries

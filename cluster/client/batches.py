@@ -8,7 +8,7 @@ from typing import Any, Generic, Literal, NamedTuple, Self
 from ..errors import InvalidRequest, Rejected, TooLarge
 from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
-from ..timelines.erasures import MAX_BATCH_SPANS, span_key
+from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from .arguments import append_time, checked_key
 from .bounds import Bound, after_key, before_key, lies_outside

@@ -1,7 +1,7 @@
 """`GroupCalls`: what a worker of a consumer group asks of its store (`consumers/`), directly or through a gateway.
 
 No call depends on state in a gateway, and each can be repeated. Write the docstrings of the structures for users: they
-appear in the OpenAPI document. There a partition is a *share*, a batch a *portion*, a pending entry a *note*, and the
+appear in the OpenAPI document. There a partition is a *share*, a pending entry a *note*, and the
 rebalance notification the *bell*.
 """
 
@@ -167,10 +167,10 @@ class Wanted(Struct, forbid_unknown_fields=True):
     version: Number
 
 
-SLOW = "its items could not be read at once"  # a `Batch.problem`. Workers compare it, so it must stay as it is
+SLOW = "its items could not be read at once"  # a `OwnerChanges.problem`. Workers compare it, so it must stay as it is
 
 
-class Batch(NamedTuple):
+class OwnerChanges(NamedTuple):
     """The `changes` of an `owner` after its `position`, up to `version`. The two are equal if it is not behind.
 
     `missed_deletions`: the log does not reach back to the position, so these are the items that still exist.
@@ -214,8 +214,8 @@ class GroupCalls(Protocol):
     async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         """Return a page of the pending entries of some partitions."""
 
-    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
-        """Return the next batch of as many of these owners as fit, and of one at least.
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[OwnerChanges]:
+        """Return the next portion of as many of these owners as fit, and of one at least.
 
         `is_urgent`: it hardly waits for the cold tier. The owners that may need that get the problem `SLOW` instead.
         """

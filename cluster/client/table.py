@@ -31,7 +31,6 @@ from .arguments import GroupedWrites
 from .batches import Applied, Batch, appends_of, batch_request
 from .bounds import Bound, after_key, before_key, feed_end, feed_position, is_one_bound, lies_outside
 from .bulk_writes import BulkWrite
-from .call_digests import append_rows, batch_rows, delete_rows, put_rows, remembered, with_digest
 from .catalog.owner_pages import OwnersPage, prefix_bytes, with_text_owner
 from .catalog.table_changes import ChangesPage, with_text_owners
 from .catalog.timeline_listing import list_timelines
@@ -40,6 +39,7 @@ from .consumers.consumer import AsyncConsumer, checked_options
 from .consumers.state import Options
 from .consumers.worker import Worker
 from .feeds import Feed, FeedQuery, to_feed
+from .idempotency.call_digests import append_rows, batch_rows, delete_rows, put_rows, remembered, with_digest
 from .item_conditions import item_exists, write_if
 from .keyed_writes import IdempotencyKey
 from .lookalikes import escaped_owner, lookalikes

@@ -24,7 +24,7 @@ from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.erasures import Erasure
+from ..timelines.deleted_spans import DeletedSpan
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
 
 
@@ -50,7 +50,7 @@ class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
     items: list[tuple[bytes, bytes, int]]
     wiped: list[tuple[bytes, int]]
     cold_group: int
-    erased: list[tuple[bytes, Erasure]] = []
+    erased: list[tuple[bytes, DeletedSpan]] = []
 
     @property
     def is_whole(self) -> bool:
@@ -105,7 +105,9 @@ def blocks_of(facts: HiddenRows) -> Iterator[LiveBlock]:
     """Yield the live blocks of one bucket, except those that have expired completely."""
     items = sorted((owner, key, version) for (owner, key), version in facts.items.items())
     wiped = sorted(facts.wiped.items())
-    erased = sorted((owner, erasure) for owner, erasures in facts.erasures.items() for erasure in erasures)
+    erased = sorted(
+        (owner, deleted_span) for owner, deleted_spans in facts.deleted_spans.items() for deleted_span in deleted_spans
+    )
     for link in facts.links:
         for block in link.blocks:
             live = _live(link, block, facts.horizon, items, wiped, erased)
@@ -119,7 +121,7 @@ def _live(
     horizon: int,
     items: list[tuple[bytes, bytes, int]],
     wiped: list[tuple[bytes, int]],
-    erased: list[tuple[bytes, Erasure]],
+    erased: list[tuple[bytes, DeletedSpan]],
 ) -> LiveBlock:
     first = bisect_left(items, (block.first_owner,))
     last = bisect_left(items, (block.last_owner + b"\x00",), lo=first)
@@ -239,11 +241,11 @@ def visible_rows(batch: pa.RecordBatch, block: LiveBlock) -> pa.RecordBatch:
     def key_at(row: int) -> bytes:
         return item_key(timestamps[row].as_py(), ids[row].as_py())
 
-    for owner, erasure in block.erased:
+    for owner, deleted_span in block.erased:
         first, last = _span(owners, owner)
-        low = bisect_left(rows, erasure.low, lo=first, hi=last, key=key_at)
-        high = bisect_left(rows, erasure.high, lo=low, hi=last, key=key_at) if erasure.high else last
-        shown[low:high] &= versions[low:high] > erasure.version
+        low = bisect_left(rows, deleted_span.low, lo=first, hi=last, key=key_at)
+        high = bisect_left(rows, deleted_span.high, lo=low, hi=last, key=key_at) if deleted_span.high else last
+        shown[low:high] &= versions[low:high] > deleted_span.version
     for owner, key, version in block.items:
         first, last = _span(owners, owner)
         at = bisect_left(rows, key, lo=first, hi=last, key=key_at)

@@ -38,7 +38,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
-from ..timelines.erasures import Erasures, joined
+from ..timelines.deleted_spans import DeletedSpans, joined
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +66,8 @@ class HiddenRows:
     """Links of one table in one bucket at `system_version`, and the data that hides rows of their blocks.
 
     `items`: by (owner, item key), rows of a lower version are hidden. `wiped`: by owner, rows up to this version are
-    deleted; `erasures`: by owner, so are these spans. `horizon`: rows with a lower timestamp have expired. `opens`:
-    open entries by timeline.
+    deleted; `deleted_spans`: by owner, so are these spans. `horizon`: rows with a lower timestamp have expired.
+    `opens`: open entries by timeline.
     """
 
     bucket: int
@@ -76,7 +76,7 @@ class HiddenRows:
     links: list[Link]
     items: dict[tuple[bytes, bytes], int] = field(default_factory=dict)
     wiped: dict[bytes, int] = field(default_factory=dict)
-    erasures: dict[bytes, Erasures] = field(default_factory=dict)
+    deleted_spans: dict[bytes, DeletedSpans] = field(default_factory=dict)
     opens: dict[bytes, int] = field(default_factory=dict)
 
     def take(self, part: BucketOverlay) -> None:
@@ -97,7 +97,7 @@ class HiddenRows:
                 key, row_version = next(rows)
                 self.items[owner, key] = row_version
         for one in part.erased:
-            self.erasures[split_timeline(part.timelines[one.index])[2]] = one.erasures
+            self.deleted_spans[split_timeline(part.timelines[one.index])[2]] = one.deleted_spans
         self.opens.update(zip(part.opens, entries, strict=True))
 
     def join(self, other: HiddenRows) -> None:
@@ -109,8 +109,8 @@ class HiddenRows:
             self.items[place] = max(version, self.items.get(place, 0))
         for owner, version in other.wiped.items():
             self.wiped[owner] = max(version, self.wiped.get(owner, 0))
-        for owner, erasures in other.erasures.items():
-            self.erasures[owner] = joined(erasures, self.erasures.get(owner, ()))
+        for owner, deleted_spans in other.deleted_spans.items():
+            self.deleted_spans[owner] = joined(deleted_spans, self.deleted_spans.get(owner, ()))
 
 
 class _ReplicaQuery:

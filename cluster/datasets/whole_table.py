@@ -43,7 +43,7 @@ from ..messages import AskItems, BucketItems, Items, Settle, pack_i64
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, reason_of
-from ..timelines.erasures import bound_position
+from ..timelines.deleted_spans import bound_position
 from .access import RunOnLoop, TableAccess
 from .block_source import BlockSource
 from .dataset import DatasetColumns
@@ -260,7 +260,7 @@ class _Part:
         end = max((block.high for link in links for block in link.blocks), default=b"")
         for owner, one in self._items.items() if links else ():
             facts.items |= {(owner, key): _EVERY_VERSION for key in (*one.keys, *one.deleted) if key < end}
-            facts.erasures[owner] = one.erasures
+            facts.deleted_spans[owner] = one.deleted_spans
             if one.wiped:
                 facts.wiped[owner] = one.wiped
         self.blocks = list(blocks_of(facts))

@@ -39,9 +39,9 @@ from ..version import FIRST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 from .lives import PAST_LIVES
 
-# 2 had no deleted spans (`erasures.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither receipts
-# (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`).
-# A folder has the format of its cluster's version, at least.
+# 2 had no deleted spans (`deleted_spans.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither
+# receipts (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`). A folder has the
+# format of its cluster's version, at least.
 FORMATS = GatedFormat({1: 5, 2: 6})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20

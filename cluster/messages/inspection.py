@@ -6,7 +6,7 @@ from typing import Annotated
 
 from ..gates import Gate
 from ..placement.cold_rebalancing import BY_THE_MAP
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Message, Part
 
 SINK_TURNS = Gate(4)  # scheduled runs of the sink take the buckets in turns, unless space is scarce
@@ -96,9 +96,9 @@ class TimelineFacts(Message):
     """Response to `AskTimeline`, from one instant of this replica; other replicas may differ.
 
     `chosen`, `wiped`, `horizon`: as in `Checked`. `open`: the ballot at which entry chosen+1 is accepted, `NO_BALLOT`
-    for none. `erasures`: its deleted spans. `system_version`: version up to which it has applied the bucket's links.
-    `links`: newest window first;
-    `links_left_out`: number of further ones. `next`: the item key to continue from as `low`, b"" at the end.
+    for none. `deleted_spans`: its deleted spans. `system_version`: version up to which it has applied the bucket's
+    links. `links`: newest window first; `links_left_out`: number of further ones. `next`: the item key to continue from
+    as `low`, b"" at the end.
     """
 
     chosen: int
@@ -111,7 +111,7 @@ class TimelineFacts(Message):
     windows: list[WindowFacts]
     rows: list[RowFacts]
     next: bytes
-    erasures: Erasures = ()
+    deleted_spans: DeletedSpans = ()
 
 
 class AskAges(Message):

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from ..gates import Gate
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Life, Message, Part, SplitCall
 
 
@@ -174,7 +174,7 @@ class State(_Peer):
     next: bytes  # where the next one starts; b"" = this is the last
     row_keys: list[bytes]  # item key + version, as in the engine
     rows: list[bytes]
-    erasures: Erasures = ()
+    deleted_spans: DeletedSpans = ()
     forgotten: int = 0  # the greatest stamp of the request ids that the sender has removed (`request_stamps.py`)
     receipts: CopiedReceipts | None = None  # in the first piece
 

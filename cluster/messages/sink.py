@@ -6,7 +6,7 @@ from typing import Annotated
 
 from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .base import Erased, Message, Part
 
 MERGED_WINDOWS = Gate(5)  # also for windows in several files
@@ -162,7 +162,7 @@ class TimelineItems(Part, gc=False):
 
     timeline: bytes
     wiped: int
-    erasures: Erasures
+    deleted_spans: DeletedSpans
     keys: list[bytes] = []
     values: list[bytes] = []
     versions: list[int] = []

@@ -5,8 +5,9 @@ To add one:
 1. Define the request and its response as subclasses of `Message`, in the file of `cluster/messages/` that fits. The
    codec finds them by itself.
 2. Write the handler in `queries/`. It returns the response, and the engine batch that must be durable before that is
-   sent: the greatest `Timeline.dirty` of the timelines that it reports, 0 for none. A handler that reads many rows is a
-   generator that yields after each slice (`queries/slices.py`); `queries/owners.py` is a complete example.
+   sent: the greatest `Timeline.last_write_batch` of the timelines that it reports, 0 for none. A handler that reads
+   many rows is a generator that yields after each slice (`queries/slices.py`); `queries/owners.py` is a complete
+   example.
 3. Add a row to `QUERIES`, at the end of this file. The storage node serves everything in that table, on all carriers.
 
 A handler names the timeline that it reads (`ReplicaState.set_subject`), and an unexpected error then puts that timeline
@@ -84,7 +85,7 @@ class Priority(enum.Enum):
     """When a node turns to a message that it answers in one step. Slices are always background work."""
 
     AT_ONCE = enum.auto()
-    BACKGROUND = enum.auto()  # in its turn, see `support/throttle.py`
+    BACKGROUND = enum.auto()  # as its share of time allows, see `support/throttle.py`
     MOVE = enum.auto()  # background work, except while clients wait for a sealed batch of buckets to be copied
 
 

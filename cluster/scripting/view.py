@@ -20,7 +20,7 @@ from ..placement.topology import Topology
 from ..support.adaptive_timeout import AdaptiveTimeout
 from ..support.backoff import doubled_s
 from ..timelines.request_stamps import stamp_at
-from .suspicion import Suspicion
+from .health.suspicion import Suspicion
 
 if TYPE_CHECKING:
     from ..config.model import ClientConfig

@@ -20,7 +20,7 @@ import msgspec
 from ..blocks.block import decode_block
 from ..blocks.link import Link
 from ..client.chunk_notes import FOUND, notes_timeline, write_notes
-from ..client.restore_record import restore_record_timeline
+from ..client.watches.restore_record import restore_record_timeline
 from ..errors import TimeTierError, Unavailable
 from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key

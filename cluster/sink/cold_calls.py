@@ -25,7 +25,7 @@ from ..messages import (
     unpack_i64,
 )
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
-from ..scripting.slow_nodes import FACTOR, MARGINS_S
+from ..scripting.health.slow_nodes import FACTOR, MARGINS_S
 from ..scripting.view import View
 from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
 from .run import SinkRun

@@ -20,7 +20,7 @@ from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows
 from ..keys import MIN_TIMESTAMP, split_item_key, timeline_hash, timestamp_floor
-from ..timelines.erasures import Erasures, last_version
+from ..timelines.deleted_spans import DeletedSpans, last_version
 
 
 class Suspect(NamedTuple):
@@ -65,7 +65,7 @@ def _deletions_in(link: Link, facts: HiddenRows) -> dict[bytes, int]:
     """Return the owners whose wipes or deleted spans may hide rows of a link, each with the last such entry."""
     # The link's versions can't rule out a wipe: it may stand for tombstones that the scanned replica still had.
     found = {owner: up_to + 1 for owner, up_to in facts.wiped.items() if link.blocks_of(owner)}
-    for owner, spans in facts.erasures.items():
+    for owner, spans in facts.deleted_spans.items():
         if link.blocks_of(owner) and link.holds_deleted(timeline_hash(link.table, owner), 0, spans):
             found[owner] = max(last_version(spans) + 1, found.get(owner, 0))
     return found
@@ -99,11 +99,11 @@ def without_hidden(link: Link, blocks: Iterable[Rows], facts: HiddenRows) -> tup
     return msgspec.structs.replace(link, later=sorted(later.items())), left
 
 
-def after_deletions(link: Link, wiped: Mapping[bytes, int], erasures: Mapping[bytes, Erasures]) -> Link:
+def after_deletions(link: Link, wiped: Mapping[bytes, int], deleted_spans: Mapping[bytes, DeletedSpans]) -> Link:
     """Return the link, with the versions of the wipes and deleted spans that may hide its rows added to `later`."""
     later = dict(link.later)
-    for owner in {owner for owner, up_to in wiped.items() if up_to} | erasures.keys():
-        owner_hash, up_to, spans = timeline_hash(link.table, owner), wiped.get(owner, 0), erasures.get(owner, ())
+    for owner in {owner for owner, up_to in wiped.items() if up_to} | deleted_spans.keys():
+        owner_hash, up_to, spans = timeline_hash(link.table, owner), wiped.get(owner, 0), deleted_spans.get(owner, ())
         if link.holds_deleted(owner_hash, up_to, spans):
             later[owner_hash] = max(max(up_to, last_version(spans)) + 1, later.get(owner_hash, 0))
     return msgspec.structs.replace(link, later=sorted(later.items()))
@@ -115,6 +115,6 @@ def _hidden_by(facts: HiddenRows, owner: bytes, key: bytes, version: int) -> int
     if newest > version:
         return newest
     up_to = facts.wiped.get(owner, 0)
-    if owner in facts.erasures:
-        up_to = max([up_to, *(one.version for one in facts.erasures[owner] if one.covers(key))])
+    if owner in facts.deleted_spans:
+        up_to = max([up_to, *(one.version for one in facts.deleted_spans[owner] if one.covers(key))])
     return up_to + 1 if version <= up_to else 0  # an entry deletes the versions before its own

@@ -24,7 +24,7 @@ from ..blocks.link import Block, Link
 from ..blocks.rows import Rows
 from ..keys import timeline_hash, timestamp_floor
 from ..messages import PUT
-from ..timelines.erasures import Erasures, erases_any, is_erased
+from ..timelines.deleted_spans import DeletedSpans, erases_any, is_erased
 from .plan import WindowPlan
 
 
@@ -57,12 +57,12 @@ def merge_window(
     old_rows: Iterable[Rows],
     wiped: Mapping[bytes, int],
     horizon: int,
-    erasures: Mapping[bytes, Erasures] = MappingProxyType({}),
+    deleted_spans: Mapping[bytes, DeletedSpans] = MappingProxyType({}),
 ) -> Rows:
     """Return the rows of the window's next generation, by (owner, key).
 
     `old_rows`: rows of the blocks that the old link names, by (owner, key). `wiped`: by owner, for all timelines that
-    were scanned: rows up to that version are deleted; so are those of `erasures`, by owner, too.
+    were scanned: rows up to that version are deleted; so are those of `deleted_spans`, by owner, too.
     """
     floor = timestamp_floor(horizon)
     spans: dict[bytes, list[_OwnerRows]] = {}
@@ -79,7 +79,7 @@ def merge_window(
         found = spans[owner]
         follow = all(before.keys[-1] < after.keys[0] for before, after in pairwise(found))
         for span in found if follow else [_newest(found)]:
-            _add(merged, owner, _without_erased(span, erasures.get(owner, ())), wiped.get(owner, 0), floor)
+            _add(merged, owner, _without_erased(span, deleted_spans.get(owner, ())), wiped.get(owner, 0), floor)
     return merged
 
 
@@ -105,12 +105,12 @@ def _newest(spans: Sequence[_OwnerRows]) -> _OwnerRows:
     return _OwnerRows(bytes(kinds), list(keys), list(values), list(versions), list(written))
 
 
-def _without_erased(span: _OwnerRows, erasures: Erasures) -> _OwnerRows:
+def _without_erased(span: _OwnerRows, deleted_spans: DeletedSpans) -> _OwnerRows:
     """Return the rows that are in no deleted span."""
-    if not erases_any(erasures, span.keys):
+    if not erases_any(deleted_spans, span.keys):
         return span
     return span.only(
-        [not is_erased(erasures, key, version) for key, version in zip(span.keys, span.versions, strict=True)]
+        [not is_erased(deleted_spans, key, version) for key, version in zip(span.keys, span.versions, strict=True)]
     )
 
 
@@ -160,16 +160,16 @@ def split_blocks(
     blocks: Sequence[OldBlock],
     wiped: Mapping[bytes, int],
     horizon: int,
-    erasures: Mapping[bytes, Erasures],
+    deleted_spans: Mapping[bytes, DeletedSpans],
 ) -> tuple[list[OldBlock], list[Rows]]:
     """Return the blocks that `merge_window` would not change, and the rows of the others."""
     link = window.old
     if link is None or not blocks:
         return [], []
-    deleted = {owner for owner, up_to in wiped.items() if up_to} | erasures.keys()
+    deleted = {owner for owner, up_to in wiped.items() if up_to} | deleted_spans.keys()
     changed = {timeline.owner for timeline, _, _ in window.parts}
     for owner in (owner for old in blocks for owner in old.owners.keys() & deleted):
-        if link.holds_deleted(timeline_hash(link.table, owner), wiped.get(owner, 0), erasures.get(owner, ())):
+        if link.holds_deleted(timeline_hash(link.table, owner), wiped.get(owner, 0), deleted_spans.get(owner, ())):
             changed.add(owner)
     groups = [blocks[span] for span in owner_groups([old.block for old in blocks])]
     ends = [group[-1].block.last_owner for group in groups[:-1]]

@@ -65,7 +65,7 @@ from ..errors import ProtocolError
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_keys_timestamps, split_item_key, split_timeline, timeline_hash
 from ..messages import Scanned, unpack_i64, unpack_u32
 from ..placement.topology import TablePolicy
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 
 MAX_CARRIED = 8
 HORIZON_STEP_S = 600  # a step costs a write in each bucket, which a frequent sink should not pay in every run
@@ -97,7 +97,7 @@ class ScannedTimeline(NamedTuple):
     versions: list[int]
     written: list[int]
     until: int = MAX_TIMESTAMP
-    erasures: Erasures = ()
+    deleted_spans: DeletedSpans = ()
     latest: int = 0
 
 
@@ -189,7 +189,7 @@ def timelines_of(scanned: Scanned, table: bytes, cut_offs: CutOffs) -> list[Scan
         raise ProtocolError("a Scanned message has rows that are younger than requested")
     if written and max(written) >= cut_offs.written_before:
         raise ProtocolError("a Scanned message has rows that were written later than requested")
-    erased = {one.index: one.erasures for one in scanned.erased}
+    erased = {one.index: one.deleted_spans for one in scanned.erased}
     found = []
     low = 0
     for at, key in enumerate(scanned.timelines):
@@ -212,7 +212,7 @@ def timelines_of(scanned: Scanned, table: bytes, cut_offs: CutOffs) -> list[Scan
                 scanned.values[cut],
                 row_versions[cut],
                 written[cut],
-                erasures=erased.get(at, ()),
+                deleted_spans=erased.get(at, ()),
             )
         )
         low = high
@@ -420,11 +420,13 @@ def with_wiped(
     found = {window.start: window for window in windows}
     read = {(window.start, part.key) for window in windows for part, _, _ in window.parts}
     for timeline in timelines:
-        if not (timeline.wiped or timeline.erasures):
+        if not (timeline.wiped or timeline.deleted_spans):
             continue
         owner_hash = timeline_hash(split_timeline(timeline.key)[1], timeline.owner)
         for link in links:
-            is_held = link.window_end > horizon and link.holds_deleted(owner_hash, timeline.wiped, timeline.erasures)
+            is_held = link.window_end > horizon and link.holds_deleted(
+                owner_hash, timeline.wiped, timeline.deleted_spans
+            )
             if not is_held:
                 continue
             window = found.setdefault(link.window_start, WindowPlan(link.window_start, link.window_end, link))

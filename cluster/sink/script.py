@@ -35,7 +35,7 @@ from ..scripting.clocks import unconfirmed_time
 from ..scripting.effects import Script
 from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .auto_delete import delete_idle, keep_newest
 from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, scan_bucket
 from .chunk_migration import find_chunks, migrate_chunks
@@ -321,7 +321,9 @@ class _Sinker:
         if horizon != scanned.horizon:  # first, so that no link is deleted before what it covers has expired
             pending.expiry.insert(0, (PUT, horizon_key(task.table), horizon.to_bytes(8, "little", signed=True)))
         wiped = {timeline.owner: timeline.wiped for timeline in scanned.timelines}
-        erasures = {timeline.owner: timeline.erasures for timeline in scanned.timelines if timeline.erasures}
+        deleted_spans = {
+            timeline.owner: timeline.deleted_spans for timeline in scanned.timelines if timeline.deleted_spans
+        }
         windows = self._windows(task, scanned, horizon)
         if cold_group in self.writer.refused:  # no file can be written, but items still expire
             run.unlinked.add(bucket)
@@ -334,10 +336,10 @@ class _Sinker:
                 owners = set[bytes]().union(*[old.owners for old in blocks])
                 others = yield from run.timed("scan", self._deletions(task, bucket, owners - wiped.keys()))
                 wiped |= {owner: up_to for owner, (up_to, _) in others.items()}
-                erasures |= {owner: spans for owner, (_, spans) in others.items() if spans}
-                kept, old_rows = split_blocks(window, blocks, wiped, horizon, erasures)
-                rows = merge_window(window, old_rows, wiped, horizon, erasures)
-                window.old = window.old and after_deletions(window.old, wiped, erasures)
+                deleted_spans |= {owner: spans for owner, (_, spans) in others.items() if spans}
+                kept, old_rows = split_blocks(window, blocks, wiped, horizon, deleted_spans)
+                rows = merge_window(window, old_rows, wiped, horizon, deleted_spans)
+                window.old = window.old and after_deletions(window.old, wiped, deleted_spans)
                 new = self.writer.encode(task, cold_group, bucket, window, rows, blocks, kept)
             except TimeTierError as error:
                 run.unlinked.add(bucket)
@@ -379,7 +381,9 @@ class _Sinker:
             return []
         return old_blocks(link, (yield from fetch_blocks(self.run, link, following, singly=True)))
 
-    def _deletions(self, task: TableSink, bucket: int, owners: set[bytes]) -> Script[dict[bytes, tuple[int, Erasures]]]:
+    def _deletions(
+        self, task: TableSink, bucket: int, owners: set[bytes]
+    ) -> Script[dict[bytes, tuple[int, DeletedSpans]]]:
         """Return up to which version, and in which spans, these owners' timelines are wiped. Raises Unavailable."""
         if not owners:
             return {}

@@ -25,7 +25,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, ask_group, await_move, groups_to_list, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
-from ..timelines.erasures import Erasures
+from ..timelines.deleted_spans import DeletedSpans
 from .settings import SinkSettings
 
 M = TypeVar("M", bound=Message)
@@ -129,13 +129,15 @@ def current_versions(view: View, timelines: Sequence[bytes], settings: SinkSetti
     raise Unavailable(f"{len(left)} timelines are moving to another storage group, and none serves them")
 
 
-def deletions(view: View, timelines: list[bytes], settings: SinkSettings) -> Script[dict[bytes, tuple[int, Erasures]]]:
+def deletions(
+    view: View, timelines: list[bytes], settings: SinkSettings
+) -> Script[dict[bytes, tuple[int, DeletedSpans]]]:
     """Return for each timeline of one bucket the version up to which it is wiped, and its deleted spans.
 
     No acknowledged deletion is missing: a majority reports a lower bound of each timeline's version; a replica that has
     applied that version reports what was deleted. Raises Unavailable.
     """
-    found: dict[bytes, tuple[int, Erasures]] = {}
+    found: dict[bytes, tuple[int, DeletedSpans]] = {}
     for start in range(0, len(timelines), _OWNERS_AT_ONCE):
         left = timelines[start : start + _OWNERS_AT_ONCE]
         floors = yield from current_versions(view, left, settings)
@@ -151,7 +153,7 @@ def deletions(view: View, timelines: list[bytes], settings: SinkSettings) -> Scr
                 if not isinstance(answer, Checked) or not len(answer.wiped) == len(answer.chosen) == 8 * count:
                     continue
                 answers = list(zip(left, unpack_i64(answer.chosen), unpack_i64(answer.wiped), strict=True))
-                erased = {left[one.index]: one.erasures for one in answer.erased if one.index < count}
+                erased = {left[one.index]: one.deleted_spans for one in answer.erased if one.index < count}
                 found.update({t: (wiped, erased.get(t, ())) for t, chosen, wiped in answers if chosen >= floors[t]})
                 may_have_moved |= any(chosen < 0 for _, chosen, _ in answers)
                 left = [timeline for timeline in left if timeline not in found]

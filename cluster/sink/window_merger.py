@@ -148,7 +148,9 @@ class WindowMerger:
         except BucketMoved:
             return
         wiped = {timeline.owner: timeline.wiped for timeline in scanned.timelines}
-        erasures = {timeline.owner: timeline.erasures for timeline in scanned.timelines if timeline.erasures}
+        deleted_spans = {
+            timeline.owner: timeline.deleted_spans for timeline in scanned.timelines if timeline.deleted_spans
+        }
         pending = PendingLinks(bucket, scanned.system_version)
         for links in self._spans(task, scanned.links, scanned.horizon) if scanned.whole else ():
             if (window := merged_window(links, scanned.timelines, cut_offs, scanned.horizon)) is None:
@@ -159,7 +161,7 @@ class WindowMerger:
                     data = yield from fetch_blocks(run, link, links[at + 1 :])
                     old += [decode_block(encoded, link.format).all_rows() for encoded in data]
                     self._room -= sum(map(len, data))
-                rows = merge_window(window, old, wiped, scanned.horizon, erasures)
+                rows = merge_window(window, old, wiped, scanned.horizon, deleted_spans)
                 writer.replace(task, pending, links, [writer.encode(scan, cold_group, bucket, window, rows)])
                 pending.rows += window.rows
             except (Corrupt, TooLarge) as error:

@@ -4,11 +4,11 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 `life_cycle.py` (start, failure, loss of data). A new query needs no change here: see `replica/query_dispatch.py`.
 
 - When a flush begins, and in which thread: `shared_flush.py`, `flusher.py`.
-- Reads of a slow disk, in threads: `prefetcher.py`, with `slow_reads.py` (when), `message_needs.py` and
-  `needed_rows.py` (what), and `read_threads.py`.
-- Background work: `anti_entropy.py` with `catch_up.py`, `rejoin.py`, `bucket_placement.py` with `bucket_copies.py`,
-  `file_purger.py` with `compactions.py`.
-- A rejoin by files: `file_copy.py` and `file_donor.py`, with `engine_files.py`; afterwards `copy_check.py`.
+- Reads of a slow disk, in threads: `prefetch/`.
+- Background work: `anti_entropy.py` with `catch_up.py`, `bucket_placement.py` with `bucket_copies.py`, `file_purger.py`
+  with `compactions.py`.
+- The return of a replica that has lost its data: `rejoin/`. What voting replicas do for it: `file_donor.py`, and
+  afterwards `copy_check.py`.
 - Whether its settings still fit its data: `capacity.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.
 """

@@ -34,7 +34,7 @@ from ..messages import (
 from ..replica.paxos.peer_messages import weight
 from ..replica.replica import Replica
 from ..scripting.effects import Call, Script, Sleep, reason_of
-from .rejoin import ReplicaStep
+from .rejoin.script import ReplicaStep
 
 CALL_S = 3.0
 QUIET_S = 0.1

@@ -28,7 +28,7 @@ from ..support.backoff import Backoff
 from .bucket_copies import BucketCopy
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rejoin import ReplicaStep
+from .rejoin.script import ReplicaStep
 from .steps import Steps
 
 TASK = "bucket-copy"

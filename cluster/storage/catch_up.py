@@ -15,7 +15,7 @@ from ..keys import bucket_of
 from ..messages import AskChanged, AskChosen, ChangedList, ChosenList, Failure, unpack_i64
 from ..replica.replica import Replica
 from ..scripting.effects import Call, CallFailed, Script, Sleep
-from .rejoin import ReplicaStep
+from .rejoin.script import ReplicaStep
 
 L = TypeVar("L", ChangedList, ChosenList)
 

@@ -24,7 +24,7 @@ from ..support.formatting import count
 from ..timelines.digest_parts import NO_WIPED, comparable, wiped_to_ask_with
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rejoin import CALL_S, TimeLeft
+from .rejoin.script import CALL_S, TimeLeft
 from .steps import Steps
 
 logger = logging.getLogger(__name__)

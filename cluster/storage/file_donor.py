@@ -17,9 +17,9 @@ from ..replica.paxos.member import VOTING
 from ..support.throttle import IDLE_S
 from .context import NodeContext
 from .disk_space import DiskSpace
-from .engine_files import EngineFiles
-from .file_copy import BUSY_SHARE, PIECE_BYTES
 from .life_cycle import LifeCycle
+from .rejoin.engine_files import EngineFiles
+from .rejoin.file_copy import BUSY_SHARE, PIECE_BYTES
 from .steps import Steps
 
 logger = logging.getLogger(__name__)

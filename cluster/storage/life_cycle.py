@@ -32,9 +32,9 @@ from .bad_blocks import BadBlocks
 from .context import NodeContext
 from .data_folder import DataFolder
 from .disk_space import DiskSpace
-from .file_copy import FileCopy
-from .peer_agreement import until_peers_agree
-from .rejoin import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
+from .rejoin.file_copy import FileCopy
+from .rejoin.peer_agreement import until_peers_agree
+from .rejoin.script import Rejoin, RejoinProgress, ReplicaStep, ask_lives, find_missing
 from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
 
 Rows = tuple[bytes, bytes]

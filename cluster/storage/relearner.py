@@ -21,7 +21,7 @@ from ..support.formatting import count
 from ..support.key_ranges import KeyRange, union, without
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rejoin import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
+from .rejoin.script import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
 from .steps import Steps
 
 logger = logging.getLogger(__name__)

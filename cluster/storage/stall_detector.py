@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ..carriers.base import Carrier, is_at_work
 from ..messages import Message, Ping, Pong
-from ..scripting.slow_nodes import FACTOR
+from ..scripting.health.slow_nodes import FACTOR
 from ..support.adaptive_timeout import AdaptiveTimeout
 
 PATIENCE_S = 0.5  # on a fast machine

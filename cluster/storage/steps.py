@@ -19,7 +19,7 @@ from ..replica.paxos.shortening import PendingCount
 from ..replica.replica import Replica
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rejoin import ReplicaStep
+from .rejoin.script import ReplicaStep
 from .rocksdb.engine import DurableEngine, EngineFailed
 from .shared_flush import SharedFlush
 

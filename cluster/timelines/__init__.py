@@ -1,6 +1,6 @@
 """What a timeline contains, and how that is encoded. All tiers and the client share these pure modules.
 
 - Items: `packed_items.py`; large values: `heads.py`, and their earlier form in `chunks.py`.
-- Deleted spans: `erasures.py`. Protection against late and repeated writes: `fences.py`, `request_stamps.py`.
+- Deleted spans: `deleted_spans.py`. Protection against late and repeated writes: `fences.py`, `request_stamps.py`.
 - Summaries: `digest_parts.py` for comparing replicas, `ages.py` for counting data by age.
 """

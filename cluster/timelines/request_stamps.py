@@ -57,7 +57,7 @@ def is_alias(alias: bytes) -> bool:
 
 def listed_aliases(aliases: Iterable[bytes]) -> list[bytes]:
     """Return the aliases of an entry's requests as it lists them."""
-    return [ALIAS + one[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for one in ids]
+    return [ALIAS + listed_id[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for listed_id in ids]
 
 
 def keyed_id_of(listed: bytes) -> bytes:
@@ -69,9 +69,9 @@ def applied_id(listed: list[bytes], request_id: bytes, alias: bytes) -> bytes:
     """Return which of the requests that an entry lists was an attempt of the same call as this one."""
     if request_id not in listed:
         own = request_id, *ids_in(alias)
-        for place, one in enumerate(listed):
-            if one and keyed_id_of(one) in own:
-                return one if is_keyed(one) else listed[place % sum(map(is_keyed, listed))]
+        for place, listed_id in enumerate(listed):
+            if listed_id and keyed_id_of(listed_id) in own:
+                return listed_id if is_keyed(listed_id) else listed[place % sum(map(is_keyed, listed))]
     return request_id
 
 

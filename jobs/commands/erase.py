@@ -113,7 +113,7 @@ async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, 
     """
     from ...actors.client.connection import connect_async
     from ...cluster.client.arguments import wipe_request
-    from ...cluster.client.group_erasure import await_recalls, recall_work
+    from ...cluster.client.consumers.group_erasure import await_recalls, recall_work
     from ...cluster.scripting.drive import drive
 
     async with await connect_async(namespace=namespace) as store:

@@ -86,7 +86,7 @@ class Consumers(Session):
 
     def _check_work(self, table: str, work: Any) -> None:
         owner = raw(work.owner)
-        done, version = self._done.get((table, owner), 0), work._delivery.batch.version
+        done, version = self._done.get((table, owner), 0), work._delivery.portion.version
         assert done < version <= self.model.timeline(table, owner).version
         versions = [change.version for change in work.changes]
         assert versions == sorted(versions) and all(done < one <= version for one in versions)

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 from timetier.cluster.carriers import base as carriers
-from timetier.cluster.client import subscriptions
 from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.client.watches import subscriptions
 from timetier.cluster.cold import disk_lanes
 from timetier.cluster.messages import Failure, failure
 from timetier.cluster.placement.cold_rebalancing import paused

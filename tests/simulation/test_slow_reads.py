@@ -10,7 +10,7 @@ from typing import ClassVar
 
 import pytest
 from timetier.cluster.replica.state.engine import EngineFailed
-from timetier.cluster.storage import prefetcher, slow_reads
+from timetier.cluster.storage.prefetch import prefetcher, slow_reads
 from timetier.cluster.support.read_threads import Done, Job
 
 from .environment.disk import SimEngine

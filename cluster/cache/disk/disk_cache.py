@@ -18,6 +18,7 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from ...config.budget import DISK_BYTES_PER_ENTRY
 from ...status.nodes import DiskCacheStatus
@@ -41,7 +42,21 @@ _NOTED_S = 60.0  # for how long a problem stays in the status
 _MAX_TICKETS = 64
 
 Loaded = dict[bytes, CachedPage]
-_Place = tuple[bytes, int, int]  # timeline, position, size
+
+
+class _Place(NamedTuple):
+    """Where the record with a timeline's page lies, counted over all segments."""
+
+    timeline: bytes
+    position: int
+    size: int
+
+
+class _Unwritten(NamedTuple):
+    """A `page` that waits for the disk, and when the read began that has found it current."""
+
+    page: CachedPage
+    current_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +102,7 @@ class DiskCache:
         self._end = self._segment_bytes  # of the log; position 0 stands for none
         self._segments: dict[int, float] = {}  # oldest first, each with the time since which it knows all deletions
         self._dropped: dict[int, float] = {}  # the same of those whose files are not yet removed
-        self._unwritten: dict[bytes, tuple[CachedPage, float]] = {}
+        self._unwritten: dict[bytes, _Unwritten] = {}
         self._unwritten_bytes = self._reads = self._reading_bytes = self._late_loads = 0
         self._paid_until = self._rests_until = self._purged_at = -math.inf
         self._round_began: float | None = None
@@ -108,7 +123,7 @@ class DiskCache:
         room = MAX_READING_BYTES - self._reading_bytes
         for timeline in timelines:
             if timeline in self._unwritten:
-                loaded[timeline] = self._unwritten[timeline][0]
+                loaded[timeline] = self._unwritten[timeline].page
                 continue
             position, size = self._index.find(timeline)
             number, offset = divmod(position, self._segment_bytes)
@@ -119,7 +134,7 @@ class DiskCache:
             if len(waiting) <= len(loaded) and self._files.read_if_cached(number, offset, record):  # while that pays
                 self._take(loaded, timeline, record)
             elif not self._late_loads and self._reads + len(waiting) < _MAX_READS:
-                waiting.append((timeline, position, size))
+                waiting.append(_Place(timeline, position, size))
         if not waiting:
             then(loaded)
             return
@@ -137,7 +152,7 @@ class DiskCache:
         """Runs in a thread."""
         for place in places:
             if not load.is_late:
-                load.records.append((place, self._files.read(*divmod(place[1], self._segment_bytes), place[2])))
+                load.records.append((place, self._files.read(*divmod(place.position, self._segment_bytes), place.size)))
 
     def _give_up(self, load: _Load) -> None:
         """No further read waits for the disk until this one has returned."""
@@ -166,8 +181,10 @@ class DiskCache:
         found = decode_page(record, self._seed)
         if found is None:
             self._note("records are damaged")
-        elif found[0] == timeline:
-            loaded[timeline] = found[1]
+            return
+        its_timeline, page = found
+        if its_timeline == timeline:
+            loaded[timeline] = page
 
     # ------------------------------------------------------------ writing
 
@@ -185,9 +202,9 @@ class DiskCache:
         if current_at <= self._purged_at or page.nbytes > most_bytes or not self.takes_pages:
             return
         before = self._unwritten.get(timeline)
-        self._unwritten[timeline] = page, current_at
+        self._unwritten[timeline] = _Unwritten(page, current_at)
         was_due = self._unwritten_bytes >= _WRITE_BYTES
-        self._unwritten_bytes += page.nbytes - (0 if before is None else before[0].nbytes)
+        self._unwritten_bytes += page.nbytes - (0 if before is None else before.page.nbytes)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         if self._unwritten_bytes >= _WRITE_BYTES and not was_due:
@@ -226,13 +243,13 @@ class DiskCache:
                 self._end = (number + 1) * self._segment_bytes
                 break
             self._segments[number] = min(self._segments.get(number, current_at), current_at)
-            places.append((timeline, self._end, len(record)))
+            places.append(_Place(timeline, self._end, len(record)))
             records.append(record)
             self._end += len(record)
             if self._end - start >= _WRITE_BYTES:
                 break
         for timeline, _, _ in places:
-            self._unwritten_bytes -= self._unwritten.pop(timeline)[0].nbytes
+            self._unwritten_bytes -= self._unwritten.pop(timeline).page.nbytes
         self._drop(list(self._segments)[: -(self._settings.budget_bytes // self._segment_bytes)])
         return places, b"".join(records)
 
@@ -242,7 +259,7 @@ class DiskCache:
             self._files.remove(number)
         work.spare_bytes = self._files.spare_bytes() - len(work.data)
         if work.data and work.spare_bytes >= 0:
-            self._files.write(*divmod(work.places[0][1], self._segment_bytes), work.data)
+            self._files.write(*divmod(work.places[0].position, self._segment_bytes), work.data)
 
     def _was_written(self, work: _Round, error: Exception | None) -> None:
         self._round_began = None

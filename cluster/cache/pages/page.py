@@ -21,7 +21,7 @@ from msgspec import Struct, field
 
 from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
-from ...timelines.erasures import Erasure, Erasures, erases_any, is_deleted, span_of
+from ...timelines.deleted_spans import DeletedSpan, DeletedSpans, erases_any, is_deleted, span_of
 from ...timelines.packed_items import Item, pack_item, pack_items, unpack_items
 
 _BYTES_HEADER = 40  # header of a bytes object: 33, and on average 7 of padding to a multiple of 16
@@ -233,7 +233,7 @@ class CachedPage:
         changes: dict[bytes, bytes] = {}  # packed items by key, b"" where one is deleted
         for at, (key, kind, version) in enumerate(zip(delta.keys, delta.kinds, delta.versions, strict=True)):
             if kind == ERASE:
-                span = Erasure(*span_of(key), version)
+                span = DeletedSpan(*span_of(key), version)
                 last = {item: row for item, row in last.items() if not span.covers(item)}
                 end = bisect_left(self.keys, span.high) if span.high else len(self.keys)
                 changes |= dict.fromkeys(self.keys[bisect_left(self.keys, span.low) : end], b"")
@@ -267,7 +267,7 @@ class CachedPage:
         parts.append(self.packed[self.starts[first] : self.starts[end]])
         shift = starts[-1] - self.starts[first]
         ends = self.starts[first + 1 : end + 1]
-        starts += array("q", [one + shift for one in ends]) if shift else ends
+        starts += array("q", [end + shift for end in ends]) if shift else ends
 
     def expire(self, horizon: int) -> CachedPage:
         """Return the page without items of a timestamp below `horizon`, which never decreases."""
@@ -313,27 +313,28 @@ class CachedPage:
 
 
 def merge(
-    hot: TimelineRows, cold: Sequence[TimelineRows], *, wiped: int, horizon: int, erasures: Erasures = ()
+    hot: TimelineRows, cold: Sequence[TimelineRows], *, wiped: int, horizon: int, deleted_spans: DeletedSpans = ()
 ) -> TimelineRows:
     """Merge hot rows (with tombstones) and rows of blocks to the visible items, newest first, one row per item.
 
     Of several rows of one item the greatest version counts. A tombstone hides its item, a row of a version up to
-    `wiped` is deleted, and so are `erasures`, an item with a timestamp below `horizon` has expired.
+    `wiped` is deleted, and so are `deleted_spans`, an item with a timestamp below `horizon` has expired.
     """
     floor = timestamp_floor(horizon)
     joined = joined_rows([rows for rows in (hot, *cold) if rows.keys])
-    if is_plain(joined, wiped, floor) and not erases_any(erasures, joined.keys):
+    if is_plain(joined, wiped, floor) and not erases_any(deleted_spans, joined.keys):
         return joined
     best: dict[bytes, tuple[int, int, bytes, int]] = {}
     for rows in (hot, *cold):
         for key, kind, value, version, written in zip(
             rows.keys, rows.kinds, rows.values, rows.versions, rows.written, strict=True
         ):
-            if key >= floor and not is_deleted(wiped, erasures, key, version):
+            if key >= floor and not is_deleted(wiped, deleted_spans, key, version):
                 known = best.get(key)
                 if known is None or version > known[0]:
                     best[key] = (version, kind, value, written)
-    return _columns((key, *best[key]) for key in sorted(best, reverse=True) if best[key][1] == PUT)
+    newest_first = ((key, *best[key]) for key in sorted(best, reverse=True))
+    return _columns((key, version, kind, value, at) for key, version, kind, value, at in newest_first if kind == PUT)
 
 
 def joined_rows(parts: list[TimelineRows]) -> TimelineRows:

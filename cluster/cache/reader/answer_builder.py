@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Callable
 
 from ...blocks.block import DecodedBlock
-from ...keys import MIN_TIMESTAMP, follows_item_key, split_timeline, timestamp_floor
+from ...keys import MIN_TIMESTAMP, follows_item_key, owner_in, timestamp_floor
 from ...messages import DELTA, POINT, PUT, RANGE, LinkRef
 from ..pages.native import plain_columns
 from ..pages.page import CachedPage
@@ -21,7 +21,7 @@ def plain_answer(slot: TimelineRead, read: Read) -> tuple[ItemAnswer | PageAnswe
     """
     assert slot.data is not None, "a slot needs data to be answered"
     row, answer = slot.rows[0], slot.data[0]
-    if answer.refs or answer.erasures or read.part:
+    if answer.refs or answer.deleted_spans or read.part:
         return None, None
     if row.want == POINT and not read.limit and row.bound == read.key:  # it may be that of a read that has expired
         return _item_of_row(slot, answer), None
@@ -62,7 +62,7 @@ class AnswerBuilder:
         """`kept`: returns the rows that a block has of an owner, if it is in memory."""
         assert slot.data is not None, "a slot needs data to be answered"
         self.slot = slot
-        self.owner = split_timeline(slot.timeline)[2]
+        self.owner = owner_in(slot.timeline)
         self.version = slot.data_version
         self.reads = slot.reads
         self.base: CachedPage | None = None
@@ -105,7 +105,7 @@ class AnswerBuilder:
             limit=row.need,
             wiped=answer.wiped,
             horizon=self.slot.horizon,
-            erasures=answer.erasures,
+            deleted_spans=answer.deleted_spans,
         )
         if is_point:
             self._points[merged_range] = row.bound
@@ -222,7 +222,8 @@ class AnswerBuilder:
                 start = _furthest_from(read.after, pieces)
             else:
                 start = next((page for page in pieces if read.limit and _starts_in(page, read.key)), self.base)
-            groups.setdefault(id(start), (start, []))[1].append(read)
+            _, its_reads = groups.setdefault(id(start), (start, []))
+            its_reads.append(read)
         return list(groups.values())
 
 

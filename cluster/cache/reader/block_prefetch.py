@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ...keys import split_timeline
+from ...keys import owner_in
 from ...messages import POINT, BlockBytes, BlockRead, Check, Checked, Links, Message, unpack_i64, unpack_u32
 from ...scripting.effects import Call
 from ..pages.page import TimelineRows
@@ -44,7 +44,7 @@ class BlockPrefetcher:
         calls = []
         for links in answer.links:
             slot, row = rows[links.index]
-            owner = split_timeline(slot.timeline)[2]
+            owner = owner_in(slot.timeline)
             if row.want == POINT:
                 refs = read_together(links.refs, ())
             else:
@@ -85,5 +85,5 @@ def _range_of(owner: bytes, row: Row, answer: Checked, links: Links) -> MergedRa
         limit=row.need,
         wiped=unpack_i64(answer.wiped)[index],
         horizon=unpack_i64(answer.horizons)[index],
-        erasures=next((one.erasures for one in answer.erased if one.index == index), ()),
+        deleted_spans=next((erased.deleted_spans for erased in answer.erased if erased.index == index), ()),
     )

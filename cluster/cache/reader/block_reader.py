@@ -20,12 +20,12 @@ from ...messages.cold import DISK_REASON
 from ...object_stores.store import STORE_REASON
 from ...placement.routing import Routing
 from ...scripting.effects import Call, CallFailed, Script, Sleep
-from ...scripting.suspicion import Suspicion
+from ...scripting.health.suspicion import Suspicion
 from ...support.counters import Counters
 from .merged_range import StartOver
 from .read_timeouts import ReadTimeouts
 
-NO_TURN = "timed out in this node's queue of block reads"
+NOT_SENT = "timed out in this node's queue of block reads"
 """Reason of a failed call for which no other node is to blame (see `shared_block_reads.py`)."""
 
 MAX_PARALLEL_BLOCKS = 16
@@ -218,7 +218,7 @@ class BlockReader:
         else:
             attempt.dead += 1
             is_late = isinstance(reply, CallFailed) and reply.sent and left_s < self._timeouts.usual_s
-            if not is_late and not (isinstance(reply, CallFailed) and reply.reason == NO_TURN):
+            if not is_late and not (isinstance(reply, CallFailed) and reply.reason == NOT_SENT):
                 self._suspicion.blame(node, reply)
 
     def _decode(self, ref: LinkRef | BlockRead, owner: bytes, answer: BlockBytes) -> DecodedBlock | None:

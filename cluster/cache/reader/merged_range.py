@@ -15,7 +15,7 @@ from ...blocks.block import DecodedBlock
 from ...blocks.visible import visible_end
 from ...keys import timestamp_floor
 from ...messages import PUT, LinkRef
-from ...timelines.erasures import Erasures
+from ...timelines.deleted_spans import DeletedSpans
 from ..pages.page import CachedPage, TimelineRows, joined_rows, merge
 
 _CHUNK_ITEMS = 64  # additional rows taken from a block, because some may be hidden
@@ -83,7 +83,7 @@ class MergedRange:
         limit: int,
         wiped: int,
         horizon: int,
-        erasures: Erasures = (),
+        deleted_spans: DeletedSpans = (),
     ) -> None:
         self.version = version
         self.before = before
@@ -92,7 +92,7 @@ class MergedRange:
         self._floor = floor
         self._limit = limit
         self._wiped = wiped
-        self._erasures = erasures
+        self._deleted_spans = deleted_spans
         self._horizon = horizon
         self._hot = _Rows(hot)
         self._cold: list[_Rows] = []
@@ -171,7 +171,7 @@ class MergedRange:
         hot = self._hot.take(low) if self._hot.rows.keys else self._hot.rows
         cold = [part.take(low) for part in self._cold]
         self._cold = [part for part in self._cold if part.start < len(part.rows)]
-        visible = merge(hot, cold, wiped=self._wiped, horizon=self._horizon, erasures=self._erasures)
+        visible = merge(hot, cold, wiped=self._wiped, horizon=self._horizon, deleted_spans=self._deleted_spans)
         hidden = len(hot) + sum(map(len, cold)) - len(visible)
         self._hidden += hidden
         self._held -= hidden
@@ -182,8 +182,8 @@ class MergedRange:
     def _edge(self, ref: LinkRef, high: bytes) -> bytes:
         """Return the upper bound, at most `high`, of a block's visible rows in the range; b"" if it has none."""
         low = max(self._low, ref.low)
-        if self._erasures and ref.version:
-            high = visible_end(self._erasures, ref.version, low, high)
+        if self._deleted_spans and ref.version:
+            high = visible_end(self._deleted_spans, ref.version, low, high)
         return high if high > low else b""
 
     def _pull(self, source: _Source, block: DecodedBlock) -> None:

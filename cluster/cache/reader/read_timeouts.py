@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from ...messages import Message
 from ...scripting.effects import Call
-from ...scripting.suspicion import Suspicion
+from ...scripting.health.suspicion import Suspicion
 from ...support.adaptive_timeout import AdaptiveTimeout
 from .settings import ReaderSettings
 
@@ -90,7 +90,7 @@ class ReadTimeouts:
         quiet_s = self.quiet_s(node) * times
         if 2 * quiet_s <= self.usual_s:  # the common case
             return quiet_s
-        recent = sorted(self._recent[one] for one in self._slowest.keys() | self._slowest_before.keys())
+        recent = sorted(self._recent[name] for name in self._slowest.keys() | self._slowest_before.keys())
         needed_s = recent[(len(recent) - 1) // 2] if recent else 0.0  # no node responds faster at present
         return min(quiet_s, _MAX_QUIET_S, max(self.usual_s / 2, left_s / 4, needed_s))
 

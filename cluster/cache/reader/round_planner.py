@@ -7,8 +7,9 @@ the responses, `strong_reader.py` decides when to ask.
 from __future__ import annotations
 
 from ...keys import PERMUTATIONS, bucket_of, priority_indices
+from ...messages import life_of, replica_of
 from ...placement.routing import Routing
-from ...scripting.suspicion import Suspicion
+from ...scripting.health.suspicion import Suspicion
 from ...scripting.votes import PROVEN, SHORT, Verdict
 from .requests import TimelineRead
 
@@ -30,7 +31,10 @@ class RoundPlanner:
         orders = {}
         for group, index in dict.fromkeys(places):
             names = routing.storage_nodes(group)
-            orders[group, index] = index, self._suspicion.last([names[one] for one in PERMUTATIONS[replicas][index]])
+            orders[group, index] = (
+                index,
+                self._suspicion.last([names[replica] for replica in PERMUTATIONS[replicas][index]]),
+            )
         return list(map(orders.__getitem__, places))
 
     def plan_first(self, slot: TimelineRead) -> None:
@@ -100,7 +104,7 @@ class RoundPlanner:
 
     def _owner(self, slot: TimelineRead, verdict: Verdict) -> str | None:
         """Return the node of the replica that created the ballot of an open entry."""
-        if verdict.ballot is None or verdict.ballot[1][0] < 0:
+        if verdict.ballot is None or replica_of(life_of(verdict.ballot)) < 0:
             return None
         group = self.routing.storage_group_of(bucket_of(slot.timeline))
-        return self.routing.topology.storage_node(group, verdict.ballot[1][0])
+        return self.routing.topology.storage_node(group, replica_of(life_of(verdict.ballot)))

@@ -11,7 +11,7 @@ from collections import defaultdict
 
 from ...messages import AskVersions
 from ...scripting.effects import Call
-from ...scripting.suspicion import Suspicion
+from ...scripting.health.suspicion import Suspicion
 from ..pages.page_cache import PageCache
 from .requests import ReadJob, ReadScript, StepResult
 from .round_planner import RoundPlanner

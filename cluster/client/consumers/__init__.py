@@ -16,6 +16,8 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 | `backlogs.py` | items in the order of their versions, where the log no longer reaches |
 | `direct.py` | the calls of `../group_calls.py` for a store that talks to the nodes, as a gateway's does |
 | `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |
-| `batches.py` | reads the changes of owners from the replicas |
+| `portions.py` | reads the changes of owners from the replicas |
 | `lag.py` | how far groups are behind |
+| `work_keys.py` | the idempotency keys of a group's work |
+| `group_erasure.py`, `erased_owners.py`, `former_leases.py` | keep an erased owner out of groups and workers |
 """

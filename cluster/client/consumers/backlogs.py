@@ -16,11 +16,11 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, item_key, timestamp_floor
-from ..group_calls import Batch, GroupCalls
+from ..group_calls import GroupCalls, OwnerChanges
 from ..spans import TimelineSpan
 from ..store_interface import TableStore
 from ..transport.read_requests import ReadQueries
-from .batches import BATCH_BYTES, BATCH_CHANGES, as_changes
+from .portions import PORTION_BYTES, PORTION_CHANGES, as_changes
 
 PAGE_ITEMS = 1_000
 KEYS_IN_MEMORY = 25_000  # and up to twice as many while they are collected
@@ -44,9 +44,9 @@ class _Segment(NamedTuple):
 
 
 class Backlog:
-    """The items of one owner after a position, up to the version of a batch that `is_long`."""
+    """The items of one owner after a position, up to the version of a portion that `is_long`."""
 
-    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: Batch) -> None:
+    def __init__(self, store: TableStore, calls: GroupCalls, timeline: bytes, long: OwnerChanges) -> None:
         self.position = long.position
         self._store = store
         self._calls = calls
@@ -60,26 +60,26 @@ class Backlog:
         """Return whether it can continue at a position."""
         return self.position <= position < self._version
 
-    async def batch_after(self, position: int, most: int | None, *, keeps_keys: bool) -> Batch:
-        """Return the next batch, of about `most` changes. After an error the backlog must not be used again."""
-        self.position, most = position, min(most or BATCH_CHANGES, BATCH_CHANGES)
+    async def portion_after(self, position: int, most: int | None, *, keeps_keys: bool) -> OwnerChanges:
+        """Return the next portion, of about `most` changes. After an error the backlog must not be used again."""
+        self.position, most = position, min(most or PORTION_CHANGES, PORTION_CHANGES)
         while self._keys and self._keys[0].version <= position:
             self._keys.popleft()
         if not self._keys:
             await self._collect_keys(KEYS_IN_MEMORY if keeps_keys else most)
         taken, size, version = list[_Key](), 0, self._known
         for key in self._keys:
-            if (len(taken) >= most or size >= BATCH_BYTES) and key.version != taken[-1].version:
+            if (len(taken) >= most or size >= PORTION_BYTES) and key.version != taken[-1].version:
                 version = taken[-1].version
                 break
             taken.append(key)
             size += key.size
         if not keeps_keys:
             self._keys.clear()
-        queries = ReadQueries([self._timeline] * len(taken), [one.key for one in taken])
+        queries = ReadQueries([self._timeline] * len(taken), [entry.key for entry in taken])
         found = (await self._store.read_all_items(queries)).items if taken else []
-        items = [item for item, one in zip(found, taken, strict=True) if item and item.version == one.version]
-        return Batch(self._owner, position, version, as_changes(self._owner, items), missed_deletions=True)
+        items = [item for item, entry in zip(found, taken, strict=True) if item and item.version == entry.version]
+        return OwnerChanges(self._owner, position, version, as_changes(self._owner, items), missed_deletions=True)
 
     async def _collect_keys(self, most: int) -> None:
         """Find the keys of the next items."""
@@ -107,10 +107,10 @@ class Backlog:
             page = await self._store.read_span(span, PAGE_ITEMS)
             reached = end if page.next is None else min(end, decode_token(page.next) + b"\x00")
             found = [_Key(item.version, item_key(item.timestamp, item.id), len(item.value)) for item in page.items]
-            found = [one for one in found if self.position < one.version <= self._version and one.key < reached]
+            found = [entry for entry in found if self.position < entry.version <= self._version and entry.key < reached]
             if found:
                 segments.append(_Segment(min(found).version, max(found).version, span, reached))
-            keys += [one for one in found if one.version <= self._known]
+            keys += [entry for entry in found if entry.version <= self._known]
             if len(keys) >= 2 * most:
                 keys.sort()
                 self._known = keys[most].version

@@ -19,16 +19,16 @@ from dataclasses import dataclass
 from enum import IntEnum
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...keys import timeline_key
 from ...support.backoff import doubled_s
 from ...timelines.partitions import partition_of
-from ..group_calls import Batch, Lease, Noted, Progress, digest_of
-from .batches import BATCH_BYTES
+from ..group_calls import Lease, Noted, OwnerChanges, Progress, digest_of
+from .portions import PORTION_BYTES
 
 OWNERS_A_READ = 1_000
-READY_OWNERS, READY_BYTES = 1_000, 2 * BATCH_BYTES  # no more is read while so much waits for the application
+READY_OWNERS, READY_BYTES = 1_000, 2 * PORTION_BYTES  # no more is read while so much waits for the application
 UNTRIED_OWNERS = 1_000  # no further page of changes is read while so many wait for their first turn
 MOST_OWNERS = 100_000  # the same while so many are behind, which takes as many failing ones
 FEW_OWNERS = 250  # if no more are ready they get pending entries, or lively ones could hold the cursor back forever
@@ -73,6 +73,19 @@ class Owner:
     ticket: bytes = b""
 
 
+class Ready(NamedTuple):
+    """A portion of that `size` that has waited for the application `since` then."""
+
+    portion: OwnerChanges
+    size: int
+    since: float
+
+
+class _Pause(NamedTuple):
+    until: float
+    owner: bytes
+
+
 class OwnersBehind:
     """See the module's docstring. `held`: digests of the owners that earlier assignments have in flight."""
 
@@ -87,13 +100,13 @@ class OwnersBehind:
         self.retries: deque[list[Owner]] = deque()  # each list is to be read by a call of its own
         self.slow: deque[list[Owner]] = deque()  # the same for slow owners
         self.slow_retries: deque[list[Owner]] = deque()  # and for those of them that have had a problem
-        self.ready: deque[tuple[Batch, int, float]] = deque()  # each with its size, and since when
+        self.ready: deque[Ready] = deque()
         self._table = table
         self._counts = [0] * len(Stage)
         self._pages: deque[_Page] = deque()
         self._untried = self._ready_bytes = 0
         self._queued: deque[Owner] = deque()
-        self._paused: list[tuple[float, bytes]] = []  # a heap
+        self._paused: list[_Pause] = []  # a heap
         self.parked: list[Owner] = []
         self._suspects: deque[Owner] = deque()  # the first one is in the round
         self._tickets = count(lease.claim << 64)
@@ -117,12 +130,12 @@ class OwnersBehind:
         return sorted(set(map(self.partition_of, owners))) if self.lease.buckets else self.lease.partitions
 
     def waiting_partitions(self) -> list[int]:
-        return self.partitions_of(name for name, one in self.owners.items() if one.stage <= Stage.READY)
+        return self.partitions_of(name for name, owner in self.owners.items() if owner.stage <= Stage.READY)
 
     def checkpoint(self) -> tuple[list[Progress], str | None]:
         """Return pending entries, and a cursor that may be stored once they are."""
-        for batch, _, _ in self.ready if len(self.ready) <= FEW_OWNERS else ():
-            self._count_as_tried(self.owners[batch.owner])
+        for portion, _, _ in self.ready if len(self.ready) <= FEW_OWNERS else ():
+            self._count_as_tried(self.owners[portion.owner])
         while self._pages and not self._pages[0].untried:
             self._pages.popleft()
         is_slow, entries = self._is_round_slow(), []
@@ -136,7 +149,9 @@ class OwnersBehind:
     def _is_round_slow(self) -> bool:
         """Return whether all tickets have to be stored. In a fast round that would only double the writes."""
         has_begun = self.lease.is_extended and self.is_ordered and (self.deliveries > 0 or self.lease.is_orphaned)
-        return has_begun and any(one.stage <= Stage.READY and one.ticket < self._recent for one in self.owners.values())
+        return has_begun and any(
+            owner.stage <= Stage.READY and owner.ticket < self._recent for owner in self.owners.values()
+        )
 
     # ------------------------------------------------------------ finding owners
 
@@ -155,7 +170,7 @@ class OwnersBehind:
             else:
                 self.resume(owner, entry, now)
         if not self.is_ordered:  # there may be more than are read for the first round
-            self._queued = deque(sorted(self._queued, key=lambda one: (not one.ticket, one.ticket)))
+            self._queued = deque(sorted(self._queued, key=lambda owner: (not owner.ticket, owner.ticket)))
 
     def add_changed(self, changed: Iterable[tuple[bytes, int]], cursor: str) -> None:
         """Add the owners of the next page of changes."""
@@ -197,7 +212,7 @@ class OwnersBehind:
         else:
             self._queue(owner)
 
-    # ------------------------------------------------------------ reading their batches
+    # ------------------------------------------------------------ reading their portions
 
     def has_room(self) -> bool:
         return len(self.ready) < READY_OWNERS and self._ready_bytes < READY_BYTES
@@ -247,19 +262,19 @@ class OwnersBehind:
             return self.retries
         return self.slow_retries if owner.problems else self.slow
 
-    def arrived(self, owner: Owner, batch: Batch, now: float) -> bool:
-        """Take in a batch. Return True if it has nothing to hand out: then save its version, and call `ended`."""
+    def arrived(self, owner: Owner, portion: OwnerChanges, now: float) -> bool:
+        """Take in a portion. Return True if it has nothing to hand out: then save its version, and call `ended`."""
         owner.is_slow = False
-        if batch.is_long:
+        if portion.is_long:
             self._move(owner, Stage.APART)
             return False
         owner.problems = 0
-        if batch.version <= batch.position:
-            self.ended(owner, batch.position)
-        elif batch.is_work:
-            size = sum([len(change.value) + 100 for change in batch.changes])
+        if portion.version <= portion.position:
+            self.ended(owner, portion.position)
+        elif portion.is_work:
+            size = sum([len(change.value) + 100 for change in portion.changes])
             self._move(owner, Stage.READY)
-            self.ready.append((batch, size, now))
+            self.ready.append(Ready(portion, size, now))
             self._ready_bytes += size
         else:
             self._move(owner, Stage.IN_FLIGHT)
@@ -270,16 +285,16 @@ class OwnersBehind:
 
     def begin_round(self) -> None:
         """Begin to hand out work, first of the owner that has waited longest."""
-        self.ready = deque(sorted(self.ready, key=lambda one: self._rank(one[0])))
-        for owner in (*(self.owners[batch.owner] for batch, _, _ in self.ready), *self.owners.values()):
+        self.ready = deque(sorted(self.ready, key=lambda ready: self._rank(ready.portion)))
+        for owner in (*(self.owners[portion.owner] for portion, _, _ in self.ready), *self.owners.values()):
             if owner.stage < Stage.PAUSED:
                 self._ensure_ticket(owner)
         self.is_ordered, self._recent = True, self.next_ticket()
 
-    def _rank(self, batch: Batch) -> tuple[bool, bytes, int]:
+    def _rank(self, portion: OwnerChanges) -> tuple[bool, bytes, int]:
         """Times only order the owners that have no ticket yet. While `FAIR_TURNS` is closed, these are all."""
-        owner, written_us = self.owners[batch.owner], batch.changes[0].written_us if batch.changes else 0
-        return not owner.ticket, owner.ticket, max(written_us, batch.done_us, owner.tried_us)
+        owner, written_us = self.owners[portion.owner], portion.changes[0].written_us if portion.changes else 0
+        return not owner.ticket, owner.ticket, max(written_us, portion.done_us, owner.tried_us)
 
     def next_ticket(self) -> bytes:
         return next(self._tickets).to_bytes(16)
@@ -288,15 +303,15 @@ class OwnersBehind:
         if not owner.ticket and self.lease.is_extended:
             owner.ticket, owner.stored = self.next_ticket(), 0  # its pending entry has to be written again
 
-    def take(self) -> tuple[Owner, Batch]:
-        """Return the next ready batch. Call `ended` once the end of its delivery is saved."""
-        batch, size, _ = self.ready.popleft()
-        owner = self.owners[batch.owner]
+    def take(self) -> tuple[Owner, OwnerChanges]:
+        """Return the next ready portion. Call `ended` once the end of its delivery is saved."""
+        portion, size, _ = self.ready.popleft()
+        owner = self.owners[portion.owner]
         self._ready_bytes -= size
         self.deliveries += 1
         self._count_as_tried(owner)
         self._move(owner, Stage.IN_FLIGHT)
-        return owner, batch
+        return owner, portion
 
     def ended(self, owner: Owner, position: int, paused_until: float | None = None) -> None:
         """End an owner's turn. If it is still behind, it gets another one."""
@@ -322,12 +337,12 @@ class OwnersBehind:
     @property
     def wake_at(self) -> float:
         """When `wake` is due."""
-        return self._paused[0][0] if self._paused else math.inf
+        return self._paused[0].until if self._paused else math.inf
 
     def wake(self, now: float) -> None:
         """End the pauses that are over."""
         while self.wake_at <= now:
-            owner = self.owners[heappop(self._paused)[1]]
+            owner = self.owners[heappop(self._paused).owner]
             if owner.is_suspect:
                 self._suspects.append(owner)
             if not owner.is_suspect or len(self._suspects) == 1:
@@ -352,7 +367,7 @@ class OwnersBehind:
         self.admit_next_suspect(owner)
         self.backlogs.pop(owner.name, None)
         self._move(owner, Stage.PAUSED)
-        heappush(self._paused, (until, owner.name))
+        heappush(self._paused, _Pause(until, owner.name))
 
     def _move(self, owner: Owner, stage: Stage) -> None:
         self._counts[owner.stage] -= 1

@@ -22,8 +22,8 @@ from ..catalog.table_changes import as_text
 from ..changes import Change, checked_timeout
 from ..group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ..keyed_writes import OnceKey
-from ..work_keys import work_key
 from .state import Delivery, Options, Outcome
+from .work_keys import work_key
 from .worker import Worker
 
 T = TypeVar("T")
@@ -66,7 +66,7 @@ class BaseWork(Generic[V]):
         self._delivery = turn
         self._decode = decode
         self._failures = turn.owner.failures
-        self._reached = turn.start  # the index in the batch up to which it is done
+        self._reached = turn.start  # the index in the portion up to which it is done
         self._ended_by = ""
         self._changes: list[Change[V]] | None = None  # `cached_property` has a lock, which a fork can leave held
         # Not `__del__`, which would run for ended work too: Python swallows a Ctrl-C that comes within a finalizer.
@@ -75,7 +75,7 @@ class BaseWork(Generic[V]):
     @property
     def owner(self) -> str | bytes:
         """The owner whose timeline has changed: a `str` if it is UTF-8."""
-        return as_text(self._delivery.batch.owner)
+        return as_text(self._delivery.portion.owner)
 
     @property
     def changes(self) -> list[Change[V]]:
@@ -90,10 +90,14 @@ class BaseWork(Generic[V]):
 
     def _decoded(self) -> list[Change[V]]:
         owner, decode, delivery = self.owner, self._decode, self._delivery
-        changes: list[Change[Any]] = delivery.batch.changes[delivery.start : delivery.end]
+        changes: list[Change[Any]] = delivery.portion.changes[delivery.start : delivery.end]
         if changes and type(changes[0].owner) is not type(owner):
             changes = [Change(owner, *change[1:]) for change in changes]
-        return changes if decode is None else [decode(owner, one) if one.kind == "put" else one for one in changes]
+        return (
+            changes
+            if decode is None
+            else [decode(owner, change) if change.kind == "put" else change for change in changes]
+        )
 
     @property
     def missed_deletions(self) -> bool:
@@ -102,7 +106,7 @@ class BaseWork(Generic[V]):
         Then `changes` has the items that were written since and still exist, maybe none. Any earlier item may have been
         deleted meanwhile: if you keep a copy, compare it with the timeline.
         """
-        return self._delivery.batch.missed_deletions
+        return self._delivery.portion.missed_deletions
 
     @property
     def failures(self) -> int:
@@ -118,7 +122,7 @@ class BaseWork(Generic[V]):
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
-            self._delivery.batch.owner,
+            self._delivery.portion.owner,
             change,
             part,
         )
@@ -152,9 +156,9 @@ class BaseWork(Generic[V]):
         delivery = self._delivery
         if isinstance(change, Change) and change.owner == self.owner:
             # A version can change one item twice, so the very object counts first.
-            same = (at for at, one in enumerate(self._changes or (), delivery.start) if one is change)
+            same = (at for at, candidate in enumerate(self._changes or (), delivery.start) if candidate is change)
             for index in chain(same, indexes := range(delivery.start, delivery.end)):
-                if index in indexes and _place_of(delivery.batch.changes[index]) == _place_of(change):
+                if index in indexes and _place_of(delivery.portion.changes[index]) == _place_of(change):
                     return index
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 
@@ -181,7 +185,7 @@ class BaseWork(Generic[V]):
         else:
             _soon(self._worker, self._worker.report, self._delivery, outcome)
             if isinstance(outcome, Outcome):
-                self._delivery.on_drop = None  # the work may be dropped before the loop's next turn
+                self._delivery.on_drop = None  # the work may be dropped before the loop's next iteration
 
     def _note(self, outcome: Outcome | int) -> None:
         if isinstance(outcome, Outcome):

@@ -14,14 +14,14 @@ from ...timelines.heads import is_head
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
 from ..columns import has_head
-from ..erased_owners import without_erased
-from ..group_calls import SLOW, Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
+from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..types import Item
 from ..watch_marks import WatchMark
-from .batches import BATCH_BYTES, bytes_of, find_unreadable, later_spans, read_batches, read_beyond_logs, unreadable
+from .erased_owners import without_erased
 from .groups import Group
+from .portions import PORTION_BYTES, bytes_of, find_unreadable, later_spans, read_beyond_logs, read_portions, unreadable
 from .positions import STATE_TABLE, OtherGeneration, Place
 
 T = TypeVar("T")
@@ -70,62 +70,62 @@ class DirectGroup:
     async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         return await self._run(self._group.positions.pending(generation, places))
 
-    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
-        wanted = {one.owner: one.version for one in owners}
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[OwnerChanges]:
+        wanted = {asked.owner: asked.version for asked in owners}
         places, problems = await self._run(self._group.positions.read(generation, list(wanted)))
         current = [unreadable(owner, 0, problem) for owner, problem in problems.items()]
-        current += [Batch(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner]]
+        current += [OwnerChanges(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner]]
         behind = [place for place in places if place.position < wanted[place.owner]]
         if behind:
-            batches, beyond = await self._run(read_batches(self._store.view, behind))
+            portions, beyond = await self._run(read_portions(self._store.view, behind))
             if beyond:
-                batches += await self._beyond_logs(beyond, BATCH_BYTES - sum(map(bytes_of, batches)), is_urgent)
-            current += await self._whole_batches(batches, is_urgent)
+                portions += await self._beyond_logs(beyond, PORTION_BYTES - sum(map(bytes_of, portions)), is_urgent)
+            current += await self._whole_portions(portions, is_urgent)
         return await self._run(without_erased(self._store.view, self._group.table, self._group.name, current))
 
-    async def _beyond_logs(self, places: list[Place], room: int, is_urgent: bool) -> list[Batch]:
-        """Return batches of about `room` bytes. After a failure the others share one time-out, however many."""
-        view, batches = self._store.view, list[Batch]()
+    async def _beyond_logs(self, places: list[Place], room: int, is_urgent: bool) -> list[OwnerChanges]:
+        """Return portions of about `room` bytes. After a failure the others share one time-out, however many."""
+        view, portions = self._store.view, list[OwnerChanges]()
         while places and room > 0:
             try:
                 async with asyncio.timeout(PATIENCE_S if is_urgent else None):
                     some = await self._run(read_beyond_logs(view, places[:_PAGES_AT_ONCE]))
             except TimeoutError:
                 break
-            batches += some
+            portions += some
             places, room = places[_PAGES_AT_ONCE:], room - sum(map(bytes_of, some))
-            if places and any(batch.problem for batch in some):
+            if places and any(portion.problem for portion in some):
                 if is_urgent:
                     break
                 failed, places = await self._run(find_unreadable(view, places))
-                batches += failed
+                portions += failed
         else:
-            return batches
-        return batches + [unreadable(place.owner, place.position, SLOW) for place in places]
+            return portions
+        return portions + [unreadable(place.owner, place.position, SLOW) for place in places]
 
-    async def _whole_batches(self, batches: list[Batch], is_urgent: bool) -> list[Batch]:
-        """Return as many batches as fit, with whole values. The parts of these may have sunk."""
-        whole, room, is_slow = [], 2 * BATCH_BYTES, False
-        for batch in batches:
-            if room <= 0 and not batch.problem:
+    async def _whole_portions(self, portions: list[OwnerChanges], is_urgent: bool) -> list[OwnerChanges]:
+        """Return as many portions as fit, with whole values. The parts of these may have sunk."""
+        whole, room, is_slow = [], 2 * PORTION_BYTES, False
+        for portion in portions:
+            if room <= 0 and not portion.problem:
                 continue
-            size = bytes_of(batch)
-            if has_head([change.value for change in batch.changes]):
+            size = bytes_of(portion)
+            if has_head([change.value for change in portion.changes]):
                 try:
-                    async with asyncio.timeout(PATIENCE_S * (1 + size / BATCH_BYTES) if is_urgent else None):
-                        batch = batch if is_slow else await self._with_whole_values(batch)
+                    async with asyncio.timeout(PATIENCE_S * (1 + size / PORTION_BYTES) if is_urgent else None):
+                        portion = portion if is_slow else await self._with_whole_values(portion)
                 except TimeoutError:
                     is_slow = True
                 if is_slow:
-                    batch, size = unreadable(batch.owner, batch.position, SLOW), 0
-            whole.append(batch)
+                    portion, size = unreadable(portion.owner, portion.position, SLOW), 0
+            whole.append(portion)
             room -= size
         return whole
 
-    async def _with_whole_values(self, batch: Batch) -> Batch:
+    async def _with_whole_values(self, portion: OwnerChanges) -> OwnerChanges:
         """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""
-        place, changes = self._place(batch.owner, batch.position), []
-        for change in batch.changes:
+        place, changes = self._place(portion.owner, portion.position), []
+        for change in portion.changes:
             if not is_head(change.value):
                 changes.append(change)
                 continue
@@ -133,12 +133,12 @@ class DirectGroup:
             try:
                 joined = await self._whole_values.join([(place.timeline, stored)])
             except (Corrupt, TooLarge, Unavailable) as error:
-                return unreadable(batch.owner, batch.position, error.message)
+                return unreadable(portion.owner, portion.position, error.message)
             if joined:
                 changes.append(change._replace(value=joined[0].value))
             elif change.is_last and changes:
                 changes[-1] = changes[-1]._replace(is_last=True)
-        return batch._replace(changes=changes)
+        return portion._replace(changes=changes)
 
     async def later_spans(self, owner: bytes, position: int, version: int) -> list[tuple[int, int]]:
         return await self._run(later_spans(self._store.view, self._place(owner, position), version))

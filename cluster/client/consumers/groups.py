@@ -26,14 +26,14 @@ from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, set_of
 from ..arguments import table_bytes
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
-from ..former_leases import LeaseRecorder
 from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
-from ..work_keys import RESTORED
+from .former_leases import LeaseRecorder
 from .membership import Assignment, Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord, Positions
+from .work_keys import RESTORED
 
 MAX_GROUPS = 1_000  # of a cluster
 _SKIPPED_PAGES = 5  # at once, since that takes a write to each partition
@@ -179,7 +179,7 @@ class Group:
                     return
             states = dict(enumerate((yield from positions.states(range(positions.count)))))
             skipping = {
-                n: one for n, one in states.items() if one.record == PartitionRecord(membership.generation, True)
+                n: state for n, state in states.items() if state.record == PartitionRecord(membership.generation, True)
             }
             if not (yield from positions.replace(skipping, PartitionRecord(membership.generation))):
                 return
@@ -215,7 +215,7 @@ class Group:
                 if is_written:
                     yield from self._prepare(found, state.version)
                 else:
-                    yield from leases.record(found.generation, [one.heartbeat for one in found.workers])
+                    yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
                     yield from self.write(fresh, state.version)
                     is_written = True
         yield from self.notify_workers()
@@ -232,7 +232,7 @@ class Group:
             with suppress(VersionConflict, OtherGeneration):
                 if owners is None:
                     pending = yield from self.positions.all_pending(membership.generation)
-                    owners = [one.owner for one in pending if one.failures or one.pause_s]
+                    owners = [note.owner for note in pending if note.failures or note.pause_s]
                     yield from self.positions.end_pauses(membership.generation, owners)
                 for assignment in membership.workers:
                     assignment.claim = version + 1  # so its worker reads the pending entries again
@@ -252,7 +252,7 @@ class Group:
             if not existed:
                 return False
             if (found := state.membership) is not None:
-                yield from leases.record(found.generation, [one.heartbeat for one in found.workers])
+                yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
                 with suppress(VersionConflict):
                     yield from write_one(
                         view, wipe_of(self.membership_timeline, state.version), view.settings.timeout_s

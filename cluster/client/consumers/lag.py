@@ -16,9 +16,9 @@ from ...timelines.partitions import CONSUMERS
 from ..catalog.table_changes import earliest_of, read_changes
 from ..group_calls import MOST_AT_ONCE, Noted
 from ..spans import TimelineSpan, read_span
-from .batches import later_spans, read_entries
 from .groups import Group, list_groups
 from .membership import Membership
+from .portions import later_spans, read_entries
 from .positions import OtherGeneration, Place
 
 MOST_OWNERS = 200_000  # that one measurement of a group looks up
@@ -56,9 +56,9 @@ def measure_groups(view: View, table: str | None = None, bookmarks: Bookmarks | 
 
 
 def _name_owners(lag: GroupLag, pending: list[Noted], too_long_s: float) -> None:
-    named = [(one.owner.decode(errors="backslashreplace"), one) for one in pending]
-    failing = sorted((-one.failures, name) for name, one in named if one.failures)
-    held = sorted((-one.held_s, name) for name, one in named if one.held_s > too_long_s)
+    named = [(note.owner.decode(errors="backslashreplace"), note) for note in pending]
+    failing = sorted((-note.failures, name) for name, note in named if note.failures)
+    held = sorted((-note.held_s, name) for name, note in named if note.held_s > too_long_s)
     lag["failing"] = len(failing)
     lag["failing_owners"] = [{"owner": owner, "failures": -count} for count, owner in failing[:NAMED_OWNERS]]
     lag["held_owners"] = [{"owner": owner, "held_s": round(-held_s, 3)} for held_s, owner in held[:NAMED_OWNERS]]
@@ -75,14 +75,18 @@ class _Measurement:
 
     def run(self, written_us: int, bookmarks: Bookmarks) -> Script[None]:
         lag, membership, now_s = self._lag, self._membership, self._view.wall_s()
-        alive = [one for one in membership.workers if now_s - (one.renewed_us or written_us) / 1e6 < one.takeover_s]
+        alive = [
+            worker
+            for worker in membership.workers
+            if now_s - (worker.renewed_us or written_us) / 1e6 < worker.takeover_s
+        ]
         lag["workers"] = len(alive)
         if not membership.is_ready:
             raise OtherGeneration
         try:
             pending = yield from self._positions.all_pending(membership.generation)
-            _name_owners(lag, pending, min((one.takeover_s for one in alive), default=0.0))
-            yield from self._add({one.owner: one.wanted for one in pending})
+            _name_owners(lag, pending, min((worker.takeover_s for worker in alive), default=0.0))
+            yield from self._add({note.owner: note.wanted for note in pending})
             yield from self._follow(bookmarks)
             lag["is_exact"] = True
         except Unavailable as error:
@@ -93,7 +97,9 @@ class _Measurement:
 
     def _follow(self, bookmarks: Bookmarks) -> Script[None]:
         view, table, generation = self._view, self._lag["table"].encode(), self._membership.generation
-        cursor = earliest_of(view, table, [one.cursor for one in self._membership.assignments if one.partitions])
+        cursor = earliest_of(
+            view, table, [assignment.cursor for assignment in self._membership.assignments if assignment.partitions]
+        )
         stored = cursor
         if generation in bookmarks and bookmarks[generation][0] == stored:
             _, cursor, behind = bookmarks[generation]
@@ -133,8 +139,8 @@ class _Measurement:
         while places and self._since_us > self._membership.created_us:
             found, problems = yield from read_entries(self._view, places, only_times=True)
             self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
-            self._since_us = min([self._since_us, *(one.entries[0].written for one in found.values() if one.entries)])
-            for place in [one for one in places if one.timeline in found and not found[one.timeline].entries]:
+            self._since_us = min([self._since_us, *(log.entries[0].written for log in found.values() if log.entries)])
+            for place in [asked for asked in places if asked.timeline in found and not found[asked.timeline].entries]:
                 if self._since_us > self._membership.created_us:
                     yield from self._date_by_items(place)
             places = [place for place in places if place.timeline not in found and place.timeline not in problems]

@@ -80,8 +80,14 @@ class Membership(msgspec.Struct, array_like=True):
 
     def arrangement(self) -> list[object]:
         """Return all that other workers have to learn at once."""
-        can_lend = {"idle", "backlogged"} <= {one.load for one in self.assignments}
-        return [can_lend, *((one.worker, one.partitions, one.is_busy, one.away) for one in self.assignments)]
+        can_lend = {"idle", "backlogged"} <= {assignment.load for assignment in self.assignments}
+        return [
+            can_lend,
+            *(
+                (assignment.worker, assignment.partitions, assignment.is_busy, assignment.away)
+                for assignment in self.assignments
+            ),
+        ]
 
     def renew(
         self, renewal: Renewal, version: int, written_us: int, in_flight: Mapping[bytes, int], earliest: Earliest
@@ -90,13 +96,13 @@ class Membership(msgspec.Struct, array_like=True):
 
         `written_us`: of the present version; 0 while `FAIR_TURNS` is closed. `in_flight`: by owner, its partition.
         """
-        willing, dead = self._willing(), {(one.worker, one.beat) for one in renewal.dead}
-        for index, one in enumerate(self.assignments):
-            one.renewed_us = one.renewed_us or written_us
-            one.credit = max(0, one.credit - renewal.deliveries) if renewal.load else 0
-            if (one.worker, one.beat) in dead:
-                self.assignments[index] = Assignment(one.partitions, one.cursor)
-                self.orphaned |= one.partitions if written_us else 0
+        willing, dead = self._willing(), {(heartbeat.worker, heartbeat.beat) for heartbeat in renewal.dead}
+        for index, assignment in enumerate(self.assignments):
+            assignment.renewed_us = assignment.renewed_us or written_us
+            assignment.credit = max(0, assignment.credit - renewal.deliveries) if renewal.load else 0
+            if (assignment.worker, assignment.beat) in dead:
+                self.assignments[index] = Assignment(assignment.partitions, assignment.cursor)
+                self.orphaned |= assignment.partitions if written_us else 0
         own = self._assignment_of(renewal.worker, version)
         before, is_current = own.partitions, (renewal.generation, renewal.claim) == (self.generation, own.claim)
         if is_current:  # else it speaks of other partitions
@@ -107,8 +113,8 @@ class Membership(msgspec.Struct, array_like=True):
         own.beat, own.takeover_s, own.renewed_us = version, renewal.takeover_s, 0
         own.is_busy = renewal.is_busy and not own.credit
         if renewal.leaves or self._willing() != willing:
-            for one in self.assignments:
-                one.borrowed = 0
+            for assignment in self.assignments:
+                assignment.borrowed = 0
         self._resize(own, 0 if renewal.leaves else self._quotas().get(own.worker, 0), earliest)
         self._lend(own, set_of(renewal.waiting) & own.partitions, version, earliest)
         if own.partitions != before:
@@ -118,24 +124,30 @@ class Membership(msgspec.Struct, array_like=True):
         own.away = sorted(map(digest_of, away))
         if renewal.leaves:
             own.worker = ""
-        self.assignments = [one for one in self.assignments if one.partitions or one.worker]
+        self.assignments = [assignment for assignment in self.assignments if assignment.partitions or assignment.worker]
         return self._lease(own, away, written_us)
 
     def _lease(self, own: Assignment, away: list[bytes], written_us: int) -> Lease:
-        others, quotas = [one for one in self.workers if one is not own], self._quotas()
+        others, quotas = [member for member in self.workers if member is not own], self._quotas()
         return Lease(
             self.generation,
             is_ready=True,
             claim=own.claim,
             partitions=numbers_in(own.partitions),
             cursor=own.cursor if own.partitions else None,
-            others=[one.heartbeat for one in others],
-            held=[digest for one in others for digest in one.away],
+            others=[member.heartbeat for member in others],
+            held=[digest for member in others for digest in member.away],
             away=away,
             is_extended=bool(written_us),
-            silent=[one.heartbeat for one in others if written_us - one.renewed_us >= one.takeover_s * SILENCE * 1e6],
+            silent=[
+                member.heartbeat
+                for member in others
+                if written_us - member.renewed_us >= member.takeover_s * SILENCE * 1e6
+            ],
             is_orphaned=bool(self.orphaned & own.partitions),
-            is_balanced=all(one.partitions.bit_count() == quotas.get(one.worker, 0) for one in self.assignments),
+            is_balanced=all(
+                assignment.partitions.bit_count() == quotas.get(assignment.worker, 0) for assignment in self.assignments
+            ),
         )
 
     def _assignment_of(self, worker: str, version: int) -> Assignment:
@@ -147,15 +159,15 @@ class Membership(msgspec.Struct, array_like=True):
         return own
 
     def _willing(self) -> list[str]:
-        return [one.worker for one in self.workers if not one.is_busy]
+        return [member.worker for member in self.workers if not member.is_busy]
 
     def _quotas(self) -> dict[str, int]:
         """Return by worker how many partitions it should have, if any. If all are stalled, each keeps what it has."""
-        willing = [one for one in self.workers if not one.is_busy]
+        willing = [member for member in self.workers if not member.is_busy]
         if not willing:
-            return {one.worker: one.partitions.bit_count() for one in self.workers}
-        each, left = divmod(sum(one.partitions.bit_count() for one in self.assignments), len(willing))
-        return {one.worker: each + (index < left) + one.borrowed for index, one in enumerate(willing)}
+            return {member.worker: member.partitions.bit_count() for member in self.workers}
+        each, left = divmod(sum(assignment.partitions.bit_count() for assignment in self.assignments), len(willing))
+        return {member.worker: each + (index < left) + member.borrowed for index, member in enumerate(willing)}
 
     def _resize(self, own: Assignment, count: int, earliest: Earliest) -> None:
         """Free partitions, or take free ones, until an assignment has that many or none is left."""
@@ -168,10 +180,10 @@ class Membership(msgspec.Struct, array_like=True):
 
     def _lend(self, own: Assignment, waiting: int, version: int, earliest: Earliest) -> None:
         """Deal the partitions with `waiting` work among the idle workers, and their own unless it was overtaken."""
-        idle = [one for one in self.workers if one.load == "idle" and one is not own] if waiting else []
-        for index, one in enumerate(idle):
+        idle = [member for member in self.workers if member.load == "idle" and member is not own] if waiting else []
+        for index, member in enumerate(idle):
             if lent := numbers_in(waiting)[index :: len(idle) + bool(own.credit)]:
-                one.take(set_of(lent), own, earliest)
-                one.claim, one.load = version, ""
-                one.borrowed += len(lent)
+                member.take(set_of(lent), own, earliest)
+                member.claim, member.load = version, ""
+                member.borrowed += len(lent)
                 own.borrowed -= len(lent)

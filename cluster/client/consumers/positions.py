@@ -125,7 +125,9 @@ class Positions:
         timelines = {owner: timeline_key(self._table, owner, self._buckets) for owner in owners}
         partitions = {owner: partition_of(timeline) for owner, timeline in timelines.items()}
         standings, _, errors = yield from self._read(generation, partitions, with_pending=False)
-        places = [Place(owner, timelines[owner], one.position, one.done_us) for owner, one in standings.items()]
+        places = [
+            Place(owner, timelines[owner], standing.position, standing.done_us) for owner, standing in standings.items()
+        ]
         return places, {owner: errors[its].message for owner, its in partitions.items() if its in errors}
 
     def _read(
@@ -136,14 +138,19 @@ class Positions:
         kinds = (POSITION, _PENDING) if with_pending else (POSITION,)
         asked = [*partitions.values()] * len(kinds) + involved
         keys = [item_key(kind, digest) for kind in kinds for digest in digests] + [_RECORD_KEY] * len(involved)
-        queries = ReadQueries([self.timelines[one] for one in asked], keys)
+        queries = ReadQueries([self.timelines[partition] for partition in asked], keys)
         found = yield from read_items(self._view, queries, self._timeout_s, own=True)
         errors = {asked[index]: error for index, error in found.errors.items()}
         pairs = zip(involved, found.items[-len(involved) :], strict=True)
-        records = {one: item and _decode_record(item.value) for one, item in pairs if one not in errors}
+        records = {
+            partition: item and _decode_record(item.value) for partition, item in pairs if partition not in errors
+        }
         versions = sorted(set(zip(asked, found.versions, strict=True)), reverse=True)
         if len(versions) > len(involved):  # else a record could be from before a wipe, and a position from after it
-            records = {one: state.record for one, state in zip(records, (yield from self.states(records)), strict=True)}
+            records = {
+                partition: state.record
+                for partition, state in zip(records, (yield from self.states(records)), strict=True)
+            }
         if any(record is None or record.generation != generation for record in records.values()):
             raise OtherGeneration
         earliest, entries = dict(versions), found.items[len(digests) :] if with_pending else [None] * len(digests)
@@ -152,7 +159,11 @@ class Positions:
             if partition in records:
                 position, done_us = (int.from_bytes(at.value), at.written_us) if at else (0, 0)
                 standings[owner] = Standing(position, done_us, pending and _decode_pending(pending.value))
-        return standings, {one: PartitionState(record, earliest[one]) for one, record in records.items()}, errors
+        return (
+            standings,
+            {partition: PartitionState(record, earliest[partition]) for partition, record in records.items()},
+            errors,
+        )
 
     def states(self, partitions: Iterable[int]) -> Script[list[PartitionState]]:
         """Return the records of some partitions."""
@@ -208,8 +219,8 @@ class Positions:
         `is_skip`: it has no effect on a partition that has ended its skipping, where workers may have begun.
         """
         by_owner: dict[bytes, list[Progress]] = {}
-        for one in progress:
-            by_owner.setdefault(one.owner, []).append(one)
+        for reported in progress:
+            by_owner.setdefault(reported.owner, []).append(reported)
         return self._update(
             generation, list(by_owner), lambda at, its: reduce(self._advanced, by_owner[at], its), is_skip
         )
@@ -223,13 +234,17 @@ class Positions:
         for timeline in found.named_by(self._view.routing.topology.storage_replicas // 2 + 1):
             if len(its := latest[partition_of(timeline)]) < MAX_BATCH_ITEMS:
                 its[timeline[owner_at:]] = others.pop(timeline[owner_at:])
-        involved = [one for one, state in enumerate(states) if latest[one] and state.record == skipping]
-        failed = yield from self._write({one: (states[one], [*starmap(_put, latest[one].items())]) for one in involved})
-        for one in involved:
-            if one in failed:
-                others |= latest[one]
+        involved = [
+            partition for partition, state in enumerate(states) if latest[partition] and state.record == skipping
+        ]
+        failed = yield from self._write(
+            {partition: (states[partition], [*starmap(_put, latest[partition].items())]) for partition in involved}
+        )
+        for partition in involved:
+            if partition in failed:
+                others |= latest[partition]
             else:
-                states[one] = PartitionState(skipping, states[one].version + 1)
+                states[partition] = PartitionState(skipping, states[partition].version + 1)
         if others:
             yield from self.save(generation, list(starmap(Progress, others.items())), is_skip=True)
             states[:] = yield from self.states(range(self.count))
@@ -264,7 +279,9 @@ class Positions:
                 after, record = change(owner, before), states[partitions[owner]].record
                 if after != before and (not is_skip or (record and record.is_skipping)):
                     mutations.setdefault(partitions[owner], []).extend(_mutations(owner, before, after))
-            failed = yield from self._write({one: (states[one], its) for one, its in mutations.items()})
+            failed = yield from self._write(
+                {partition: (states[partition], its) for partition, its in mutations.items()}
+            )
             owners = [owner for owner, its in partitions.items() if its in failed] + owners[MOST_AT_ONCE:]
             if failed and (conflicts := conflicts + 1) > 1:
                 yield Sleep(self._view.back_off_s(conflicts))
@@ -302,14 +319,20 @@ class Positions:
     def _write(self, writes: dict[int, tuple[PartitionState, list[_Mutation]]]) -> Script[set[int]]:
         """Apply the mutations of each partition, unless it has changed. Return the partitions that have."""
         requests = []
-        for one, (state, mutations) in writes.items():
+        for partition, (state, mutations) in writes.items():
             kinds, keys, values = zip(*mutations, strict=True)
-            requests.append(WriteRequest(self.timelines[one], bytes(kinds), list(keys), list(values), state.version))
+            requests.append(
+                WriteRequest(self.timelines[partition], bytes(kinds), list(keys), list(values), state.version)
+            )
         outcomes = (yield from write(self._view, requests, self._timeout_s)) if requests else []
         for outcome in outcomes:
             if isinstance(outcome, TimeTierError) and not isinstance(outcome, VersionConflict):
                 raise outcome
-        return {one for one, outcome in zip(writes, outcomes, strict=True) if isinstance(outcome, VersionConflict)}
+        return {
+            partition
+            for partition, outcome in zip(writes, outcomes, strict=True)
+            if isinstance(outcome, VersionConflict)
+        }
 
     @property
     def _timeout_s(self) -> float:

@@ -23,10 +23,10 @@ import msgspec
 
 from ..group_calls import (
     MOST_AT_ONCE,
-    Batch,
     Heartbeat,
     Lease,
     Load,
+    OwnerChanges,
     Progress,
     Renewal,
     Start,
@@ -44,6 +44,7 @@ Phase = Enum("Phase", ["JOINING", "ACTIVE", "RENEWING", "LEAVING"])
 Outcome = Enum("Outcome", ["DONE", "FAILED", "RETURNED"])
 """Of a delivery. What is RETURNED comes again without a pause."""
 
+_LEAST_HELD_S = 0.001  # 0 would mean that the work is no longer held
 _version = attrgetter("version")
 
 
@@ -66,11 +67,11 @@ class Options(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Delivery:
-    """The changes `start` to `end` of a `batch`, which were taken from `behind`."""
+    """The changes `start` to `end` of a `portion`, which were taken from `behind`."""
 
     behind: OwnersBehind
     owner: Owner
-    batch: Batch
+    portion: OwnerChanges
     taken_at: float
     start: int = 0
     end: int = 0
@@ -79,8 +80,8 @@ class Delivery:
     on_drop: object = None  # while it is open: a weak reference that ends it if the application drops its work
 
     def progress(self, count: int) -> Progress:
-        """Return what to save when that many changes of the batch are done."""
-        owner, _, version, changes = self.batch[:4]
+        """Return what to save when that many changes of the portion are done."""
+        owner, _, version, changes = self.portion[:4]
         if count == len(changes):
             return Progress(owner, version)
         first = bisect_left(changes, changes[count].version, key=_version)
@@ -89,9 +90,10 @@ class Delivery:
 
     def fingerprint(self, first: int) -> bytes:
         """Identify the changes of the version that begins at an index. Beyond the log they may be other ones."""
-        changes = self.batch.changes
+        changes = self.portion.changes
         whole = changes[first : bisect_right(changes, changes[first].version, key=_version)]
-        return blake2b(msgspec.msgpack.encode([one[1:5] for one in whole]), digest_size=8).digest()
+        named = [(change.version, change.kind, change.timestamp, change.id) for change in whole]
+        return blake2b(msgspec.msgpack.encode(named), digest_size=8).digest()
 
 
 @dataclass(slots=True, eq=False)
@@ -147,7 +149,7 @@ class WorkerState:
         if len(self.open) >= self.options.concurrency or not self.has_lease(now):
             return False
         if self._reserved:
-            return all(one.mark is None or one.mark.is_saved for one in self._reserved)
+            return all(delivery.mark is None or delivery.mark.is_saved for delivery in self._reserved)
         return self.behind.is_ordered and bool(self.behind.ready) and len(self.unsaved[None]) < MOST_UNSAVED
 
     def take(self, most: int, now: float) -> list[Delivery]:
@@ -157,7 +159,7 @@ class WorkerState:
             if self.lease.is_orphaned and not self.behind.deliveries:
                 self._submit_pending()  # this worker too may die before its next renewal
             self._reserved = [self._reserve(now) for _ in range(min(most, len(self.behind.ready)))]
-            if any(one.mark for one in self._reserved):
+            if any(delivery.mark for delivery in self._reserved):
                 return []
         taken, self._reserved = self._reserved[:most], self._reserved[most:]
         self.open.update(dict.fromkeys(taken))
@@ -166,60 +168,61 @@ class WorkerState:
         return taken
 
     def _reserve(self, now: float) -> Delivery:
-        owner, batch = self.behind.take()
-        self._in_flight[owner.name] = one = Delivery(self.behind, owner, batch, now, end=len(batch.changes))
-        owner.wanted = max(owner.wanted, batch.version)
-        if owner.part and batch.changes and owner.part[:8] == one.fingerprint(0):
-            one.start = int.from_bytes(owner.part[8:])
+        owner, portion = self.behind.take()
+        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, portion, now, end=len(portion.changes))
+        owner.wanted = max(owner.wanted, portion.version)
+        if owner.part and portion.changes and owner.part[:8] == delivery.fingerprint(0):
+            delivery.start = int.from_bytes(owner.part[8:])
         if self.options.max_changes:
-            one.end = min(one.end, one.start + self.options.max_changes)
+            delivery.end = min(delivery.end, delivery.start + self.options.max_changes)
         if owner.failures or self.lease.is_orphaned:
-            self._mark(one, now)
-        return one
+            self._mark(delivery, now)
+        return delivery
 
-    def _mark(self, one: Delivery, now: float) -> None:
-        if self.lease.is_extended and one.mark is None:
-            progress = Progress(one.owner.name, 0, one.batch.version, one.owner.failures, now - one.taken_at + 0.001)
-            one.mark = self._submit(one.behind, progress)
+    def _mark(self, delivery: Delivery, now: float) -> None:
+        if self.lease.is_extended and delivery.mark is None:
+            owner, held_s = delivery.owner, now - delivery.taken_at + _LEAST_HELD_S
+            progress = Progress(owner.name, wanted=delivery.portion.version, failures=owner.failures, held_s=held_s)
+            delivery.mark = self._submit(delivery.behind, progress)
 
-    def advance(self, one: Delivery, count: int, now: float) -> Save:
-        """Record that a delivery is done up to an index of its batch. It stays open."""
-        progress = one.progress(count)
-        if one in self.open:
-            one.owner.failures, one.owner.part = 0, progress.part or b""
-            progress.held_s = now - one.taken_at + 0.001
-        return self._submit(one.behind, progress)
+    def advance(self, delivery: Delivery, count: int, now: float) -> Save:
+        """Record that a delivery is done up to an index of its portion. It stays open."""
+        progress = delivery.progress(count)
+        if delivery in self.open:
+            delivery.owner.failures, delivery.owner.part = 0, progress.part or b""
+            progress.held_s = now - delivery.taken_at + 0.001
+        return self._submit(delivery.behind, progress)
 
-    def end(self, one: Delivery, outcome: Outcome, now: float) -> Save | None:
+    def end(self, delivery: Delivery, outcome: Outcome, now: float) -> Save | None:
         """End a delivery. One that was given up can still be done."""
-        if one not in self.open:
-            return self.advance(one, one.end, now) if outcome is Outcome.DONE else None
-        del self.open[one]
-        one.on_drop = None
-        one.owner.ticket = self.behind.next_ticket()
+        if delivery not in self.open:
+            return self.advance(delivery, delivery.end, now) if outcome is Outcome.DONE else None
+        del self.open[delivery]
+        delivery.on_drop = None
+        delivery.owner.ticket = self.behind.next_ticket()
         self._quiet_since = max(self._quiet_since, now)
-        return self._end(one, outcome)
+        return self._end(delivery, outcome)
 
-    def _end(self, one: Delivery, outcome: Outcome) -> Save:
-        owner = one.owner
+    def _end(self, delivery: Delivery, outcome: Outcome) -> Save:
+        owner = delivery.owner
         if outcome is Outcome.DONE:
-            progress = one.progress(one.end)
+            progress = delivery.progress(delivery.end)
             owner.failures, owner.part = 0, progress.part or b""
         else:
-            progress = Progress(owner.name, wanted=one.batch.version)
+            progress = Progress(owner.name, wanted=delivery.portion.version)
             if outcome is Outcome.FAILED:
                 progress.failures = owner.failures = owner.failures + 1
         progress.held_s, progress.ticket = 0.0, owner.ticket
-        return self._submit(one.behind, progress, one)
+        return self._submit(delivery.behind, progress, delivery)
 
-    def skip(self, owner: Owner, batch: Batch, now: float) -> None:
-        """Save the position after a batch that has nothing to hand out."""
-        self._in_flight[owner.name] = one = Delivery(self.behind, owner, batch, now)
-        self._end(one, Outcome.DONE)
+    def skip(self, owner: Owner, portion: OwnerChanges, now: float) -> None:
+        """Save the position after a portion that has nothing to hand out."""
+        self._in_flight[owner.name] = delivery = Delivery(self.behind, owner, portion, now)
+        self._end(delivery, Outcome.DONE)
 
     def _fail_open(self, now: float) -> None:
-        for one in list(self.open):
-            self.end(one, Outcome.FAILED, now)
+        for delivery in list(self.open):
+            self.end(delivery, Outcome.FAILED, now)
 
     def _return_reserved(self) -> None:
         while self._reserved:
@@ -227,10 +230,14 @@ class WorkerState:
 
     def newly_overdue(self, now: float) -> list[Delivery]:
         """Return the deliveries that have been open for `takeover_s`, each once."""
-        overdue = [one for one in self.open if not one.is_overdue and now - one.taken_at >= self.options.takeover_s]
-        for one in overdue:
-            one.is_overdue = True
-            one.behind.admit_next_suspect(one.owner)
+        overdue = [
+            delivery
+            for delivery in self.open
+            if not delivery.is_overdue and now - delivery.taken_at >= self.options.takeover_s
+        ]
+        for delivery in overdue:
+            delivery.is_overdue = True
+            delivery.behind.admit_next_suspect(delivery.owner)
         return overdue
 
     def has_asked(self) -> bool:
@@ -262,7 +269,7 @@ class WorkerState:
         is_stalled = away_s >= options.takeover_s
         if not self.lease.is_extended:
             return "", is_stalled
-        if behind.ready and max(away_s, now - behind.ready[0][2]) >= 2 * options.tick_s:
+        if behind.ready and max(away_s, now - behind.ready[0].since) >= 2 * options.tick_s:
             return "backlogged", is_stalled
         # One that drains borrows nothing: it may be about to leave.
         is_idle = is_asking and not (behind.has_work or self._reserved or options.drain)
@@ -282,8 +289,8 @@ class WorkerState:
         self.renew_at = math.inf
         if not self.takers or len(self.unsaved) > 1:
             self._return_reserved()
-        for one in self.open:
-            self._mark(one, now)
+        for delivery in self.open:
+            self._mark(delivery, now)
         return None if len(self.unsaved) > 1 else self._submit_pending()
 
     def _submit_pending(self) -> str | None:
@@ -296,9 +303,20 @@ class WorkerState:
         """Return what to send. Then call `adopt` or `renewal_failed`."""
         lease, options, behind = self.lease, self.options, self.behind
         sent = Renewal(self.name, lease.generation, lease.claim, options.start, options.takeover_s, cursor)
-        held = [*self.open, *(one for one in self._in_flight.values() if one not in self.open and one.batch.is_work)]
-        sent.in_flight = [one.owner.name for one in held[:MOST_AT_ONCE]]
-        sent.dead = [one for one, at in self._seen.items() if one in dead or now - at >= one.takeover_s * SILENCE]
+        held = [
+            *self.open,
+            *(
+                delivery
+                for delivery in self._in_flight.values()
+                if delivery not in self.open and delivery.portion.is_work
+            ),
+        ]
+        sent.in_flight = [delivery.owner.name for delivery in held[:MOST_AT_ONCE]]
+        sent.dead = [
+            heartbeat
+            for heartbeat, at in self._seen.items()
+            if heartbeat in dead or now - at >= heartbeat.takeover_s * SILENCE
+        ]
         (sent.load, sent.is_busy), sent.leaves = self._load(now), self.phase is Phase.LEAVING
         if lease.is_extended:
             sent.deliveries, self._deliveries = self._deliveries, 0
@@ -314,13 +332,13 @@ class WorkerState:
     def adopt(self, lease: Lease, now: float) -> None:
         """End a renewal. With another claim, all that was read ahead is dropped: erasure relies on that."""
         before, self.lease, self.phase = self.lease, lease, Phase.ACTIVE
-        self._seen = {one: self._seen.get(one, now) for one in lease.others}
-        beats = {one.worker: one.beat for one in before.others}
+        self._seen = {heartbeat: self._seen.get(heartbeat, now) for heartbeat in lease.others}
+        beats = {heartbeat.worker: heartbeat.beat for heartbeat in before.others}
         self._alive_at = {
-            one.worker: now
-            if beats.get(one.worker, one.beat) != one.beat
-            else self._alive_at.get(one.worker, -math.inf)
-            for one in lease.others
+            heartbeat.worker: now
+            if beats.get(heartbeat.worker, heartbeat.beat) != heartbeat.beat
+            else self._alive_at.get(heartbeat.worker, -math.inf)
+            for heartbeat in lease.others
         }
         if (lease.generation, lease.claim) != (before.generation, before.claim):
             self._return_reserved()
@@ -328,11 +346,11 @@ class WorkerState:
             self._sent = msgspec.structs.replace(self._sent, load="")  # as the membership has it now
         self._update_held()
         is_due = not lease.is_ready or any(owner not in self._in_flight for owner in lease.away)
-        shortest_s = min([self.options.takeover_s, *(one.takeover_s for one in lease.others)])
+        shortest_s = min([self.options.takeover_s, *(heartbeat.takeover_s for heartbeat in lease.others)])
         self.renew_at = min(self.renew_at, now if is_due else now + shortest_s * RENEWALS)
 
     def _update_held(self) -> None:
-        earlier = [digest_of(name) for name, one in self._in_flight.items() if one.behind is not self.behind]
+        earlier = [digest_of(name) for name, delivery in self._in_flight.items() if delivery.behind is not self.behind]
         self.behind.held = {*self.lease.held, *earlier}
 
     # ------------------------------------------------------------ saving
@@ -346,7 +364,7 @@ class WorkerState:
 
     def next_write(self, partition: int | None) -> list[Save]:
         saves = self.unsaved[partition][:MOST_AT_ONCE]
-        return saves[: next((at for at, one in enumerate(saves) if one.generation != saves[0].generation), None)]
+        return saves[: next((at for at, save in enumerate(saves) if save.generation != saves[0].generation), None)]
 
     def write_failed(self) -> None:
         """Give each partition its own list, so that one that can't be written holds up only itself."""
@@ -363,11 +381,13 @@ class WorkerState:
         away = set(self.lease.away)
         for save in saves:
             save.is_saved = True
-            if (one := save.ends) is not None:
-                del self._in_flight[one.owner.name]
+            if (delivery := save.ends) is not None:
+                del self._in_flight[delivery.owner.name]
                 failures = save.progress.failures
-                one.behind.ended(one.owner, save.progress.done, now + retry_pause_s(failures) if failures else None)
-                if one.owner.name in away:
+                delivery.behind.ended(
+                    delivery.owner, save.progress.done, now + retry_pause_s(failures) if failures else None
+                )
+                if delivery.owner.name in away:
                     self.renew_at = -math.inf
         if self.behind.held:
             self._update_held()

@@ -17,7 +17,7 @@ from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, SLOW, Batch, Heartbeat, Noted, NotesPlace, Wanted
+from ..group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges, Wanted
 from ..store_interface import TableStore
 from .backlogs import Backlog
 from .behind import MOST_OWNERS, Owner, OwnersBehind
@@ -198,7 +198,7 @@ class Worker:
         return TimeoutError(f"{self} is not drained {within}: work pauses or is held, see `timetier consumers`")
 
     def report(self, delivery: Delivery, outcome: Outcome | int) -> Save | None:
-        """Begin to save the outcome of a delivery, or the index in its batch up to which it is done."""
+        """Begin to save the outcome of a delivery, or the index in its portion up to which it is done."""
         state, now = self._state, self.loop.time()
         save = state.advance(delivery, outcome, now) if isinstance(outcome, int) else state.end(delivery, outcome, now)
         self._changed()
@@ -206,7 +206,7 @@ class Worker:
 
     async def save(self, outcomes: Iterable[tuple[Delivery, Outcome | int]]) -> None:
         """`report` outcomes, and wait until they are saved. Raises the error that has ended the worker."""
-        await self._flush([save for one in outcomes if (save := self.report(*one))])
+        await self._flush([save for ending in outcomes if (save := self.report(*ending))])
 
     async def close(self) -> None:
         """Give up the open work, save the rest, and leave the group. If that fails, the others take over in time."""
@@ -250,8 +250,8 @@ class Worker:
         while True:
             tick = now() + self.options.tick_s if state.lease.others else math.inf
             await self.tasks.until(lambda: state.must_renew(now()), min(tick, max(now(), state.renew_at)))
-            for one in state.newly_overdue(now()):
-                owner, held = owner_text(one.owner.name), seconds(now() - one.taken_at)
+            for delivery in state.newly_overdue(now()):
+                owner, held = owner_text(delivery.owner.name), seconds(now() - delivery.taken_at)
                 logger.warning("%s has held work of owner %s for %s without done() or retry()", self, owner, held)
                 self.tasks.notify()
             if state.renew_at <= tick or state.must_renew(now()) or state.has_news(now()):
@@ -367,7 +367,7 @@ class Worker:
                 behind.wake(max(due, self.loop.time()))
                 self.tasks.notify()
 
-    # ------------------------------------------------------------ reading their batches
+    # ------------------------------------------------------------ reading their portions
 
     async def _keep_reading(self, behind: OwnersBehind) -> None:
         while await self.tasks.until(behind.wants_read):
@@ -379,20 +379,20 @@ class Worker:
 
     async def _read(self, behind: OwnersBehind, owners: list[Owner]) -> None:
         asked = {owner.name: owner for owner in owners}
-        wanted, is_urgent = [Wanted(one.name, one.wanted) for one in owners], not owners[0].is_slow
+        wanted, is_urgent = [Wanted(owner.name, owner.wanted) for owner in owners], not owners[0].is_slow
         try:
-            batches = await self._calls.read(behind.lease.generation, wanted, is_urgent)
+            portions = await self._calls.read(behind.lease.generation, wanted, is_urgent)
         except VersionConflict:
             raise
         except Exception as error:  # what concerns the whole worker ends it at the next renewal
             self._read_failed(behind, owners, error)
             return
-        for batch in batches:
-            self._arrived(behind, asked.pop(batch.owner), batch)
+        for portion in portions:
+            self._arrived(behind, asked.pop(portion.owner), portion)
         behind.put_back(list(asked.values()))
         self._changed()
 
-    async def _read_backlog(self, behind: OwnersBehind, owner: Owner, long: Batch) -> None:
+    async def _read_backlog(self, behind: OwnersBehind, owner: Owner, long: OwnerChanges) -> None:
         backlog: Backlog | None = behind.backlogs.get(owner.name)
         if backlog is None or not backlog.covers(long.position):
             timeline = timeline_key(self.table.encode(), owner.name, self._store.buckets)
@@ -402,29 +402,29 @@ class Worker:
             keeps_keys = len(behind.backlogs) <= BACKLOGS_AT_ONCE
             overdue = self.loop.call_later(_SLOW_SCAN_S, self._pass_backlogs, behind)
             try:
-                batch = await backlog.batch_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
+                portion = await backlog.portion_after(long.position, self.options.max_changes, keeps_keys=keeps_keys)
             except Exception as error:
                 self._read_failed(behind, [owner], error)
                 return
             finally:
                 overdue.cancel()
-        if not backlog.covers(batch.version):
+        if not backlog.covers(portion.version):
             del behind.backlogs[owner.name]
-        self._arrived(behind, owner, batch._replace(done_us=long.done_us))
+        self._arrived(behind, owner, portion._replace(done_us=long.done_us))
 
     def _pass_backlogs(self, behind: OwnersBehind) -> None:
         behind.pass_backlogs()
         self.tasks.notify()
 
-    def _arrived(self, behind: OwnersBehind, owner: Owner, batch: Batch) -> None:
-        if batch.problem == SLOW:
+    def _arrived(self, behind: OwnersBehind, owner: Owner, portion: OwnerChanges) -> None:
+        if portion.problem == SLOW:
             behind.set_slow(owner)
-        elif batch.problem:
-            self._read_failed(behind, [owner], batch.problem)
-        elif behind.arrived(owner, batch, self.loop.time()):
-            self._state.skip(owner, batch, self.loop.time())
-        elif batch.is_long:
-            self.tasks.spawn(behind, self._read_backlog(behind, owner, batch))
+        elif portion.problem:
+            self._read_failed(behind, [owner], portion.problem)
+        elif behind.arrived(owner, portion, self.loop.time()):
+            self._state.skip(owner, portion, self.loop.time())
+        elif portion.is_long:
+            self.tasks.spawn(behind, self._read_backlog(behind, owner, portion))
 
     def _read_failed(self, behind: OwnersBehind, owners: list[Owner], problem: object) -> None:
         behind.read_failed(owners, self.loop.time())
@@ -460,7 +460,7 @@ class Worker:
                 # A write has an entry for each partition, so in a backlog it should be full.
                 await until(lambda: self._must_write() or not state.behind.is_long, now() + GATHER_IN_BACKLOG_S)
             saves = state.next_write(partition)
-            write = partial(self._calls.save, saves[0].generation, [one.progress for one in saves])
+            write = partial(self._calls.save, saves[0].generation, [save.progress for save in saves])
             try:
                 with suppress(VersionConflict):  # the group was reset, so nothing of it counts
                     await (write() if partition is None else self._retry(write))
@@ -471,7 +471,7 @@ class Worker:
             else:
                 state.written(partition, saves, now())
                 self.tasks.wake_savers()
-                if any(one.ends and one.ends.behind is not state.behind for one in saves):
+                if any(save.ends and save.ends.behind is not state.behind for save in saves):
                     self._unpark()
             self._changed()
         self._writing.remove(partition)

@@ -17,7 +17,7 @@ from ...errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionCon
 from ...keys import MAX_BATCH_ITEMS, is_system, main_table, owner_text, split_timeline
 from ...messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, UNKNOWN, Failure, Message
 from ...scripting.effects import Call, CallFailed, Script, Sleep
-from ...scripting.suspicion import hint_s
+from ...scripting.health.suspicion import hint_s
 from ...scripting.view import View
 from ...support.formatting import seconds
 

@@ -76,7 +76,7 @@ from ...node_names import tier_of
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.view import View
 from ...support.formatting import instant
-from ...timelines.erasures import MAX_ERASURES
+from ...timelines.deleted_spans import MAX_DELETED_SPANS
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import is_keyed
 from .batch import MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, RequestBatch, Response, describe_timeline, version_conflict
@@ -457,10 +457,10 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
             self.reject(index, TooLarge(message, limit=version))
         elif outcome == FULL:
             message = (
-                f"{describe_timeline(request.timeline)} has {MAX_ERASURES} deleted spans, the most that a timeline "
-                "can have: delete a span that covers some of them, which makes them one"
+                f"{describe_timeline(request.timeline)} has {MAX_DELETED_SPANS} deleted spans, the most that a "
+                "timeline can have: delete a span that covers some of them, which makes them one"
             )
-            self.reject(index, TooLarge(message, limit=MAX_ERASURES))
+            self.reject(index, TooLarge(message, limit=MAX_DELETED_SPANS))
         else:
             if outcome not in (UNAVAILABLE, MISPLACED, QUARANTINED):
                 self.mark_unknown([index])

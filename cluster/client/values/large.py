@@ -13,7 +13,7 @@ from ...timelines.chunks import chunks_at, escaped, span_above
 from ...timelines.packed_items import V
 from ..batches import Applied, Batch, Operation, batch_request
 from ..bounds import Bound, after_key
-from ..call_digests import batch_rows, with_digest
+from ..idempotency.call_digests import batch_rows, with_digest
 from ..keyed_writes import IdempotencyKey
 from ..sync_store import Table
 from ..table import AsyncTable

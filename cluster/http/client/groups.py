@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from ...client.catalog.table_changes import ChangedOwner, ChangesPage
-from ...client.group_calls import Batch, Lease, NotesPage, NotesPlace, Progress, Renewal, Wanted
+from ...client.group_calls import Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
 from ..schema import consumers, types
 from ..schema.names import joined
 
@@ -49,7 +49,7 @@ class RemoteGroup:
         )
         return page
 
-    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[Batch]:
+    async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[OwnerChanges]:
         body = consumers.WorkBody(generation, owners)
         prefer = consumers.URGENT if is_urgent else ""
         found = await self._call("POST", f"{self._path}/work", consumers.Portions, body, prefer=prefer)

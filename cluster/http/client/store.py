@@ -58,7 +58,7 @@ from ...keys import (
 )
 from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
-from ...timelines.erasures import span_of
+from ...timelines.deleted_spans import span_of
 from ..schema import types
 from ..schema.errors import NoItem, NoRoute
 from ..schema.large_json import Deferred

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from ...client.consumers.work_keys import table_of
 from ...client.keyed_writes import OnceKey
-from ...client.work_keys import table_of
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ...timelines.request_stamps import TWO_ALIASES
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...client.subscriptions import WatchBuffer, WatchCursor, entry_bytes
 from ...client.transport.read_requests import PageResults, ReadQueries
+from ...client.watches.subscriptions import WatchBuffer, WatchCursor, entry_bytes
 from ...errors import Unavailable
 from ...messages import WatchedEntry
 from .counted_reads import bytes_of, page_bytes

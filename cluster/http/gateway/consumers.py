@@ -11,8 +11,8 @@ from msgspec import UNSET
 
 from ...client.catalog.table_changes import ChangesPage
 from ...client.change_waits import first_with_news
-from ...client.consumers.batches import BATCH_BYTES
-from ...client.group_calls import SLOW, Batch, GroupCalls, Lease, NotesPage
+from ...client.consumers.portions import PORTION_BYTES
+from ...client.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChanges
 from ...client.large.whole_values import memory_from
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
 from ...timelines.partitions import ALL_PARTITIONS, set_of
@@ -103,9 +103,9 @@ async def read_work(request: Request) -> consumers.Portions:
     return consumers.Portions(list(map(consumers.portion_as_json, portions)))
 
 
-async def _read_portions(request: Request, *, is_urgent: bool) -> list[Batch]:
+async def _read_portions(request: Request, *, is_urgent: bool) -> list[OwnerChanges]:
     calls, call = _calls(request), request.call
-    async with scan_slot(call, 3 * BATCH_BYTES):
+    async with scan_slot(call, 3 * PORTION_BYTES):
         with memory_from(call.reserve_large_json):
             portions = await calls.read(request.body.generation, request.body.owners, is_urgent)
         sizes = [len(change.value) for portion in portions for change in portion.changes]

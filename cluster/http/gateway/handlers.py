@@ -15,8 +15,8 @@ from msgspec import UNSET, UnsetType
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, after_key, before_key, feed_token
-from ...client.call_digests import with_digest
 from ...client.columns import has_head
+from ...client.idempotency.call_digests import with_digest
 from ...client.large.whole_values import joined_bytes
 from ...client.spans import TimelineSpan, version_if_short
 from ...client.transport.read_requests import ReadQueries

@@ -12,8 +12,8 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 import msgspec.inspect
 
-from ...client.restore_record import marked_by_this_cluster
 from ...client.watch_marks import WatchMark
+from ...client.watches.restore_record import marked_by_this_cluster
 from ...errors import InvalidRequest
 from ..schema import types
 from ..schema.surrogates import why_invalid

@@ -23,7 +23,7 @@ from ...client.transport.write_requests import WriteRequest
 from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import APPEND, ERASE, WIPE
 from ...scripting.drive import drive
-from ...timelines.erasures import span_key
+from ...timelines.deleted_spans import span_key
 from ..schema.types import MAX_TOKEN_LIFE_S
 
 if TYPE_CHECKING:

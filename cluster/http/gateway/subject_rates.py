@@ -18,7 +18,7 @@ from ...errors import OutcomeUnknown, Unavailable
 from ...gates import Gate
 from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
-from ...timelines.erasures import span_key
+from ...timelines.deleted_spans import span_key
 from ..schema.types import MAX_TOKEN_LIFE_S
 from .revocations import hash_of
 from .rights import DerivedRights

@@ -113,7 +113,7 @@ class Saved(Struct):
     """All is saved."""
 
 
-def portion_as_json(portion: calls.Batch) -> Portion:
+def portion_as_json(portion: calls.OwnerChanges) -> Portion:
     """Convert a portion, for a `large_json.Document`. Its changes don't repeat the owner."""
     return Portion(
         portion.owner, portion.position, portion.version, list(map(_change_as_json, portion.changes)), *portion[4:]
@@ -129,11 +129,11 @@ def _change_as_json(change: Change) -> events.Change:
     return found
 
 
-def portion_of(found: Portion) -> calls.Batch:
+def portion_of(found: Portion) -> calls.OwnerChanges:
     """Invert `portion_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
     flags = found.missed_deletions, found.is_long, found.problem, found.done_us
-    return calls.Batch(found.owner, found.position, found.version, changes, *flags)
+    return calls.OwnerChanges(found.owner, found.position, found.version, changes, *flags)
 
 
 def change_of(owner: str | bytes, one: events.Change) -> Change:

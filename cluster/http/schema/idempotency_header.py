@@ -10,9 +10,9 @@ from ...errors import InvalidRequest
 
 KEY_HEADER = "Idempotency-Key"
 KEY_PATTERN = r"^([!-:<-~]{1,255})(;once)?(;first|;retry)?$"
-DIGEST_HEADER = "Idempotency-Digest"  # see `client/call_digests.py`
+DIGEST_HEADER = "Idempotency-Digest"  # see `client/idempotency/call_digests.py`
 DIGEST_PATTERN = r"^[0-9a-f]{64}$"
-ORIGIN_HEADER = "Idempotency-Origin"  # see `client/work_keys.py`
+ORIGIN_HEADER = "Idempotency-Origin"  # see `client/consumers/work_keys.py`
 DIFFERED_HEADER = "Idempotency-Differed"  # of a response: see `OnceKey.differed`
 RESENT_HEADER = "Request-Resent"  # of a response: a proxy had sent the request to another gateway before
 _match = re.compile(KEY_PATTERN).fullmatch

@@ -41,7 +41,7 @@ from ...messages import (
     Promise,
     Value,
 )
-from ...timelines.erasures import MANY_ERASURES, without_expired
+from ...timelines.deleted_spans import MANY_DELETED_SPANS, without_expired
 from ...timelines.request_stamps import any_keyed, last_stamp
 from ..state.bucket_summaries import NO_SUMMARY, horizons_in
 from ..state.core import Core
@@ -53,8 +53,8 @@ from ..state.replica_state import value_bytes
 from ..state.rows import (
     OFFERED,
     VERSION_BYTES,
+    content_of,
     decode_record,
-    decode_row,
     encode_record,
     encode_row,
     keys_with_rows,
@@ -152,35 +152,37 @@ class Acceptor:
             return
         against = max(timeline.promised, timeline.accepted)
         if message.ballot < against:
-            self.core.send(sender, Nack(timeline.key, message.entry, message.ballot, against), timeline.dirty)
+            self.core.send(
+                sender, Nack(timeline.key, message.entry, message.ballot, against), timeline.last_write_batch
+            )
             return
         if message.ballot > timeline.promised:
             self.promise(timeline, message.ballot)
         value = self.accepted_value(timeline)
-        if value is None or self.core.has_room(value_bytes(value), timeline.dirty):
+        if value is None or self.core.has_room(value_bytes(value), timeline.last_write_batch):
             answer = Promise(timeline.key, message.entry, message.ballot, timeline.accepted, value)
-            self.core.send(sender, answer, timeline.dirty)
+            self.core.send(sender, answer, timeline.last_write_batch)
 
     def on_accept(self, timeline: Timeline, sender: int, message: Accept, now: float) -> None:
         """Accept or reject; if the sender or this replica is behind, start catching up instead."""
         if message.entry == timeline.chosen + 2 and timeline.accepted == message.before != NO_BALLOT:
-            self.choose(timeline)
+            self.choose(timeline, message.before)
         if not self._is_next(timeline, sender, message, now):
             return
         ballot = message.ballot
         claim_holds = self.claim_holds(timeline, ballot, message.value.origin)
         if ballot < max(timeline.promised, timeline.accepted) or not claim_holds:
             against = max(timeline.promised, timeline.accepted, ballot)
-            self.core.send(sender, Nack(timeline.key, message.entry, ballot, against), timeline.dirty)
+            self.core.send(sender, Nack(timeline.key, message.entry, ballot, against), timeline.last_write_batch)
             return
         if ballot != timeline.accepted or timeline.learned:
             self.accept(timeline, ballot, message.value)
-        self.core.send(sender, Accepted(timeline.key, message.entry, ballot), timeline.dirty)
+        self.core.send(sender, Accepted(timeline.key, message.entry, ballot), timeline.last_write_batch)
 
     def on_chosen(self, timeline: Timeline, sender: int, message: Chosen, now: float) -> None:
         """Apply the open entry if it was accepted at that very ballot, else fetch what was chosen."""
         if message.entry == timeline.chosen + 1 and timeline.accepted == message.ballot != NO_BALLOT:
-            self.choose(timeline)
+            self.choose(timeline, message.ballot)
         elif message.entry > timeline.chosen:
             self.fetch(timeline, sender, now)
 
@@ -221,10 +223,11 @@ class Acceptor:
 
     def accept(self, timeline: Timeline, ballot: Ballot, value: Value) -> int:
         """Write `value` as the accepted one of entry chosen+1. Return the engine batch to wait for."""
+        assert ballot >= max(timeline.promised, timeline.accepted), "Only the next entry is accepted"
         entry = timeline.chosen + 1
         self._write_entry(timeline, entry, ballot, value)
         timeline.accepted, timeline.learned = ballot, False
-        return timeline.dirty
+        return timeline.last_write_batch
 
     def learn(self, timeline: Timeline, ballot: Ballot, value: Value) -> None:
         """Record that `value` was accepted for entry chosen+1, as copied knowledge of a replica that lost its votes."""
@@ -249,11 +252,11 @@ class Acceptor:
             self.core.engine.delete(task_key(timeline.key, timeline.chosen + 1))
 
     def install(self, timeline: Timeline, ballot: Ballot, value: Value) -> None:
-        """Write an entry that a peer knows to be chosen, and apply it."""
+        """Write an entry that is known to be chosen, whatever was promised or accepted here, and apply it."""
         self._write_entry(timeline, timeline.chosen + 1, ballot, value)
         timeline.accepted = ballot
         self.core.is_half_written = ballot == NO_BALLOT  # until `choose` has saved its meta row
-        self.choose(timeline)
+        self.choose(timeline, ballot)
 
     def _write_entry(self, timeline: Timeline, entry: int, ballot: Ballot, value: Value, *, vote: bool = True) -> None:
         """Write one log record, and one row per item, to the pending batch; delete the rows of a replaced value.
@@ -272,6 +275,7 @@ class Acceptor:
             if horizons_in(value.keys):
                 self.core.summaries.horizon_moved(bucket_of(key))
         self.core.is_half_written = True
+        batch = engine.sequence
         if timeline.record is not None and timeline.record.keys:
             self.cancel_task(timeline)
             kept = set(value.keys)
@@ -296,14 +300,18 @@ class Acceptor:
             _note_own_time(self.core, [timeline], value.written)
         if entry == 1:
             self.core.save_meta(timeline)  # every timeline with any state has a meta row, which peers use to find it
+        assert engine.sequence == batch, "The layout of rows"  # all of them are in one engine batch
         self.core.touch(timeline)
         self.core.is_half_written = False
 
-    def choose(self, timeline: Timeline) -> None:
-        """Apply the open entry, which is known to be chosen. For its copies see docs/internals/safety-rules.md."""
+    def choose(self, timeline: Timeline, ballot: Ballot) -> None:
+        """Apply the open entry, which is known to be chosen at `ballot`.
+
+        For its copies see docs/internals/safety-rules.md.
+        """
         core, key, record = self.core, timeline.key, timeline.record
-        assert record is not None, "only an accepted entry can be applied"
-        assert timeline.accepted != OFFERED, "an offer is chosen at the ballot at which it was sent"
+        assert record is not None, "Applying an entry"  # only an accepted one has rows
+        assert timeline.accepted == ballot != OFFERED, "Chosen counts only at the ballot accepted here"
         if any_keyed(record.request_ids):
             core.receipts.write(key, timeline.chosen + 1, record)
         entry = timeline.chosen = timeline.chosen + 1
@@ -316,10 +324,10 @@ class Acceptor:
         core.versions.changed.append(timeline)
         if WIPE in record.kinds or ERASE in record.kinds:
             timeline.delete_older(record)
-            if len(timeline.erasures) > MANY_ERASURES:
+            if len(timeline.deleted_spans) > MANY_DELETED_SPANS:
                 horizon = core.summaries.known.get(table_prefix_of(key), NO_SUMMARY).horizon
                 if not core.expiry.is_held(table_prefix_of(key)):
-                    timeline.erasures = without_expired(timeline.erasures, timestamp_floor(horizon))
+                    timeline.deleted_spans = without_expired(timeline.deleted_spans, timestamp_floor(horizon))
             core.tasks_due.append((key, entry))
         elif is_system(key):
             core.tasks_due.append((key, entry))
@@ -343,7 +351,7 @@ class Acceptor:
         """
         core, settings = self.core, self.core.settings
         limits = settings.request_id_entries, 2 * settings.log_keep_entries, settings.log_keep_bytes
-        facts = [timeline and timeline.facts for timeline in timelines]
+        facts = [timeline and timeline.accepted_record for timeline in timelines]
         found: Applied = loops.choose_all(timelines, entries, ballot, *limits)
         known, keys, request_ids, more, long, busy, others = found
         if any_keyed(request_ids):
@@ -386,7 +394,7 @@ class Acceptor:
         for kind in record.kinds:
             row = next(contents) if kind not in (WIPE, ERASE) else b""
             assert row is not None, f"an item of log entry {entry} is missing (floor: {timeline.floor})"
-            values.append(decode_row(row)[2] if row else b"")
+            values.append(content_of(row) if row else b"")
         value = Value(record.origin, record.written, record.request_ids, record.kinds, record.keys, values)
         if record.kinds == bytes((DELETE,)) and any_keyed(record.request_ids):
             value.popped = self.core.receipts.popped(timeline.key, record.request_ids[0], entry)
@@ -418,7 +426,9 @@ class Acceptor:
         """
         if first <= timeline.floor:
             # An empty list informs the peer that it is behind; its Fetch then leads to a state transfer.
-            self.core.send(peer, Entries(timeline.key, first, [], NO_BALLOT, timeline.chosen), timeline.dirty)
+            self.core.send(
+                peer, Entries(timeline.key, first, [], NO_BALLOT, timeline.chosen), timeline.last_write_batch
+            )
             return first - 1
         settings = self.core.settings
         values: list[Value] = []
@@ -431,8 +441,8 @@ class Acceptor:
             value = self.read_value(timeline, last)
             size += value_bytes(value)
             values.append(value)
-        if not self.core.has_room(size, timeline.dirty):
+        if not self.core.has_room(size, timeline.last_write_batch):
             return first - 1
         ballot = timeline.ballot if last == timeline.chosen else NO_BALLOT
-        self.core.send(peer, Entries(timeline.key, first, values, ballot, timeline.chosen), timeline.dirty)
+        self.core.send(peer, Entries(timeline.key, first, values, ballot, timeline.chosen), timeline.last_write_batch)
         return last

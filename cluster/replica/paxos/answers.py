@@ -39,10 +39,12 @@ class Answers:
             self.appends.report_keys(timeline, applied, version, may_differ=applied is not waiter)
         if outcome == OK and waiter.terms is not None:
             outcome = self._report_effect(timeline, applied, version)
+        after = timeline.last_write_batch if outcome in (OK, CONFLICT, STALE, UNCHANGED) else 0
+        assert outcome != OK or after >= timeline.last_write_batch, "A write is answered after its rows are durable"
         del timeline.waiting[waiter.request_id]
         self.queued -= 1
         self.queued_bytes -= waiter.size
-        self.answer(waiter, outcome, version, timeline.dirty if outcome in (OK, CONFLICT, STALE, UNCHANGED) else 0)
+        self.answer(waiter, outcome, version, after)
 
     def _report_effect(self, timeline: Timeline, waiter: Waiter, version: int) -> int:
         """Return the outcome of a keyed request whose applied attempt may have had another effect."""

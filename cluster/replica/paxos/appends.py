@@ -37,7 +37,7 @@ from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex
-from ..state.rows import VERSION_BYTES, decode_record, log_key, row_head_of, rows_prefix
+from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
 
@@ -201,9 +201,10 @@ class Appends:
 
         During a series of appends it is known from memory: the last chosen entry was proposed here, at that ballot.
         """
-        known = timeline.newest
-        if known is not None and known[0] == timeline.chosen and known[1] == timeline.ballot:
-            return known[2]
+        if timeline.newest is not None:
+            entry, ballot, position = timeline.newest
+            if entry == timeline.chosen and ballot == timeline.ballot:
+                return position
         found = self._last_key(timeline, least, MAX_TIMESTAMP)
         return split_item_key(found) if found else (MIN_TIMESTAMP - 1, b"")
 
@@ -238,7 +239,7 @@ class Appends:
             if version > timeline.chosen:
                 seen = 0  # the walk can't record a run across an open entry
             elif key != hidden:
-                if row_head_of(row)[1] == PUT and not timeline.hides(key, version):
+                if kind_of(row) == PUT and not timeline.hides(key, version):
                     walk.sees(key)
                     return key
                 if seen >= _HIDDEN_ROWS:

@@ -88,7 +88,7 @@ class CatchUp:
             self.core.tails.hold(timeline, sender, version)
         elif exact:
             self.core.tails.advance(timeline, sender, version, is_done=True)
-        if not self.core.has_room(size + (receipts.nbytes() if receipts else 0), timeline.dirty):
+        if not self.core.has_room(size + (receipts.nbytes() if receipts else 0), timeline.last_write_batch):
             return
         self.core.counters.add("state_pieces_sent")
         self.core.send(
@@ -105,11 +105,11 @@ class CatchUp:
                 following,
                 names,
                 rows,
-                timeline.erasures,
-                max(timeline.forgotten, last_stamp(one for _, some in left_out for one in some)),
+                timeline.deleted_spans,
+                max(timeline.forgotten, last_stamp(request_id for _, some in left_out for request_id in some)),
                 receipts,
             ),
-            timeline.dirty,
+            timeline.last_write_batch,
         )
 
     def _piece(self, timeline: Timeline, version: int, cursor: bytes) -> tuple[list[bytes], list[bytes], bytes]:

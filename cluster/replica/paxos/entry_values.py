@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import repeat
+
 from ...messages import (
+    APPEND,
     CONFLICT,
     DELETE,
     ERASE,
@@ -18,11 +21,13 @@ from ...messages import (
     WIPE,
     Ballot,
     Value,
+    round_of,
 )
-from ...timelines.erasures import MAX_ERASURES, Erasure, span_of, with_erasure
+from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_of, with_span
 from ...timelines.fences import NO_ITEM_KEY, is_fence
 from ...timelines.request_stamps import any_keyed, applied_id, ids_in, is_keyed, listed_aliases
 from ..state.core import Core
+from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
 from .answers import Answers
@@ -55,7 +60,7 @@ class EntryValues:
         items = size = 0
         settings = self.core.settings
         for waiter in self.eligible(timeline, now):
-            if waiter.is_doubtful and not ballot[0]:
+            if waiter.is_doubtful and not round_of(ballot):
                 return None  # a Prepare follows, even on a timeline that is never idle
             if waiter.is_doubtful or waiter.if_version > timeline.chosen:
                 continue  # only a majority can determine whether it is refused
@@ -71,6 +76,7 @@ class EntryValues:
                 or size + waiter.size > settings.entry_bytes
             ):
                 break
+            assert waiter.if_version < 0 or waiter.if_version == timeline.chosen, "A request is applied once"
             taken.append(waiter)
             items += len(waiter.keys)
             size += waiter.size
@@ -88,6 +94,8 @@ class EntryValues:
         self.core.counters.add("entries_proposed")
         self.core.counters.add("requests_proposed", len(taken))
         kinds, keys, values = _merge(taken) if keep is None else self.shortening.shorten(timeline, keep, _merge(taken))
+        if taken[0].times is not None:  # the keys of appends were made after `Intake` had checked their requests
+            assert APPEND not in kinds and _are_item_keys(keys_with_rows(kinds, keys)), "Only valid items enter the log"
         ids = [waiter.request_id for waiter in taken]
         if taken[0].alias:
             ids += listed_aliases(waiter.alias for waiter in taken)
@@ -99,7 +107,9 @@ class EntryValues:
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
         ids = self.core.ids.of_waiting(timeline)
-        retries = [one for one in timeline.waiting.values() if one.is_retry and not is_keyed(one.request_id)]
+        retries = [
+            waiter for waiter in timeline.waiting.values() if waiter.is_retry and not is_keyed(waiter.request_id)
+        ]
         older = self._find_retries(timeline, retries) if retries else {}
         receipts = self._find_receipts(timeline) if any_keyed(timeline.waiting) else {}
         is_full = bool(receipts) and self.core.receipts.is_full(timeline)
@@ -138,12 +148,28 @@ class EntryValues:
                     waiter.is_doubtful = True  # this replica may be behind, and lack its receipt
                     doubtful.append(waiter)
                 else:
-                    self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else refusal[0], refusal[1])
+                    outcome, version_or_limit = refusal
+                    self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, version_or_limit)
             else:
-                waiter.seen = max(waiter.seen, timeline.chosen)  # so that waiting for its turn can't make it stale
+                self._assert_eligible(timeline, waiter, ids, receipts)
+                waiter.seen = max(waiter.seen, timeline.chosen)  # so that waiting in the queue can't make it stale
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return doubtful + (self.shortening.admit(timeline, eligible, now) if shortens else eligible)
+
+    def _assert_eligible(
+        self, timeline: Timeline, waiter: Waiter, ids: dict[bytes, int], receipts: dict[bytes, int]
+    ) -> None:
+        """Check the safety rules that the cases of `eligible` have to keep, in whatever order they come."""
+        request_id, chosen = waiter.request_id, timeline.chosen
+        if is_keyed(request_id):
+            assert receipts.get(request_id) == 0, "A request with an idempotency key"
+        else:
+            assert request_id not in ids, "A request is applied once"
+        is_in_window = waiter.seen >= chosen - self.core.settings.request_id_entries
+        is_in_log = not timeline.may_have_forgotten(request_id, waiter.seen)
+        assert is_in_window and is_in_log, "A retry whose sender saw an older version"
+        assert not 0 <= waiter.guard < chosen, "A guard stops at a fence"
 
     def _find_retries(self, timeline: Timeline, waiters: list[Waiter]) -> dict[bytes, int]:
         """Return, by id, the entries before the last W that have applied queued retries. Raise `seen` of the others.
@@ -153,7 +179,11 @@ class EntryValues:
         late = [waiter for waiter in waiters if is_unchecked(timeline, waiter)]
         applied = check_archive(self.core.archive, timeline, late) if late else {}
         oldest = timeline.chosen - self.core.settings.request_id_entries
-        retries = {one.request_id: one for one in waiters if one.seen < oldest and not is_unchecked(timeline, one)}
+        retries = {
+            waiter.request_id: waiter
+            for waiter in waiters
+            if waiter.seen < oldest and not is_unchecked(timeline, waiter)
+        }
         if not retries:
             return applied
         older = self.core.ids.older(timeline, timeline.chosen)
@@ -169,7 +199,7 @@ class EntryValues:
         versions = self.core.receipts.find([(timeline.key, request_id) for request_id in keyed])
         for index, request_id in enumerate(keyed):
             if not versions[index] and (alias := timeline.waiting[request_id].alias):
-                versions[index] = max(self.core.receipts.find([(timeline.key, one) for one in ids_in(alias)]))
+                versions[index] = max(self.core.receipts.find([(timeline.key, alias_id) for alias_id in ids_in(alias)]))
         if any(versions):
             self.core.counters.add("requests_replayed", len(versions) - versions.count(0))
         return dict(zip(keyed, versions, strict=True))
@@ -203,6 +233,7 @@ class EntryValues:
         records = records_after(self.core.engine, timeline, waiter.if_version)
         item = CountedPart.of_item(waiter.keys[0])
         if records is not None and not any(map(item.is_touched_by, records)):
+            assert len(records) == timeline.chosen - waiter.if_version, "A condition on an item"
             waiter.if_version = timeline.chosen
         return records is not None
 
@@ -218,23 +249,27 @@ class EntryValues:
         self.core.wake_at(due, timeline)
 
 
+def _are_item_keys(keys: list[bytes]) -> bool:
+    return all(map(bytes.endswith, keys, repeat(ITEM_KEY_END)))
+
+
 def _may_join(waiter: Waiter, taken: list[Waiter]) -> bool:
     """Return whether a request has an alias as those of an entry do, and is no attempt of the same call as one."""
     ids = [waiter.request_id, *ids_in(waiter.alias)]
     if len(waiter.alias) != len(taken[0].alias) or len(ids) * (len(taken) + 1) > MAX_IDS_PER_ENTRY:
         return False
-    return not any(own == one.request_id or own in one.alias for one in taken for own in ids)
+    return not any(own == other.request_id or own in other.alias for other in taken for own in ids)
 
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:
     """Return whether a timeline would have too many deleted spans after a request."""
-    if len(timeline.erasures) + 2 * (waiter.kinds.count(ERASE) - 1) < MAX_ERASURES or WIPE in waiter.kinds:
+    if len(timeline.deleted_spans) + 2 * (waiter.kinds.count(ERASE) - 1) < MAX_DELETED_SPANS or WIPE in waiter.kinds:
         return False
     spans = [key for kind, key in zip(waiter.kinds, waiter.keys, strict=True) if kind == ERASE]
-    erasures = timeline.erasures
+    deleted_spans = timeline.deleted_spans
     for key in spans:
-        erasures = with_erasure(erasures, Erasure(*span_of(key), timeline.chosen))
-    return len(erasures) > MAX_ERASURES
+        deleted_spans = with_span(deleted_spans, DeletedSpan(*span_of(key), timeline.chosen))
+    return len(deleted_spans) > MAX_DELETED_SPANS
 
 
 def _merge(waiters: list[Waiter]) -> tuple[bytes, list[bytes], list[bytes]]:
@@ -251,8 +286,12 @@ def _merge(waiters: list[Waiter]) -> tuple[bytes, list[bytes], list[bytes]]:
             if kind == WIPE:
                 merged.clear()
             elif kind == ERASE:
-                span = Erasure(*span_of(key), 0)
-                merged = {other: row for other, row in merged.items() if row[0] > DELETE or not span.covers(other)}
+                span = DeletedSpan(*span_of(key), 0)
+                merged = {
+                    earlier: (its_kind, its_value)
+                    for earlier, (its_kind, its_value) in merged.items()
+                    if its_kind > DELETE or not span.covers(earlier)
+                }
             merged.pop(key, None)
             merged[key] = (kind, value)
     if first.is_mixed:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, filterfalse, groupby
+from itertools import accumulate, repeat
 from typing import NamedTuple, cast
 
 import msgspec
@@ -40,6 +40,7 @@ from ...messages import (
     Life,
     Unheard,
     Value,
+    life_of,
     pack_i64,
     pack_u32,
     unpack_i64,
@@ -59,12 +60,31 @@ _ID = np.dtype(f"V{ID_BYTES}")
 MAX_ENTRY_OVERHEAD = 1_024  # bytes of an entry in a message, without its item's key and value
 _ONE_EACH, _ID_EACH = range(1 << 32), range(0, ID_BYTES << 32, ID_BYTES)  # where items and ids begin if all have one
 
-PendingAccept = tuple[Timeline, Proposal, Ballot, int]
-"""A proposal of round 0, with the ballot at which the entry before was chosen and the engine batch that holds this
-replica's acceptance."""
+
+class PendingAccept(msgspec.Struct, gc=False):
+    """A proposal of round 0 that waits for the end of its step."""
+
+    timeline: Timeline
+    proposal: Proposal
+    before: Ballot  # at which the entry before was chosen
+    batch: int  # the engine batch that holds this replica's acceptance
+
+    @property
+    def batch_to_flush_first(self) -> int:
+        """The engine batch that must be durable before it is sent, 0 for none.
+
+        The right to entry 1 outlives a restart, and only the disk shows a later life that it was used.
+        """
+        return self.batch if self.proposal.entry == 1 else 0
+
+    @property
+    def pops(self) -> bool:
+        """Whether its value has a popped item, for which a flight has no column."""
+        made = self.proposal.made
+        return made is not None and bool(made.popped)
 
 
-class ProposalBatch(msgspec.Struct):
+class ProposalColumns(msgspec.Struct):
     """Proposals of round 0 in columns, each of one item for one request.
 
     `before`, `batch`: as in `PendingAccept`. `names`: keys of the timelines. `size`: bytes of all items' keys and
@@ -83,8 +103,8 @@ class ProposalBatch(msgspec.Struct):
     values: list[bytes]
     size: int
 
-    def __add__(self, other: ProposalBatch) -> ProposalBatch:
-        return ProposalBatch(
+    def __add__(self, other: ProposalColumns) -> ProposalColumns:
+        return ProposalColumns(
             self.timelines + other.timelines,
             self.proposals + other.proposals,
             self.before + other.before,
@@ -98,15 +118,21 @@ class ProposalBatch(msgspec.Struct):
             self.size + other.size,
         )
 
-    def leaving(self) -> list[PendingAccept]:
-        """Return the proposals one by one."""
-        batches = [self.batch] * len(self.names)
-        return list(zip(self.timelines, self.proposals, self.before, batches, strict=True))
+    def one_by_one(self) -> list[PendingAccept]:
+        return list(map(PendingAccept, self.timelines, self.proposals, self.before, repeat(self.batch)))
 
 
-OwnVote = tuple[int, bytes, int, Ballot, str]
-"""(engine batch, timeline, entry, ballot, phase) of a vote of this replica that waits to be durable. For a whole flight
-the phase is FLIGHT and the entry its number."""
+class OwnVote(NamedTuple):
+    """A vote of this replica, which counts once its engine `batch` is durable.
+
+    For a whole flight the `phase` is FLIGHT, the `timeline` empty, and the `entry` the flight's number.
+    """
+
+    batch: int
+    timeline: bytes
+    entry: int
+    ballot: Ballot
+    phase: str
 
 
 @dataclass(slots=True)
@@ -151,7 +177,7 @@ class AcceptSender:
     def __init__(self, core: Core) -> None:
         self.core = core
         self._step: list[PendingAccept] = []
-        self._batch: ProposalBatch | None = None  # the same in columns, as long as all of them came in columns
+        self._columns: ProposalColumns | None = None  # in their place, as long as all of them came in columns
         self._number = 0
         self._flights: OrderedDict[int, Flight] = OrderedDict()  # undecided ones
         self._decided: OrderedDict[int, tuple[list[bytes], bytes]] = OrderedDict()  # timelines and entries of each
@@ -159,57 +185,52 @@ class AcceptSender:
 
     def add(self, timeline: Timeline, proposal: Proposal, batch: int) -> None:
         """Send a proposal of round 0 at the end of this step; engine batch `batch` holds this replica's acceptance."""
-        if self._batch is not None:
-            self._step, self._batch = self._batch.leaving(), None
-        self._step.append((timeline, proposal, timeline.ballot, batch))
+        if self._columns is not None:
+            self._step, self._columns = self._columns.one_by_one(), None
+        self._step.append(PendingAccept(timeline, proposal, timeline.ballot, batch))
 
-    def add_all(self, leaving: ProposalBatch) -> None:
+    def add_all(self, leaving: ProposalColumns) -> None:
         """Do the same as `add` for many proposals."""
         if self._step:
-            self._step += leaving.leaving()
+            self._step += leaving.one_by_one()
         else:
-            self._batch = leaving if self._batch is None else self._batch + leaving
+            self._columns = leaving if self._columns is None else self._columns + leaving
 
     @property
     def is_waiting(self) -> bool:
         """Whether anything waits for the end of the step."""
-        return bool(self._step) or self._batch is not None
+        return bool(self._step) or self._columns is not None
 
     def close(self, now: float) -> list[OwnVote]:
         """End a step: move what was added to the outbox. Return this replica's votes, to be counted when durable."""
-        if not self._step and self._batch is None:
+        if not self._step and self._columns is None:
             return []
         step, self._step = self._step, []
-        columns, self._batch = self._batch, None
+        columns, self._columns = self._columns, None
         if columns is not None:
             entries = [proposal.entry for proposal in columns.proposals]
             if self._is_one_flight(columns, entries):
                 self.core.counters.add("fast_accepts", len(entries))
-                return [self._send_batch(columns, entries, now)]
-            step = columns.leaving()
+                return [self._send_columns(columns, entries, now)]
+            step = columns.one_by_one()
         self.core.counters.add("fast_accepts", len(step))
-        if len(step) == 1 < self.core.settings.flight_entries and step[0][1].entry > 1:
-            return self._send_single(*step[0], 0, now)
+        least = self.core.settings.flight_entries
+        if len(step) == 1 < least:
+            return [self._send_single(step[0], now)]
         votes: list[OwnVote] = []
-        for one in filter(_pops, step):  # a flight has no column for popped items
-            votes += self._send_single(*one, one[3] if one[1].entry == 1 else 0, now)
-        alike: dict[tuple[bool, Ballot, bool], list[PendingAccept]] = {}
-        for like, members in groupby(
-            filterfalse(_pops, step) if votes else step, lambda one: (one[1].entry == 1, one[2], one[1].is_offer)
-        ):
-            alike.setdefault(like, []).extend(members)
-        for (first_of_all, before, _), together in alike.items():
+        alike: dict[tuple[bool, Ballot, bool], list[PendingAccept]] = {}  # by what a flight's entries have in common
+        for accept in step:
+            if accept.pops:
+                votes.append(self._send_single(accept, now))
+            else:
+                proposal = accept.proposal
+                alike.setdefault((proposal.entry == 1, accept.before, proposal.is_offer), []).append(accept)
+        for together in alike.values():
             for part in self._parts(together):
-                # Nothing in memory shows what an earlier life may have sent for a first entry, so it must be durable
-                # first.
-                after = part[-1][3] if first_of_all else 0
-                if len(part) < self.core.settings.flight_entries:
-                    votes += self._send_single(*part[0], after, now)
-                else:
-                    votes.append(self._send_flight([one[:2] for one in part], before, part[-1][3], after, now))
+                votes.append(self._send_single(part[0], now) if len(part) < least else self._send_flight(part, now))
         return votes
 
-    def _is_one_flight(self, step: ProposalBatch, entries: list[int]) -> bool:
+    def _is_one_flight(self, step: ProposalColumns, entries: list[int]) -> bool:
         """Return whether all proposals of a step can be sent as one message."""
         count, settings = len(entries), self.core.settings
         return (
@@ -220,7 +241,7 @@ class AcceptSender:
             and step.size + MAX_ENTRY_OVERHEAD * count <= settings.message_bytes
         )
 
-    def _send_batch(self, step: ProposalBatch, entries: list[int], now: float) -> OwnVote:
+    def _send_columns(self, step: ProposalColumns, entries: list[int], now: float) -> OwnVote:
         one_each = pack_u32([1]) * len(entries)
         self._number += 1
         message = Accepts(
@@ -244,37 +265,38 @@ class AcceptSender:
     def _parts(self, members: list[PendingAccept]) -> Iterator[list[PendingAccept]]:
         """Split the members of a flight so that each message is of bounded size."""
         limit = self.core.settings.message_bytes
-        weights = [one[0].open_bytes + 2 * len(one[0].key) + 64 for one in members]
+        weights = [accept.timeline.open_bytes + 2 * len(accept.timeline.key) + 64 for accept in members]
         if sum(weights) <= limit:
             yield members
             return
         part: list[PendingAccept] = []
         size = 0
-        for one, weight in zip(members, weights, strict=True):
+        for accept, weight in zip(members, weights, strict=True):
             size += weight
             if part and size > limit:
                 yield part
                 part, size = [], weight
-            part.append(one)
+            part.append(accept)
         yield part
 
-    def _send_single(
-        self, timeline: Timeline, proposal: Proposal, before: Ballot, batch: int, after: int, now: float
-    ) -> list[OwnVote]:
+    def _send_single(self, accept: PendingAccept, now: float) -> OwnVote:
+        timeline, proposal = accept.timeline, accept.proposal
         assert proposal.value is not None
         proposal.sent_at = now
-        accept = Accept(timeline.key, proposal.entry, proposal.ballot, before, proposal.value)
-        self.core.broadcast(accept, after)
+        message = Accept(timeline.key, proposal.entry, proposal.ballot, accept.before, proposal.value)
+        self.core.broadcast(message, accept.batch_to_flush_first)
         self.core.wake_at(proposal.due, timeline)
-        return [(batch, timeline.key, proposal.entry, proposal.ballot, OFFER if proposal.is_offer else proposal.phase)]
+        phase = OFFER if proposal.is_offer else proposal.phase
+        return OwnVote(accept.batch, timeline.key, proposal.entry, proposal.ballot, phase)
 
-    def _send_flight(
-        self, members: list[tuple[Timeline, Proposal]], before: Ballot, batch: int, after: int, now: float
-    ) -> OwnVote:
+    def _send_flight(self, members: list[PendingAccept], now: float) -> OwnVote:
         self._number += 1
-        timelines, proposals = [one[0] for one in members], [one[1] for one in members]
+        timelines = [accept.timeline for accept in members]
+        proposals = [accept.proposal for accept in members]
         entries = [proposal.entry for proposal in proposals]
-        return self._send_message(self._message(members, before), timelines, proposals, entries, batch, after, now)
+        last = members[-1]  # its batch is the latest
+        message = self._message(timelines, proposals, last.before)
+        return self._send_message(message, timelines, proposals, entries, last.batch, last.batch_to_flush_first, now)
 
     def _send_message(
         self,
@@ -286,11 +308,16 @@ class AcceptSender:
         after: int,
         now: float,
     ) -> OwnVote:
+        try:
+            assert after >= batch or 1 not in entries, "A first entry is durable before it is sent"
+        except AssertionError as error:
+            self.core.isolate_and_restart(timelines[entries.index(1)].key, error)
         flight = Flight(message.number, timelines, proposals, entries, message, now, len(entries))
         flight.is_offer = proposals[0].is_offer
         self._flights[flight.number] = flight
         if len(self._flights) > MAX_FLIGHTS:
-            self._flights.popitem(last=False)[1].mixed = True  # its entries are resent one by one
+            _, oldest = self._flights.popitem(last=False)
+            oldest.mixed = True  # its entries are resent one by one
         due = proposals[0].due
         for proposal in proposals:
             proposal.flight = flight
@@ -299,21 +326,21 @@ class AcceptSender:
         self.core.wake_all_at(due, timelines)
         self.core.broadcast(message, after)
         self.core.counters.add("flights")
-        return batch, b"", flight.number, proposals[0].ballot, OFFER if flight.is_offer else FLIGHT
+        return OwnVote(batch, b"", flight.number, proposals[0].ballot, OFFER if flight.is_offer else FLIGHT)
 
     def send_again(self, flight: Flight, peer: int) -> None:
         """Resend a flight to one peer."""
-        after = max([timeline.dirty for timeline in flight.timelines]) if flight.entries[0] == 1 else 0
+        after = max([timeline.last_write_batch for timeline in flight.timelines]) if flight.entries[0] == 1 else 0
         self.core.send(peer, flight.message, after)
 
-    def _message(self, members: list[tuple[Timeline, Proposal]], before: Ballot) -> Accepts:
-        values = [proposal.value for _, proposal in members if proposal.value is not None]
+    def _message(self, timelines: list[Timeline], proposals: list[Proposal], before: Ballot) -> Accepts:
+        values = [proposal.value for proposal in proposals if proposal.value is not None]
         return Accepts(
             self._number,
             self.core.life,
             before,
-            [timeline.key for timeline, _ in members],
-            pack_i64([proposal.entry for _, proposal in members]),
+            [timeline.key for timeline in timelines],
+            pack_i64([proposal.entry for proposal in proposals]),
             pack_i64([value.written for value in values]),
             pack_u32([len(value.request_ids) for value in values]),
             b"".join([request_id for value in values for request_id in value.request_ids]),
@@ -341,7 +368,8 @@ class AcceptSender:
         self._decided[flight.number] = flight.message.timelines, flight.message.entries
         self._entries_kept += len(flight.entries)
         while self._entries_kept > MAX_ENTRIES_KEPT:
-            self._entries_kept -= len(self._decided.popitem(last=False)[1][0])
+            _, (keys, _) = self._decided.popitem(last=False)
+            self._entries_kept -= len(keys)
 
     def on_unheard(self, sender: int, message: Unheard) -> None:
         """Notify a peer of each entry of a decided flight that it did not receive."""
@@ -349,11 +377,6 @@ class AcceptSender:
             keys, entries = self._decided.get(message.number, ([], b""))
             for key, entry in zip(keys, unpack_i64(entries), strict=True):
                 self.core.send(sender, Chosen(key, entry, (0, self.core.life)))
-
-
-def _pops(pending: PendingAccept) -> bool:
-    made = pending[1].made
-    return made is not None and bool(made.popped)
 
 
 class AcceptReceiver:
@@ -378,15 +401,17 @@ class AcceptReceiver:
             try:
                 timeline = core.owned_timeline(key)
                 if timeline.accepted == before != NO_BALLOT and entry == timeline.chosen + 2:
-                    acceptor.choose(timeline)
+                    acceptor.choose(timeline, before)
                 is_next = entry == timeline.chosen + 1
                 nothing_against = is_next and timeline.promised == NO_BALLOT == timeline.accepted
                 if nothing_against and acceptor.claim_holds(timeline, ballot, life):
                     after = acceptor.accept(timeline, ballot, value)
                 elif is_next and timeline.accepted == ballot and not timeline.learned:
-                    after = max(after, timeline.dirty)  # the flight was resent
+                    after = max(after, timeline.last_write_batch)  # the flight was resent
                 elif entry == timeline.chosen and timeline.ballot == ballot:
-                    after = max(after, timeline.dirty)  # it was resent late: the entry is chosen at this very ballot
+                    after = max(
+                        after, timeline.last_write_batch
+                    )  # it was resent late: the entry is chosen at this very ballot
                 else:
                     acceptor.on_accept(timeline, sender, Accept(key, entry, ballot, before, value), now)
                     others.append(index)
@@ -408,7 +433,7 @@ class AcceptReceiver:
         was of the same replica. Nothing is read from the engine meanwhile. See docs/internals/safety-rules.md.
         """
         core, message = self.core, columns.message
-        rights = may_propose(ballot[1], found, core.replicas, with_offers=True)
+        rights = may_propose(life_of(ballot), found, core.replicas, with_offers=True)
         items = columns.counts, message.kinds, message.keys
         usual, others = loops.admit_all(found, *items, rights, ballot, columns.entries, columns.id_counts)
         return others, accept_all(core, ballot, *columns.of(usual, found))
@@ -418,7 +443,8 @@ class AcceptReceiver:
             self._received[message.life, message.number] = received
             self._entries_kept += len(received.entries)
             while self._entries_kept > MAX_ENTRIES_KEPT:
-                self._entries_kept -= len(self._received.popitem(last=False)[1].entries)
+                _, oldest = self._received.popitem(last=False)
+                self._entries_kept -= len(oldest.entries)
 
     def on_chosen_all(self, sender: int, message: ChosenAll, now: float) -> None:
         """Apply the accepted entries of a flight, and fetch the others."""
@@ -435,7 +461,7 @@ class AcceptReceiver:
                 # It may have been evicted from memory since, and loaded again.
                 timeline, entry = self.core.timeline(received.timelines[index]), received.entries[index]
                 if timeline.accepted == ballot and entry == timeline.chosen + 1:
-                    self.acceptor.choose(timeline)
+                    self.acceptor.choose(timeline, ballot)
                 elif entry > timeline.chosen:
                     self.acceptor.fetch(timeline, sender, now)
             except InvalidRequest:

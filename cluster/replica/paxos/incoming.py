@@ -10,6 +10,7 @@ from __future__ import annotations
 from ...keys import is_system
 from ...messages import State
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.rows import VERSION_BYTES, decode_record, keys_with_rows, log_key, row_key, rows_prefix, version_of
 from ..state.timeline import IncomingState, Timeline
 from .acceptor import next_piece
@@ -38,12 +39,12 @@ def add_rows(key: bytes, incoming: IncomingState, rows: list[_Row]) -> None:
         rows = _without_replaced(rows)  # so that a state does not bring back what a purge has deleted
     incoming.rows += rows
     if rows and not incoming.first_row:
-        incoming.first_row = rows[0][0]
+        incoming.first_row = rows[0][NAME]
 
 
 def _without_replaced(rows: list[_Row]) -> list[_Row]:
     """Return the newest row of each item."""
-    return list({row[0][:-VERSION_BYTES]: row for row in sorted(rows)}.values())
+    return list({row[NAME][:-VERSION_BYTES]: row for row in sorted(rows)}.values())
 
 
 class IncomingStates:
@@ -85,7 +86,11 @@ class IncomingStates:
         else:
             incoming.complete = True
             incoming.ballot, incoming.origin, incoming.request_ids = piece.ballot, piece.origin, piece.request_ids
-            incoming.wiped, incoming.erasures, incoming.forgotten = piece.wiped, piece.erasures, piece.forgotten
+            incoming.wiped, incoming.deleted_spans, incoming.forgotten = (
+                piece.wiped,
+                piece.deleted_spans,
+                piece.forgotten,
+            )
         return incoming
 
     def request(self, timeline: Timeline, incoming: IncomingState, now: float) -> None:

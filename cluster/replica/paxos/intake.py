@@ -35,7 +35,7 @@ from ...messages import (
     unpack_i64,
     unpack_u32,
 )
-from ...timelines.erasures import MAX_BATCH_SPANS, is_span_key, span_of
+from ...timelines.deleted_spans import MAX_BATCH_SPANS, is_span_key, span_of
 from ...timelines.fences import NO_GUARD, NO_ITEM_KEY
 from ...timelines.request_stamps import LAST_STAMP, any_keyed, is_alias, is_keyed, stamp_at
 from ..state.core import Core
@@ -45,7 +45,7 @@ from ..state.rows import ITEM_KEY_END, REQUEST_ID_BYTES
 from ..state.timeline import ACCEPT, ItemPosition, KeepLast, Proposal, Timeline, Waiter, WaitingMessage
 from .acceptor import accept_all
 from .appends import StillSearching, is_time
-from .flights import ProposalBatch
+from .flights import ProposalColumns
 from .proposer import LONGEST_PAUSE_S, Proposer
 from .round_zero import may_propose, must_offer
 from .time_bounds import OutOfBounds, TimeBounds
@@ -214,15 +214,19 @@ class Intake:
             found = [None if index in columns.out_of_bounds else timeline for index, timeline in enumerate(found)]
         for option in _OTHER_OPTIONS:
             if getattr(message, option):
-                found = [None if uses else one for one, uses in zip(found, columns.users_of(option), strict=True)]
+                found = [
+                    None if uses else timeline for timeline, uses in zip(found, columns.users_of(option), strict=True)
+                ]
         if held := self.proposer.values.shortening.holders:
             found = [None if key in held else timeline for timeline, key in zip(found, message.timelines, strict=True)]
         ids, all_seen = message.request_ids, columns.seen
         if any_keyed(ids):
             ids, all_seen = self._check_receipts(columns, found)
         found = [
-            None if one is None or (one.log_low > seen + 1 and one.may_have_forgotten(request_id, seen)) else one
-            for one, request_id, seen in zip(found, ids, all_seen, strict=True)
+            None
+            if timeline is None or (timeline.log_low > seen + 1 and timeline.may_have_forgotten(request_id, seen))
+            else timeline
+            for timeline, request_id, seen in zip(found, ids, all_seen, strict=True)
         ]
         size = sum(map(len, message.values)) + sum(map(len, message.keys))
         pause_s = core.adaptive_timeout.patience_s(now, core.settings.accept_timeout_s, LONGEST_PAUSE_S)
@@ -259,7 +263,7 @@ class Intake:
         life, timelines = self.core.life, cast("list[Timeline]", found)
         offers = [index for index in indices if must_offer(life, timelines[index])]
         by_right = sorted(set(indices).difference(offers)) if offers else indices
-        return [part for part in ((by_right, False), (offers, True)) if part[0]]
+        return [(part, is_offer) for part, is_offer in ((by_right, False), (offers, True)) if part]
 
     def _check_receipts(self, columns: _Columns, found: list[Timeline | None]) -> tuple[list[bytes], list[int]]:
         """Take the keyed requests that are not simply new out of `found`.
@@ -300,6 +304,11 @@ class Intake:
         proposals: list[Proposal] = []
         size = 0
         for timeline, index, request_id, kind, item, content in zip(timelines, indices, *rows, strict=True):
+            try:  # `claim_all` has judged it, maybe in C
+                assert timeline.accepted_record is None, "The right to round 0"
+                assert conditions[index] < 0 or conditions[index] == timeline.chosen, "A request is applied once"
+            except AssertionError as error:
+                core.isolate_and_restart(timeline.key, error)
             if not timeline.chosen:
                 core.ids.of(timeline)  # none yet: this makes it remember the ids of chosen entries
             nbytes = len(item) + len(content)
@@ -325,7 +334,7 @@ class Intake:
         names, before = [timeline.key for timeline in timelines], [timeline.ballot for timeline in timelines]
         together = [written] * len(timelines), *rows
         batch = accept_all(core, ballot, timelines, *together, is_offer)
-        self.proposer.proposed(ProposalBatch(timelines, proposals, before, batch, names, *together, size))
+        self.proposer.proposed(ProposalColumns(timelines, proposals, before, batch, names, *together, size))
         return proposals
 
     def _place_appends(

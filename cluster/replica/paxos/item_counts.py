@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ...messages import ERASE, WIPE
-from ...timelines.erasures import Erasure, span_of
+from ...timelines.deleted_spans import DeletedSpan, span_of
 from ..state.engine import Engine
 from ..state.rows import Record, decode_record, log_key
 from ..state.timeline import KeepLast, Timeline
@@ -47,7 +47,7 @@ class CountedPart:
         """Return whether an entry may have added or deleted an item here."""
         if WIPE in record.kinds:
             return True
-        own = Erasure(self.low, self.high, 0)
+        own = DeletedSpan(self.low, self.high, 0)
         return any(
             own.meets(*span_of(key)) if kind == ERASE else own.covers(key)
             for kind, key in zip(record.kinds, record.keys, strict=True)

@@ -29,7 +29,11 @@ def check_archive(archive: LogArchive, timeline: Timeline, retries: list[Waiter]
     start = min([_checked_to(timeline, waiter) for waiter in retries])
     segments = list(islice(archive.after(timeline.key, start), SEGMENTS_AT_ONCE))
     for segment in segments:
-        entries = {one: at for at, record in enumerate(segment.records, segment.first) for one in record.request_ids}
+        entries = {
+            request_id: at
+            for at, record in enumerate(segment.records, segment.first)
+            for request_id in record.request_ids
+        }
         for waiter in retries:
             if waiter.request_id in entries:
                 applied[waiter.request_id] = entries[waiter.request_id]
@@ -52,7 +56,9 @@ def _checked_to(timeline: Timeline, waiter: Waiter) -> int:
 def _move_past(segment: Segment, waiter: Waiter) -> None:
     if waiter.seen + 1 >= segment.first or stamp_of(waiter.request_id) > segment.forgotten:
         waiter.seen = max(waiter.seen, segment.last)
-    if (records := segment.after(waiter.guard)) and not any(is_fence(one) for r in records for one in r.request_ids):
+    if (records := segment.after(waiter.guard)) and not any(
+        is_fence(request_id) for r in records for request_id in r.request_ids
+    ):
         waiter.guard = segment.last
     if waiter.by_item and (records := segment.after(waiter.if_version)) and all(record.keys for record in records):
         if any(map(CountedPart.of_item(waiter.keys[0]).is_touched_by, records)):

@@ -27,11 +27,23 @@ import msgspec
 
 from ...errors import ProtocolError, Unavailable
 from ...keys import bucket_of, bucket_prefix
-from ...messages import ABOVE_ALL, DELETE, NO_BALLOT, AcceptedList, AskAccepted, Ballot, Value, pack_i64, unpack_i64
+from ...messages import (
+    ABOVE_ALL,
+    DELETE,
+    NO_BALLOT,
+    AcceptedList,
+    AskAccepted,
+    Ballot,
+    Value,
+    pack_i64,
+    round_of,
+    unpack_i64,
+)
 from ...support.key_ranges import covers, only
 from ...timelines.request_stamps import any_keyed
 from ..state.copy_record import read_copy_record
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.lost_timelines import also_lost, lost_within, read_lost, save_lost
 from ..state.row_kinds import META, end_of
 from ..state.rows import LEARNING_KEY, TimelineMeta, is_plain_meta, keys_with_rows, log_key, row_key
@@ -112,7 +124,7 @@ class Learning:
             answer.accepted.append(timeline.accepted)
             answer.values.append(value)
             size += 100 + (0 if value is None else sum(map(len, value.values)) + sum(map(len, value.keys)))
-            after = max(after, timeline.dirty)
+            after = max(after, timeline.last_write_batch)
         self.core.subject = b""
         answer.chosen = pack_i64(chosen)
         if quarantine.lost:
@@ -231,7 +243,7 @@ def knows_open_entry(core: Core, timeline: Timeline) -> bool:
     record = timeline.record
     if record is None or not covers(core.quarantine.lost.items, timeline.key):
         return True
-    if record.ballot[0] > 0 or not record.vote:
+    if round_of(record.ballot) > 0 or not record.vote:
         return False  # it may have replaced a value, whose rows have come back
     if record.kinds == bytes((DELETE,)) and any_keyed(record.request_ids):
         return False  # it may have popped an item
@@ -245,7 +257,7 @@ def resting_versions(core: Core, cursor: bytes) -> tuple[dict[bytes, int], bytes
     A version is -1 unless the disk shows that nothing is promised or accepted after it.
     """
     rows = list(islice(core.engine.scan_once(META + cursor, end_of(META)), TIMELINES_PER_ANSWER + 1))
-    rest = rows.pop()[0][1:] if len(rows) > TIMELINES_PER_ANSWER else b""
+    rest = rows.pop()[NAME][1:] if len(rows) > TIMELINES_PER_ANSWER else b""
     versions = {name[1:]: -1 for name, _ in rows}
     if not core.quarantine.keys:
         saved = {name[1:]: _version_without_promise(row) for name, row in rows if not core.holds(name[1:])}

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 from ...errors import Unavailable
 from ...identity.lives import decode_life, encode_life, follows, is_earlier_boot
-from ...messages import NO_LIFE, Life, PeerBatch, PeerMessage
+from ...messages import NO_LIFE, Life, PeerBatch, PeerMessage, boot_of, incarnation_of, replica_of
 from ..state.core import Core
 from ..state.rows import life_key
 
@@ -65,7 +65,7 @@ class Member:
     def note_lives(self, lives: Sequence[Life]) -> None:
         """Record the lives that a peer has recorded, so that a learner fences the same lives as that peer."""
         for life in lives:
-            if life[0] in self.core.peers and life > self.core.lives.get(life[0], NO_LIFE):
+            if replica_of(life) in self.core.peers and life > self.core.lives.get(replica_of(life), NO_LIFE):
                 self._note_life(life)
 
     def fence(self, now: float, reason: str) -> None:
@@ -74,33 +74,33 @@ class Member:
         self._close_step(now)
         self.core.messages.clear()  # votes too
 
-    def _take_lives(self, now: float, sender: int, batch: PeerBatch) -> bool:
+    def _take_lives(self, now: float, sender: int, peer_batch: PeerBatch) -> bool:
         """Check and record the lives that a batch names. Return whether its messages count."""
-        if sender not in self.core.peers or batch.life[0] != sender or min(batch.life) < 0:
+        if sender not in self.core.peers or replica_of(peer_batch.life) != sender or min(peer_batch.life) < 0:
             return False
         self._heard_at[sender] = now
         mine = self.core.life
-        if self._is_foreign(batch.incarnation_seen, batch.boot_seen):
+        if self._is_foreign(peer_batch.incarnation_seen, peer_batch.boot_seen):
             self.fence(
                 now,
                 f"replica {sender} knows a boot of this replica that is missing in its data folder (incarnation "
-                f"{batch.incarnation_seen}, boot {batch.boot_seen}; this one is {mine[1]}, {mine[2]}): the folder is "
-                "an old copy",
+                f"{peer_batch.incarnation_seen}, boot {peer_batch.boot_seen}; this one is {incarnation_of(mine)}, "
+                f"{boot_of(mine)}): the folder is an old copy",
             )
             return False
         known = self.core.lives.get(sender)
-        if known is not None and not follows(batch, known):
+        if known is not None and not follows(peer_batch, known):
             self.core.counters.add("outdated_lives_refused")
             self._hello_at = min(self._hello_at, now + HELLO_S)  # our hello informs it that there was another life
             return False
-        if batch.life != known:
-            self._note_life(batch.life)
-        if (batch.incarnation_seen, batch.boot_seen) == mine[1:]:
+        if peer_batch.life != known:
+            self._note_life(peer_batch.life)
+        if (peer_batch.incarnation_seen, peer_batch.boot_seen) == mine[1:]:
             self.confirmed.add(sender)
             if self.state == JOINING:
                 self._join(now)
             else:
-                self._usual[sender] = batch.life, *mine[1:]
+                self._usual[sender] = peer_batch.life, *mine[1:]
         return True
 
     def _join(self, now: float) -> None:
@@ -114,15 +114,15 @@ class Member:
         mine = self.core.life
         if (incarnation, boot) > mine[1:]:
             return True
-        return incarnation == mine[1] and boot != mine[2] and not is_earlier_boot(boot, self.past)
+        return incarnation == incarnation_of(mine) and boot != boot_of(mine) and not is_earlier_boot(boot, self.past)
 
     def _note_life(self, life: Life) -> None:
         """Record the greatest life of a peer. Nothing is sent to any peer before the record is durable."""
-        if life[1] != self.core.lives.get(life[0], NO_LIFE)[1]:
-            self.confirmed.discard(life[0])  # the confirmation came from an incarnation that no longer exists
+        if incarnation_of(life) != incarnation_of(self.core.lives.get(replica_of(life), NO_LIFE)):
+            self.confirmed.discard(replica_of(life))  # the confirmation came from an incarnation that no longer exists
         self.core.know_life(life)
-        self._usual.pop(life[0], None)
-        self.core.engine.put(life_key(life[0]), encode_life(life))
+        self._usual.pop(replica_of(life), None)
+        self.core.engine.put(life_key(replica_of(life)), encode_life(life))
         self._life_batch = self.core.engine.sequence
         self._hello = True  # it may be waiting for our confirmation
 
@@ -142,7 +142,7 @@ class Member:
         heard = sum([at > now - ALONE_S for at in self._heard_at.values()])
         return heard + 1 < self.core.majority
 
-    def _batch(self, peer: int, messages: list[PeerMessage], placed: int) -> PeerBatch:
+    def _peer_batch(self, peer: int, messages: list[PeerMessage], placed: int) -> PeerBatch:
         """Return a frame with messages for one peer. `placed`: see `PeerBatch`."""
         # A learner has lost the lives that it knew, so it can't confirm any other replica's life.
         known = NO_LIFE if self.state == LEARNING else self.core.lives.get(peer, NO_LIFE)

@@ -18,6 +18,8 @@ from ...messages import (
     Promise,
     State,
     Value,
+    life_of,
+    round_of,
 )
 from ..state.replica_state import MAX_ENTRY
 from .flights import is_sound as flights_fit
@@ -52,7 +54,7 @@ def is_sound(message: PeerMessage) -> bool:
 
 
 def _is_real(ballot: Ballot) -> bool:
-    return 0 <= ballot[0] < MAX_ENTRY and min(ballot[1]) >= 0 and max(ballot[1]) < MAX_ENTRY
+    return 0 <= round_of(ballot) < MAX_ENTRY and min(life_of(ballot)) >= 0 and max(life_of(ballot)) < MAX_ENTRY
 
 
 def parts_of(messages: list[PeerMessage], max_bytes: int) -> list[list[PeerMessage]]:

@@ -44,10 +44,10 @@ class ReceiptCopies:
 
     def send_alone(self, timeline: Timeline, peer: int, receipts: CopiedReceipts) -> None:
         """Send receipts that are not the last ones."""
-        if self._core.has_room(receipts.nbytes(), timeline.dirty):
+        if self._core.has_room(receipts.nbytes(), timeline.last_write_batch):
             piece = State(timeline.key, timeline.chosen, NO_BALLOT, NO_LIFE, 0, 0, [], b"", b"", [], [])
             piece.receipts = receipts
-            self._core.send(peer, piece, timeline.dirty)
+            self._core.send(peer, piece, timeline.last_write_batch)
 
     def complete_to(self, timeline: Timeline) -> int:
         """Return the version up to which this replica has the receipts of a timeline."""
@@ -58,13 +58,14 @@ class ReceiptCopies:
         """Write receipts. Return whether their state can be taken; if not, the next ones are requested."""
         core, key, known = self._core, timeline.key, self.complete_to(timeline)
         has_gap = receipts.after > known  # it answers an earlier life, which had more
-        new = [] if has_gap else [one for one in receipts.rows if one[0] > known]
+        new = [] if has_gap else [(version, row, popped) for version, row, popped in receipts.rows if version > known]
         for version, row, popped in new:
             core.receipts.put_copy(receipt_key(key, version), row)
             if popped:
                 core.engine.put(popped_key(key, decode_receipt(row).request_ids[0], version), popped)
         if new:
-            core.receipts.copied[key] = new[-1][0]
+            assert receipts.after <= known, "A replica has all receipts up to its version"
+            core.receipts.copied[key], _, _ = new[-1]
             core.counters.add("catch_up_bytes", receipts.nbytes())
         is_last = not (has_gap or receipts.more)
         # Only one request is kept under way: the answer to a repeated one brings nothing new.

@@ -157,14 +157,14 @@ class Relearning:
             for peer in whole:
                 core.send(peer, Chosen(key, own.chosen, own.ballot))
                 page.unsettled.setdefault(peer, {})[key] = own.chosen
-        elif core.peers and len(votes) == len(core.peers) and version == max(one.chosen for one in votes.values()):
+        elif core.peers and len(votes) == len(core.peers) and version == max(vote.chosen for vote in votes.values()):
             return _anew(source, version, list(votes.values()))
         if not is_accepted:
             return None
         remains = None if version else self._from_remains(key, own)
         if remains is not None or not whole:
             return remains
-        return _anew(source, version, [one for one in votes.values() if one.chosen <= version])
+        return _anew(source, version, [vote for vote in votes.values() if vote.chosen <= version])
 
     def _lacks_links(self, bucket: int, page: Page) -> bool:
         """Return whether the system timeline of a bucket stays lost, on which each state in it depends."""
@@ -182,7 +182,9 @@ class Relearning:
         # Greater than any version that a cache, a link or a peer can have, since no timeline takes a write in each µs.
         now_us = self._core.wall_us()
         version = max(now_us, known.chosen + 1)
-        remains = TimelineMeta(version, version, version + 1, known.wiped, erasures=known.erasures, written=now_us)
+        remains = TimelineMeta(
+            version, version, version + 1, known.wiped, deleted_spans=known.deleted_spans, written=now_us
+        )
         remains.log_split, remains.forgotten = version + 1, LAST_STAMP
         return _Copy([kinds.LOG], remains=remains)
 
@@ -199,7 +201,9 @@ class Relearning:
             found = union([*by_all, *without(by_some, [(b"", accepted_below)])])
         others = (bucket for keys in found for bucket in buckets_in(keys, core.buckets) if bucket not in core.owned)
         beyond = bucket_prefix(core.buckets), b"\xff\xff"
-        return without(found, union([beyond, *((bucket_prefix(one), bucket_prefix(one + 1)) for one in others)]))
+        return without(
+            found, union([beyond, *((bucket_prefix(bucket), bucket_prefix(bucket + 1)) for bucket in others)])
+        )
 
     # ---- doing it
 

@@ -39,7 +39,7 @@ from collections.abc import Sequence
 
 from ...gates import Gate
 from ...keys import first_replicas
-from ...messages import Life
+from ...messages import Life, incarnation_of, replica_of
 from ..state.replica_state import FIRST_INCARNATION
 from ..state.timeline import Timeline
 
@@ -50,15 +50,19 @@ REPLICAS_FOR_OFFERS = 3  # the proposer and one peer must be a majority, and so 
 def may_propose(life: Life, timelines: Sequence[Timeline | None], replicas: int, *, with_offers: bool) -> list[bool]:
     """Return, for each timeline, whether round 0 of its next entry is open to a life: by right, or for an offer."""
     with_offers = with_offers and replicas == REPLICAS_FOR_OFFERS
-    earliest = (life[0], 0, 0) if with_offers else life
+    earliest = (replica_of(life), 0, 0) if with_offers else life
     found = [timeline is not None and earliest <= timeline.origin <= life for timeline in timelines]
-    if not all(found) and (with_offers or life[1] == FIRST_INCARNATION):
-        new = {index: one.key for index, one in enumerate(timelines) if one is not None and not one.chosen}
+    if not all(found) and (with_offers or incarnation_of(life) == FIRST_INCARNATION):
+        new = {
+            index: timeline.key
+            for index, timeline in enumerate(timelines)
+            if timeline is not None and not timeline.chosen
+        }
         for index, first in zip(new, first_replicas(list(new.values()), replicas), strict=True):
-            found[index] = first == life[0]
+            found[index] = first == replica_of(life)
     return found
 
 
 def must_offer(life: Life, timeline: Timeline) -> bool:
     """Return whether a life that `may_propose` lacks the right, and can only offer."""
-    return timeline.origin != life if timeline.chosen else life[1] != FIRST_INCARNATION
+    return timeline.origin != life if timeline.chosen else incarnation_of(life) != FIRST_INCARNATION

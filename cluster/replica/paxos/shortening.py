@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ...keys import MIN_TIMESTAMP, timestamp_floor
-from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE
-from ...timelines.erasures import MAX_ERASURES, Erasure, span_key, span_of, with_erasure
+from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE, replica_of
+from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_key, span_of, with_span
 from ..state.core import Core
 from ..state.timeline import KeepLast, Timeline, Waiter
 from .answers import Answers
@@ -160,7 +160,9 @@ class Shortening:
             return _first(group, most) or group[:1]
         newest, _, _ = count.items.beyond([])
         if not newest:
-            done = [one for one in group if one.request_id in count.asked and not (one.is_retry or one.sent)]
+            done = [
+                waiter for waiter in group if waiter.request_id in count.asked and not (waiter.is_retry or waiter.sent)
+            ]
             if done or not (group[0].is_retry or group[0].sent):
                 return self._end(timeline, count, done, UNCHANGED, now)
         if not _has_room(timeline, _span_to(keep, newest)):
@@ -204,9 +206,9 @@ class Shortening:
             return mutations
         self._forget(count)
         newest, going, staying = count.items.beyond(keys)
-        span = _span_to(keep, newest)
+        _, end = span = _span_to(keep, newest)
         if keep.appends:
-            self._note(timeline.key, _Limit(timeline.chosen, staying - len(keys) + len(going), newest and span[1]))
+            self._note(timeline.key, _Limit(timeline.chosen, staying - len(keys) + len(going), newest and end))
         # An added item that goes at once stays in the entry, as a deletion: a retry finds its key there.
         gone = set(going)
         kinds = bytes([DELETE if key in gone else PUT for key in keys])
@@ -227,7 +229,9 @@ class Shortening:
             for record in records:
                 if WIPE in record.kinds:
                     items, rest = 0, b""
-                elif rest and record.kinds[0] == ERASE and Erasure(*span_of(record.keys[0]), 0).covers_all(b"", rest):
+                elif (
+                    rest and record.kinds[0] == ERASE and DeletedSpan(*span_of(record.keys[0]), 0).covers_all(b"", rest)
+                ):
                     rest = b""
                 items += record.kinds.count(PUT)
             self._note(timeline.key, _Limit(timeline.chosen, items, rest))
@@ -255,7 +259,7 @@ class Shortening:
             # Twice the queue leaves room for those that arrive meanwhile.
             queued = 2 * sum([len(waiter.keys) for waiter in group]) if keep.appends else 0
             items = ItemCounter(keep, min(keep.items, queued, settings.entry_items), settings.count_items)
-            asked = {one.request_id for one in group}
+            asked = {waiter.request_id for waiter in group}
             count = PendingCount(timeline.key, items, asked, (group[0].deadline - now) / 3, now, now)
             self._core.counters.add("item_counts")
             self._begin_pass(count, now)
@@ -271,7 +275,11 @@ class Shortening:
 
     def _count_again(self, timeline: Timeline, count: PendingCount, now: float) -> None:
         """Read what entries have touched during the last pass."""
-        if count.is_exclusive and timeline.origin[0] != self._core.replica and now > count.began + count.patience_s:
+        if (
+            count.is_exclusive
+            and replica_of(timeline.origin) != self._core.replica
+            and now > count.began + count.patience_s
+        ):
             _fail(count, UNAVAILABLE, now)  # the request has to go to the replica that can hold these writers back
             return
         count.may_lose = min(count.may_lose, count.items.read) / 2
@@ -340,5 +348,8 @@ def _span_to(keep: KeepLast, newest: bytes) -> tuple[bytes, bytes]:
 
 def _has_room(timeline: Timeline, span: tuple[bytes, bytes]) -> bool:
     """Return whether a timeline can have another deleted span."""
-    erasures = timeline.erasures
-    return len(erasures) < MAX_ERASURES - 1 or len(with_erasure(erasures, Erasure(*span, 0))) <= MAX_ERASURES
+    deleted_spans = timeline.deleted_spans
+    return (
+        len(deleted_spans) < MAX_DELETED_SPANS - 1
+        or len(with_span(deleted_spans, DeletedSpan(*span, 0))) <= MAX_DELETED_SPANS
+    )

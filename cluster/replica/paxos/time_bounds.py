@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ...errors import InvalidRequest
-from ...keys import MIN_TIMESTAMP, split_timeline
+from ...keys import MIN_TIMESTAMP, table_in
 from ...messages import APPEND, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, Write
 from ...placement.topology import TablePolicy, Topology
 from .appends import TIMESTAMP_BYTES
@@ -55,7 +55,7 @@ class TimeBounds:
     def _policy_of(self, timeline: bytes) -> TablePolicy | None:
         """Return None for the store's own timelines, and for an invalid key, which `Intake` refuses."""
         try:
-            table = split_timeline(timeline)[1]
+            table = table_in(timeline)
         except InvalidRequest:
             return None
         return self._topology.policy(table.decode(errors="replace")) if table else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT
-from ...timelines.erasures import joined
+from ...timelines.deleted_spans import joined
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.link_directory import head_key
@@ -39,7 +39,7 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
         timeline.stamp = max(timeline.stamp, last_stamp(request_ids))
     if is_system(key):
         _replace_links(core, key, incoming)
-    elif incoming.wiped != timeline.wiped or incoming.erasures != timeline.erasures:
+    elif incoming.wiped != timeline.wiped or incoming.deleted_spans != timeline.deleted_spans:
         _add_task(core, key, incoming.version)
     timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
     timeline.checked = 0
@@ -47,7 +47,7 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
     timeline.floor = max(timeline.floor, incoming.version)
     if timeline.wiped < incoming.version:  # even if it is greater: it may stand for rows that are replaced here
         timeline.wiped = incoming.wiped
-    timeline.erasures = joined(timeline.erasures, incoming.erasures) if stays else incoming.erasures
+    timeline.deleted_spans = joined(timeline.deleted_spans, incoming.deleted_spans) if stays else incoming.deleted_spans
     if not stays:
         timeline.chosen = incoming.version
         timeline.log_split = incoming.version + 1

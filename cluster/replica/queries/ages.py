@@ -18,8 +18,9 @@ from ...errors import InvalidRequest, Unavailable
 from ...keys import MAX_TIMESTAMP, bucket_prefix, is_parts_table, split_item_key, system_timeline, timeline_hash
 from ...messages import PUT, Ages, AskAges, BucketSizes, pack_i64, unpack_i64, unpack_u32
 from ...timelines.ages import MAX_BUCKETS, add_to, bin_of, spread
-from ...timelines.erasures import is_deleted
+from ...timelines.deleted_spans import is_deleted
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.row_kinds import ITEM, LOG, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, meta_key, prefix_end, row_head_of, version_of
@@ -89,10 +90,10 @@ def _packed(rows: list[tuple[bytes, bytes]]) -> float:
     return (size if size < _LEAST_GAIN * len(block) else len(block)) + _BLOCK_OVERHEAD + _FILTER_BYTES * len(rows)
 
 
-def _shared(one: bytes, other: bytes) -> int:
+def _shared(first: bytes, other: bytes) -> int:
     """Return the length of the common prefix."""
-    length = min(len(one), len(other))
-    difference = int.from_bytes(one[:length], "big") ^ int.from_bytes(other[:length], "big")
+    length = min(len(first), len(other))
+    difference = int.from_bytes(first[:length], "big") ^ int.from_bytes(other[:length], "big")
     return length - (difference.bit_length() + 7) // 8
 
 
@@ -224,7 +225,7 @@ class AgeScans:
                 seen += len(part) + _SEEK_ROWS
                 if len(part) < rows_a_slice:
                     break
-                low = part[-1][0] + b"\x00"
+                low = part[-1][NAME] + b"\x00"
                 if seen >= at_most:
                     return seen, low
                 yield
@@ -298,7 +299,7 @@ class _Rows:
             if not is_full:
                 self._count()
                 return seen, b""
-            low = part[-1][0] + b"\x00"
+            low = part[-1][NAME] + b"\x00"
             yield
 
     def _begin(self, item: bytes) -> None:
@@ -321,7 +322,7 @@ class _Rows:
         timestamp = split_item_key(key)[0]
         name, row = self._newest
         version, (written, kind) = (version_of(name), row_head_of(row)) if name else (0, (0, 0))
-        is_there = not is_deleted(self._state.wiped, self._state.erasures, key, version)
+        is_there = not is_deleted(self._state.wiped, self._state.deleted_spans, key, version)
         is_visible = is_there and timestamp >= self._links.horizon and kind == PUT
         if self._census is not None and is_there:
             self._census.see(self._timeline, key, is_visible=is_visible)

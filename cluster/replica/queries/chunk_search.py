@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...keys import is_internal, is_parts_table, split_timeline
+from ...keys import is_internal, is_parts_table, table_in
 from ...messages import AskChunks, FoundChunks, TimelineState
 from ...timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from ..state.core import Core
@@ -34,7 +34,7 @@ def has_chunks(state: TimelineState) -> bool:
     has_long_keys = max(map(len, state.row_keys), default=0) > MIN_CHUNK_KEY_BYTES
     if not has_long_keys and _RESERVED_BYTES not in map(len, state.rows):
         return False
-    table = split_timeline(state.timeline)[1]
+    table = table_in(state.timeline)
     if not table or is_internal(table) or is_parts_table(table):
         return False
     rows = zip(state.row_keys, state.rows, strict=True)

@@ -37,6 +37,7 @@ from ..state.row_kinds import META, end_of
 from ..state.rows import (
     VERSION_BYTES,
     decode_record,
+    kind_of,
     log_entry,
     log_key,
     prefix_end,
@@ -93,7 +94,7 @@ class DigestIndex:
             wiped.append(found.wiped)
             digests += found.digest or _NONE
             size += found.nbytes
-            after = max(after, found.dirty)
+            after = max(after, found.last_write_batch)
             if len(versions) % TIMELINES_PER_SLICE == 0 or found.nbytes * TIMELINES_PER_SLICE > BYTES_PER_ANSWER:
                 yield
         if rest:
@@ -176,14 +177,14 @@ class DigestIndex:
 class _Found(NamedTuple):
     """Digest of a timeline as of `version`, and as of `system_version` of its bucket's links.
 
-    `digest`: None if it cannot be computed; `dirty`: engine batch that must be durable first; `nbytes`: size of the
-    rows that were read.
+    `digest`: None if it cannot be computed; `last_write_batch`: engine batch that must be durable first; `nbytes`: size
+    of the rows that were read.
     """
 
     version: int
     system_version: int
     digest: bytes | None
-    dirty: int
+    last_write_batch: int
     nbytes: int
     wiped: int = 0
 
@@ -208,9 +209,9 @@ class _Digest:
         low = max(at - self._core.settings.request_id_entries + 1, timeline.log_low)
         is_cleared = 0 < at <= timeline.cleared
         if is_cleared and (held := self._core.held_versions.deletions_at(timeline, at)):
-            pinned.wiped, pinned.erasures = held.wiped, held.erasures
+            pinned.wiped, pinned.deleted_spans = held.wiped, held.deleted_spans
         elif is_cleared or not timeline.floor <= at <= timeline.chosen:
-            return _Found(at, pinned.system_version, None, pinned.dirty, 0)
+            return _Found(at, pinned.system_version, None, pinned.last_write_batch, 0)
         ids = self._request_ids(low, at)
         is_linked = self._rule_of_links()
         digest = hashlib.blake2b(digest_size=ROWS_BYTES)
@@ -233,7 +234,9 @@ class _Digest:
                 nbytes += len(name) + len(row)
         count = ((at + 1 - low) % (1 << 8 * COUNT_BYTES)).to_bytes(COUNT_BYTES, "big")
         of_ids = count + hashlib.blake2b(ids, digest_size=IDS_BYTES).digest()
-        return _Found(at, pinned.system_version, digest.digest() + of_ids, pinned.dirty, nbytes, pinned.wiped)
+        return _Found(
+            at, pinned.system_version, digest.digest() + of_ids, pinned.last_write_batch, nbytes, pinned.wiped
+        )
 
     def _request_ids(self, low: int, at: int) -> bytes:
         ids = bytearray()
@@ -273,4 +276,4 @@ class _Digest:
 
 
 def _is_tombstone(name: bytes, row: bytes) -> bool:
-    return row_head_of(row)[1] == DELETE
+    return kind_of(row) == DELETE

@@ -96,7 +96,7 @@ class Dumps:
             answer.states.append(piece.state)
             systems.append(piece.system_version)
             size += piece.size
-            after = max(after, piece.dirty)
+            after = max(after, piece.last_write_batch)
             if piece.state.more:
                 answer.cursor, answer.row_cursor = key, piece.next_row
                 if not core.quarantine.covers(key):  # else nothing trims it
@@ -146,7 +146,7 @@ class _Fingerprint:
     """Hashes a timeline's facts, and its rows as they are read. `size`: their bytes so far."""
 
     def __init__(self, timeline: Timeline) -> None:
-        facts = timeline.key, timeline.chosen, timeline.origin, timeline.log_low, timeline.wiped, timeline.erasures
+        facts = timeline.key, timeline.chosen, timeline.origin, timeline.log_low, timeline.wiped, timeline.deleted_spans
         self.size = 0
         self._hash = hashlib.sha256(_encode(facts))
         self._has_heads = False
@@ -190,7 +190,7 @@ class _Piece:
         self._limit = limit
         self.state: TimelineState | None = None
         self.is_as_asked = True
-        self.system_version = self.dirty = self.size = 0
+        self.system_version = self.last_write_batch = self.size = 0
         self.next_row = b""
 
     def read(self) -> Slices[None]:
@@ -221,8 +221,12 @@ class _Piece:
                     return False
         if (found := fingerprint.result()) not in known:
             return False
-        self.state = TimelineState(key, pinned.version, pinned.wiped, [], 0, False, [], [], pinned.erasures, found)
-        self.system_version, self.dirty, self.size = pinned.system_version, pinned.dirty, fingerprint.size
+        self.state = TimelineState(key, pinned.version, pinned.wiped, [], 0, False, [], [], pinned.deleted_spans, found)
+        self.system_version, self.last_write_batch, self.size = (
+            pinned.system_version,
+            pinned.last_write_batch,
+            fingerprint.size,
+        )
         return True
 
     def _read(self, *, whole: bool) -> Slices[bool]:
@@ -233,7 +237,7 @@ class _Piece:
         if not (version := self._begin(timeline)):
             return True
         pinned = PinnedTimeline(core, stored, core.timeline(system_timeline(bucket_of(self._key))), version)
-        self.system_version, self.dirty = pinned.system_version, pinned.dirty
+        self.system_version, self.last_write_batch = pinned.system_version, pinned.last_write_batch
         state = self._without_rows(timeline, version)
         fingerprint = None if self._known is None else _Fingerprint(timeline)
         for part in self._rows.of(timeline, version, self._row_cursor):
@@ -255,7 +259,10 @@ class _Piece:
         timeline = _with_accepted(stored)
         if not (version := self._begin(timeline)):
             return
-        self.system_version, self.dirty = damaged.timeline(system_timeline(bucket_of(self._key))).chosen, stored.dirty
+        self.system_version, self.last_write_batch = (
+            damaged.timeline(system_timeline(bucket_of(self._key))).chosen,
+            stored.last_write_batch,
+        )
         state = self._without_rows(timeline, version)
         for part in self._rows.of(timeline, version, self._row_cursor):
             self._add(state, part)
@@ -273,7 +280,7 @@ class _Piece:
         """Begin the state. The first piece has the request ids of the last entries."""
         oldest = max(timeline.log_low, version - self._core.settings.request_id_entries + 1, 1)
         ids = [] if self._row_cursor else self._rows.request_ids(self._key, range(oldest, version + 1))
-        self.state = TimelineState(self._key, version, timeline.wiped, ids, 0, False, [], [], timeline.erasures)
+        self.state = TimelineState(self._key, version, timeline.wiped, ids, 0, False, [], [], timeline.deleted_spans)
         self.size = self.state.nbytes()
         return self.state
 

@@ -91,7 +91,10 @@ class ExactCounts:
             return []
         self._with_items.add(timeline.key)
         low, high = self._sunk.get(timeline.key, (blocks[0].low, b""))
-        self._sunk[timeline.key] = min(low, *[one.low for one in blocks]), max(high, *[one.high for one in blocks])
+        self._sunk[timeline.key] = (
+            min(low, *[block.low for block in blocks]),
+            max(high, *[block.high for block in blocks]),
+        )
         owner_hash = timeline_hash(table, owner)
         if timeline.wiped and link.generation > 1:
             # `wiped` may stand for tombstones that the sink's replica still had, and that did not sink with the rest.
@@ -99,18 +102,18 @@ class ExactCounts:
                 rule.version <= timeline.wiped or rule.written_before <= timeline.written
                 for rule in link.rules_of(owner_hash)
             )
-        if not link.holds_deleted(owner_hash, timeline.wiped, timeline.erasures):
+        if not link.holds_deleted(owner_hash, timeline.wiped, timeline.deleted_spans):
             return []
         self._is_vague = True
-        left = set(visible_blocks(link, owner, b"", b"", wiped=timeline.wiped, erasures=timeline.erasures)[0])
+        left = set(visible_blocks(link, owner, b"", b"", wiped=timeline.wiped, deleted_spans=timeline.deleted_spans)[0])
         return [block for block in blocks if block.first_owner == block.last_owner and block not in left]
 
     def see(self, timeline: bytes, key: bytes, *, is_visible: bool) -> None:
         """Note an item of the storage tier, or a tombstone."""
         if is_visible:
             self._with_items.add(timeline)
-        span = self._sunk.get(timeline)
-        if span is not None and span[0] <= key < span[1]:
+        low, high = self._sunk.get(timeline, (b"", b""))
+        if low <= key < high:
             self._is_vague = True
 
     def end_bucket(self, bucket: int) -> None:

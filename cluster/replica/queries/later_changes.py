@@ -56,16 +56,16 @@ def _add_slice(
     """Add the next timelines to an answer. Return their bytes, and their cost in steps."""
     size, steps, seek = 0, 0.0, core.engine.seeker(end_of(max(LOG, ITEM)))
     while len(found) < len(versions) and steps < 1:
-        key, version, one = message.timelines[len(found)], versions[len(found)], None
+        key, version, changes = message.timelines[len(found)], versions[len(found)], None
         step = LogStep(core)  # one for each, so that a timeline's entries are not cut where another's have ended
         try:
             core.set_subject(key)
             if message.only_times and bucket_of(key) in core.owned:
-                one = _first_time(core, step, key, version)
+                changes = _first_time(core, step, key, version)
             elif message.in_columns and bucket_of(key) in core.owned:
-                one = _single_puts(core, step, seek, key, version)
-            one = one or step.read(key, version) or TimelineChanges(key, OK, version, [])
-            found.append(one if message.only_times else _unless_wiped(core, one, version))
+                changes = _single_puts(core, step, seek, key, version)
+            changes = changes or step.read(key, version) or TimelineChanges(key, OK, version, [])
+            found.append(changes if message.only_times else _unless_wiped(core, changes, version))
         except Unavailable:
             found.append(TimelineChanges(key, QUARANTINED, version, []))
         core.subject = b""
@@ -76,7 +76,7 @@ def _add_slice(
 
 def _unless_wiped(core: Core, found: TimelineChanges, version: int) -> TimelineChanges:
     """Answer as if the rows that a wipe hides were deleted already: an erasure does not wait for that."""
-    first_put = version + 1 if found.puts else next((one.version for one in found.entries if PUT in one.kinds), 0)
+    first_put = version + 1 if found.puts else next((entry.version for entry in found.entries if PUT in entry.kinds), 0)
     if first_put and first_put <= core.timeline(found.timeline).wiped:
         return TimelineChanges(found.timeline, STALE, first_put, [])
     return found

@@ -25,19 +25,20 @@ from ...blocks.link import EvictionRule, Link, evict_up_to
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_prefix, split_item_key, split_timeline, system_timeline, timeline_hash, timestamp_floor
 from ...messages import ERASE, WIPE, AskOverlay, BucketOverlay, Erased, Overlay, pack_i64, pack_u32, unpack_u32
-from ...timelines.erasures import Erasures
+from ...timelines.deleted_spans import DeletedSpans
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.link_index import LinkIndex, TableLinks
 from ..state.row_kinds import META
 from ..state.rows import (
     TIMESTAMP_BYTES,
     VERSION_BYTES,
     TimelineMeta,
-    decode_row,
     log_key,
     prefix_end,
     rows_prefix,
     version_of,
+    written_of,
 )
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices, read_pinned
@@ -48,7 +49,7 @@ TIMELINES_PER_ANSWER = 10_000  # scanned, plus one per bucket; bounds the durati
 _META_ROWS_AT_ONCE = 32  # minimum number of timelines per slice
 
 _Row = tuple[int, int]  # version, written
-_Deleted = tuple[int, Erasures]  # version up to which a timeline is wiped, and its deleted spans
+_Deleted = tuple[int, DeletedSpans]  # version up to which a timeline is wiped, and its deleted spans
 
 
 @dataclass(slots=True)
@@ -73,12 +74,12 @@ class _Part:
 
     def add(self, key: bytes, deleted: _Deleted, items: Sequence[tuple[bytes, int]]) -> None:
         """Add the facts about one timeline, if there are any."""
-        wiped, erasures = deleted
-        if not (wiped or erasures or items):
+        wiped, deleted_spans = deleted
+        if not (wiped or deleted_spans or items):
             return
-        if erasures:
-            self.erased.append(Erased(len(self.timelines), erasures))
-            self.size += sum(len(one.low) + len(one.high) + 16 for one in erasures)
+        if deleted_spans:
+            self.erased.append(Erased(len(self.timelines), deleted_spans))
+            self.size += sum(len(span.low) + len(span.high) + 16 for span in deleted_spans)
         self.timelines.append(key)
         self.wiped.append(wiped)
         self.counts.append(len(items))
@@ -147,7 +148,7 @@ class Overlays:
 
     def _begin(self, bucket: int, table: bytes) -> _Part:
         system = self.core.timeline(system_timeline(bucket))
-        part = _Part(bucket, self.links.of_table(bucket, table), system.chosen, after=system.dirty)
+        part = _Part(bucket, self.links.of_table(bucket, table), system.chosen, after=system.last_write_batch)
         if system.record is not None:
             part.add_open(system.key, system.chosen + 1)
         return part
@@ -188,15 +189,16 @@ class Overlays:
                 self.core.subject = b""
                 if pinned.system_version != part.system_version:
                     return None
-                part.after = max(part.after, pinned.dirty)
-                part.add(key, windows.hidden_by(key, pinned.wiped, pinned.erasures), reading.items)
+                part.after = max(part.after, pinned.last_write_batch)
+                part.add(key, windows.hidden_by(key, pinned.wiped, pinned.deleted_spans), reading.items)
                 if reading.open_entry:
                     part.add_open(key, reading.open_entry)
             part.looked += len(meta_rows)
             if len(meta_rows) < _META_ROWS_AT_ONCE:
                 return b""
-            at = meta_rows[-1][0] + b"\x00"
-            if part.size >= room[0] or part.looked >= room[1]:
+            at = meta_rows[-1][NAME] + b"\x00"
+            most_bytes, most_timelines = room
+            if part.size >= most_bytes or part.looked >= most_timelines:
                 return at[1:]
             yield
         return None
@@ -214,8 +216,8 @@ class Overlays:
             if is_open or self._has_rows(key, windows):
                 busy.append(key)
             else:
-                part.add(key, windows.hidden_by(key, known.wiped, known.erasures), [])
-                part.after = max(part.after, known.dirty if isinstance(known, Timeline) else 0)
+                part.add(key, windows.hidden_by(key, known.wiped, known.deleted_spans), [])
+                part.after = max(part.after, known.last_write_batch if isinstance(known, Timeline) else 0)
         core.subject = b""
         return busy
 
@@ -236,7 +238,8 @@ class _Windows:
         self._links = links
         self._starts = [link.window_start for link in links]
         self._ends: dict[int, int] = {}  # by the start of a window, an instant after all rows of its blocks
-        self._rules: tuple[bytes, dict[int, list[EvictionRule] | None]] = b"", {}  # of the timeline looked up last
+        self._last_key = b""  # the timeline that was looked up last
+        self._rules: dict[int, list[EvictionRule] | None] = {}  # its rules, by the index of the link
 
     def holds(self, key: bytes) -> bool:
         """Return whether blocks hold rows of a timeline."""
@@ -253,16 +256,18 @@ class _Windows:
             self._ends[start] = min(last.window_end, max(ends, default=last.window_end))
         return next(_naming(key, self._links)).window_start, self._ends[start]
 
-    def hidden_by(self, key: bytes, wiped: int, erasures: Erasures) -> _Deleted:
+    def hidden_by(self, key: bytes, wiped: int, deleted_spans: DeletedSpans) -> _Deleted:
         """Return these deletions of a timeline, without the spans of which blocks hold no rows.
 
         `wiped` can't be filtered by the links: it may stand for tombstones that the sink's replica still had.
         """
-        if not wiped and not erasures:
+        if not wiped and not deleted_spans:
             return 0, ()
         owner_hash = _hash_of(key)
-        links = list(_naming(key, self._links)) if erasures else []
-        held = tuple(one for one in erasures if any(link.holds_deleted(owner_hash, 0, (one,)) for link in links))
+        links = list(_naming(key, self._links)) if deleted_spans else []
+        held = tuple(
+            span for span in deleted_spans if any(link.holds_deleted(owner_hash, 0, (span,)) for link in links)
+        )
         return wiped, held
 
     def rules_at(self, key: bytes, timestamp: int) -> list[EvictionRule] | None:
@@ -270,9 +275,9 @@ class _Windows:
         at = bisect_right(self._starts, timestamp) - 1
         if at < 0 or timestamp >= self._links[at].window_end:
             return None
-        if self._rules[0] != key:
-            self._rules = key, {}
-        known = self._rules[1]
+        if self._last_key != key:
+            self._last_key, self._rules = key, {}
+        known = self._rules
         if at not in known:
             link, owner_hash = self._links[at], _hash_of(key)
             known[at] = link.rules_of(owner_hash) if link.version_of(owner_hash) >= 0 else None
@@ -325,12 +330,13 @@ class _Timeline:
         rules = self._windows.rules_at(self._key, timestamp)
         if rules is None:
             return
-        if rows[0][0] > pinned.version:
+        latest, _ = rows[0]
+        if latest > pinned.version:
             self.open_entry = pinned.version + 1
-        known = [row for row in rows if row[0] <= pinned.version and not pinned.hides(item, row[0])]
+        known = [(version, at) for version, at in rows if version <= pinned.version and not pinned.hides(item, version)]
         if not known:
             return
-        newest = known[0][0]
+        newest, _ = known[0]
         # A rule applies once this replica has applied the version that the rule was made at.
         holding = [rule for rule in rules if rule.version <= pinned.version]
         if newest > evict_up_to(holding, timestamp, known):
@@ -351,7 +357,7 @@ class _Grouped:
             if item != self._item:
                 yield from self.last()
                 self._item = item
-            self._rows.append((version_of(name), decode_row(row)[0]))
+            self._rows.append((version_of(name), written_of(row)))
 
     def last(self) -> Iterator[tuple[bytes, list[_Row]]]:
         if self._rows:

@@ -38,7 +38,7 @@ from ...messages import (
 )
 from ...placement.bucket_set import BucketSet, Mask
 from ..state.core import Core
-from ..state.engine import Engine
+from ..state.engine import NAME, Engine
 from ..state.link_index import LinkIndex
 from ..state.row_kinds import META, end_of
 from ..state.rows import (
@@ -63,12 +63,12 @@ def flags_of_rows(rows: VisibleRows, timeline: Timeline) -> int:
     first = rows.first(timeline.key)
     if first is None:
         return 0
-    return HOLDS_ROWS if version_of(first[0]) > timeline.wiped else IS_PURGING
+    return HOLDS_ROWS if version_of(first[NAME]) > timeline.wiped else IS_PURGING
 
 
 def is_in_blocks(links: Sequence[Link], owner: bytes, wiped: int) -> bool:
     """Return whether blocks may have rows of an owner above version `wiped`, expired ones included."""
-    return any(visible_blocks(link, owner, b"", b"", wiped=wiped, erasures=())[0] for link in reversed(links))
+    return any(visible_blocks(link, owner, b"", b"", wiped=wiped, deleted_spans=())[0] for link in reversed(links))
 
 
 def last_write_us(engine: Engine, timeline: Timeline, last_record: bytes | None) -> int:
@@ -360,7 +360,7 @@ class _Answer:
         self.cost += 1 + (_SEEK_ROWS + facts.counted.rows if facts.counted.rows else 0)
         self._size += facts.counted.size
         if timeline.chosen or facts.flags & IS_OPEN:
-            self.after = max(self.after, timeline.dirty)
+            self.after = max(self.after, timeline.last_write_batch)
             self.names.append(timeline.key)
             self._versions.append(timeline.chosen)
             self._facts.append(facts)

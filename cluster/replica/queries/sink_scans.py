@@ -25,6 +25,7 @@ from ...keys import (
 from ...messages import AskTables, Erased, Scan, Scanned, Tables, pack_i64, pack_u32
 from ..state.bucket_summaries import NO_SUMMARY, TableSummary
 from ..state.core import Core
+from ..state.engine import NAME, VALUE
 from ..state.held_tails import QUERY
 from ..state.link_index import NO_LINKS, LinkIndex, TableLinks
 from ..state.needs import ScanNeeds
@@ -55,13 +56,15 @@ _AFTER_HEAD = itemgetter(slice(ROW_HEAD_BYTES, None))
 class _Answer:
     """Columns of a `Scanned` under construction. `summary`: as of `system_version`."""
 
-    def __init__(self, bucket: int, summary: TableSummary, system_version: int, dirty: int, now_us: int) -> None:
+    def __init__(
+        self, bucket: int, summary: TableSummary, system_version: int, last_write_batch: int, now_us: int
+    ) -> None:
         self.bucket = bucket
         self.now_us = now_us
         self.summary = summary
         self.links: TableLinks | None = None  # parsed only if they are to be sent
         self.system_version = system_version
-        self.after = dirty
+        self.after = last_write_batch
         self.timelines: list[bytes] = []
         self.timeline_versions: list[int] = []
         self.wiped: list[int] = []
@@ -76,7 +79,7 @@ class _Answer:
 
     def add(self, pinned: PinnedTimeline, rows: list[_Row]) -> None:
         """Add the eligible rows of one timeline; none if it is reported only because it was wiped."""
-        self.after = max(self.after, pinned.dirty)
+        self.after = max(self.after, pinned.last_write_batch)
         if rows:
             keys, versions, written, kinds, values = zip(*rows, strict=True)
             self.kinds.extend(kinds)
@@ -85,8 +88,8 @@ class _Answer:
             self.versions += versions
             self.written += written
             self.size += sum(map(len, keys)) + sum(map(len, values)) + 32 * len(rows)
-        if pinned.erasures:
-            self.erased.append(Erased(len(self.timelines), pinned.erasures))
+        if pinned.deleted_spans:
+            self.erased.append(Erased(len(self.timelines), pinned.deleted_spans))
         self.timelines.append(pinned.key)
         self.timeline_versions.append(pinned.version)
         self.wiped.append(pinned.wiped)
@@ -175,8 +178,8 @@ class SinkScans:
             prefix = (META if message.ever else ITEM) + bucket_prefix(bucket)
             at = prefix + b"\x01"  # after the system timeline, whose table has an empty name
             while (row := next(iter(self.core.engine.scan(at, prefix_end(prefix))), None)) is not None:
-                name_end = len(prefix) + 1 + row[0][len(prefix)]
-                found = row[0][len(prefix) : name_end]
+                name_end = len(prefix) + 1 + row[NAME][len(prefix)]
+                found = row[NAME][len(prefix) : name_end]
                 if not only or found in only:
                     names.add(found[1:])
                 if not only:
@@ -197,7 +200,11 @@ class SinkScans:
     def _begin(self, bucket: int, table: bytes) -> _Answer:
         system = self.core.timeline(system_timeline(bucket))
         return _Answer(
-            bucket, self.links.summary(bucket, table), system.chosen, system.dirty, self.core.deletion_time_us()
+            bucket,
+            self.links.summary(bucket, table),
+            system.chosen,
+            system.last_write_batch,
+            self.core.deletion_time_us(),
         )
 
     def _stop_before(self, bucket: int) -> tuple[Scanned, int]:
@@ -363,10 +370,10 @@ class _Walk:
                 newest[item] = item, version, written, kind, row[ROW_HEAD_BYTES:]
             elif item >= low:
                 self._written = min(self._written, written)
-        eligible = [row for row in newest.values() if row[2] < self._message.written_before]
+        eligible = [row for row in newest.values() if _WRITTEN(row) < self._message.written_before]
         if not eligible:  # else the scan gives no bound
             self._written = min([self._written, *map(_WRITTEN, newest.values())])
-            self.oldest = min(self.oldest, timestamp_in(old.rows[0][0], old.timeline.key))
+            self.oldest = min(self.oldest, timestamp_in(old.rows[0][NAME], old.timeline.key))
         return eligible
 
     def next(self, work: _Work) -> Slices[bytes | None]:
@@ -391,9 +398,9 @@ class _Walk:
             row = next(iter(self._core.engine.scan(self._at, self._end)), None)
             if row is None:
                 return None
-            work.add_row(row[1])
-            key = row[0][1 : prefix + 1 + row[0][prefix]]
-            first = timestamp_in(row[0], key)
+            work.add_row(row[VALUE])
+            key = row[NAME][1 : prefix + 1 + row[NAME][prefix]]
+            first = timestamp_in(row[NAME], key)
             if first < self._message.event_before:
                 self._first = first
                 return key
@@ -481,7 +488,7 @@ class _Timeline:
         prefix = rows_prefix(self._key)
         low = prefix + timestamp_floor(self._message.event_before)
         row = next(iter(self._core.engine.scan(low, prefix_end(prefix))), None)
-        return MAX_TIMESTAMP if row is None else timestamp_in(row[0], self._key)
+        return MAX_TIMESTAMP if row is None else timestamp_in(row[NAME], self._key)
 
     def read(self, whole: bool) -> Slices[tuple[PinnedTimeline, list[_Row]] | None]:
         """Return the rows, oldest item first, and the version they are of; None if rows of it may have been removed."""
@@ -506,21 +513,22 @@ class _Timeline:
             is_within = size + more < most and seen < ROWS_PER_ANSWER
             if rows and is_within and max(map(_WRITTEN, rows)) < message.written_before:  # the common case
                 found += rows
-                size, last, rows = size + more, rows[-1][0], []
+                size, last, rows = size + more, _KEY(rows[-1]), []
             for row in rows:
+                key, _, written, _, value = row
                 is_enough = size >= most or (seen >= ROWS_PER_ANSWER and (found or self.in_parts))
-                if is_enough and last and row[0][:_INSTANT_BYTES] != last[:_INSTANT_BYTES]:
-                    self.rest = row[0][:_INSTANT_BYTES]
+                if is_enough and last and key[:_INSTANT_BYTES] != last[:_INSTANT_BYTES]:
+                    self.rest = key[:_INSTANT_BYTES]
                     return pinned, found
                 if size >= of_instant:  # one instant may have more than a message holds
-                    self.rest = row[0]
+                    self.rest = key
                     return pinned, found
-                last = row[0]
-                if row[2] < message.written_before:
+                last = key
+                if written < message.written_before:
                     found.append(row)
-                    size += len(row[0]) + len(row[4])
+                    size += len(key) + len(value)
                 else:
-                    self.written = min(self.written, row[2])
+                    self.written = min(self.written, written)
             cost = core.settings.slice_rows if pinned.has_more else len(part) + more // _ROW_BYTES
             seen += cost
             if self._work.done(cost) and not whole:
@@ -548,8 +556,10 @@ class _Newest:
         written, kinds = zip(*map(row_head_of, stored), strict=True)
         rows: list[_Row] = list(zip(keys, versions, written, kinds, map(_AFTER_HEAD, stored), strict=True))
         if max(versions) > self._version:
-            self.open_written = min(self.open_written, *[row[2] for row in rows if row[1] > self._version])
-            rows = [row for row in rows if row[1] <= self._version]
+            self.open_written = min(
+                self.open_written, *[at for _, version, at, _, _ in rows if version > self._version]
+            )
+            rows = [row for row, version in zip(rows, versions, strict=True) if version <= self._version]
         rows[:0] = self._known
         rows = list(dict(zip(map(_KEY, rows), rows, strict=True)).values())
         self._known = rows[-1:]

@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from typing import TypeVar
 
-from ...timelines.erasures import is_deleted
+from ...timelines.deleted_spans import is_deleted
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.slice_budget import take_slice
 from ..state.timeline import Timeline
 
@@ -27,16 +28,16 @@ Slices = Generator[None, None, T]
 class PinnedTimeline:
     """A timeline's rows as of one version, read in slices.
 
-    `version`, `wiped`, `erasures`, `dirty`: of the timeline when it was pinned; `system_version`: version of its
-    bucket's links then. `has_more`: the last slice of `rows` was full.
+    `version`, `wiped`, `deleted_spans`, `last_write_batch`: of the timeline when it was pinned; `system_version`:
+    version of its bucket's links then. `has_more`: the last slice of `rows` was full.
     """
 
     def __init__(self, core: Core, timeline: Timeline, system: Timeline, version: int) -> None:
         self.key = timeline.key
         self.version = version
         self.wiped = timeline.wiped
-        self.erasures = timeline.erasures
-        self.dirty = timeline.dirty
+        self.deleted_spans = timeline.deleted_spans
+        self.last_write_batch = timeline.last_write_batch
         self.system_version = system.chosen
         self.has_more = False
         self._core = core
@@ -54,14 +55,14 @@ class PinnedTimeline:
         return (
             timeline.floor <= self.version
             and timeline.wiped == self.wiped
-            and timeline.erasures == self.erasures
+            and timeline.deleted_spans == self.deleted_spans
             and core.timeline(self._system_key).chosen == self.system_version
             and (self.key != self._system_key or core.links_dropped == self._links_dropped)
         )
 
     def hides(self, key: bytes, version: int) -> bool:
         """Return whether a row was deleted together with others, given its item key and version."""
-        return is_deleted(self.wiped, self.erasures, key, version)
+        return is_deleted(self.wiped, self.deleted_spans, key, version)
 
     def rows(self, low: bytes, high: bytes, *, whole: bool) -> Iterator[list[tuple[bytes, bytes]] | None]:
         """Yield engine rows with low <= name < high in slices; the last is None if the version no longer holds.
@@ -73,7 +74,7 @@ class PinnedTimeline:
             yield part
             if not self.has_more:
                 return
-            low = part[-1][0] + b"\x00"
+            low = part[-1][NAME] + b"\x00"
             if not whole and not self.holds():
                 yield None
                 return

@@ -61,7 +61,7 @@ class _Versions:
             if key not in self._unread:
                 self._unread.append(key)
             return key, 0, False
-        self.after = max(self.after, timeline.dirty)
+        self.after = max(self.after, timeline.last_write_batch)
         return key, timeline.chosen, timeline.accepted != NO_BALLOT
 
     def of_meta_rows(self, rows: dict[bytes, bytes]) -> list[tuple[bytes, int, bool]]:
@@ -71,7 +71,11 @@ class _Versions:
         later = self._core.engine.get_many([log_key(key, chosen + 1) for key, chosen, _ in saved])
         if len(saved) == len(rows) and not any(later):
             return saved
-        current = {row[0]: row for row, record in zip(saved, later, strict=True) if record is None}
+        current = {
+            key: (key, chosen, is_open)
+            for (key, chosen, is_open), record in zip(saved, later, strict=True)
+            if record is None
+        }
         return [current.get(key) or self.of(key) for key in rows]
 
 
@@ -90,8 +94,10 @@ def _scan(core: Core, message: AskTableChanges, versions: _Versions) -> Slices[O
             break
         yield
     core.counters.add("owners_listed", len(found))
-    chosen, flags = pack_i64([row[1] for row in found]), bytes([IS_OPEN * row[2] for row in found])
-    return OwnersList([row[0] for row in found], chosen, flags, b"", b"", b"", at, core.incarnations())
+    keys = [key for key, _, _ in found]
+    chosen = pack_i64([version for _, version, _ in found])
+    flags = bytes([IS_OPEN * is_open for _, _, is_open in found])
+    return OwnersList(keys, chosen, flags, b"", b"", b"", at, core.incarnations())
 
 
 def _meta_rows(core: Core, head: bytes, buckets: list[int], at: bytes, limit: int) -> tuple[dict[bytes, bytes], bytes]:

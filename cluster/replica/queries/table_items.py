@@ -14,7 +14,7 @@ from functools import partial
 import msgspec
 
 from ...blocks.link import Block, encode_link
-from ...keys import bucket_of, split_timeline, system_timeline, timeline_hash, timestamp_floor
+from ...keys import bucket_of, owner_in, split_timeline, system_timeline, timeline_hash, timestamp_floor
 from ...messages import PUT, AskItems, BucketItems, Items, TimelineItems
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
@@ -71,8 +71,9 @@ class TableItems:
                     parts[place] = BucketItems(links.horizon, high), links
                     blocks = sum(len(link.blocks) for link in links.links)
                     self._size += min(_BLOCK_BYTES * blocks, self._limit // 2)  # room is left for its timelines
-                parts[place][0].timelines.append(items)
-                after = max(after, pinned.dirty, core.timeline(system_timeline(bucket)).dirty)
+                part, _ = parts[place]
+                part.timelines.append(items)
+                after = max(after, pinned.last_write_batch, core.timeline(system_timeline(bucket)).last_write_batch)
             if self._size >= self._limit:
                 break
             if self._rows.is_slice_over:
@@ -99,7 +100,7 @@ class TableItems:
         low, high = min(max(message.low, timestamp_floor(links.horizon)), message.high), message.high
         items, size = self._plain_items(timeline, low)
         if items is None:
-            items = TimelineItems(key, pinned.wiped, pinned.erasures)
+            items = TimelineItems(key, pinned.wiped, pinned.deleted_spans)
             for part in self._rows.of(timeline, pinned.version, low, high, limit_bytes=self._limit):
                 _add(items, part.visible, pinned.version)
                 size += part.nbytes
@@ -108,7 +109,7 @@ class TableItems:
                     yield
                     if not pinned.holds():
                         return None
-        self._size += size + sum(len(span.low) + len(span.high) + 16 for span in pinned.erasures)
+        self._size += size + sum(len(span.low) + len(span.high) + 16 for span in pinned.deleted_spans)
         return pinned, links, items, high
 
     def _plain_items(self, timeline: Timeline, low: bytes) -> tuple[TimelineItems | None, int]:
@@ -117,13 +118,13 @@ class TableItems:
         size = bytes_of(rows)
         if has_more or size >= self._limit:
             return None, 0
-        items = TimelineItems(timeline.key, timeline.wiped, timeline.erasures)
+        items = TimelineItems(timeline.key, timeline.wiped, timeline.deleted_spans)
         is_plain = _add_plain(items, rows, len(ITEM + timeline.key), timeline.cleared, timeline.chosen)
         return (items, size) if is_plain else (None, 0)
 
     def _add_links(self, part: BucketItems, links: TableLinks) -> Slices[None]:
         """Add the blocks that may have items of a part."""
-        owners = [split_timeline(one.timeline)[2] for one in part.timelines] if links.links else []
+        owners = [owner_in(items.timeline) for items in part.timelines] if links.links else []
 
         def is_wanted(block: Block) -> bool:
             has_owner = owners[-1] >= block.first_owner and (
@@ -143,7 +144,7 @@ class TableItems:
 
 def _add(items: TimelineItems, rows: list[Row], version: int) -> None:
     """Add visible rows to the columns."""
-    live = [found for found in rows if found[1][_KIND_AT] == PUT]
+    live = [(name, row) for name, row in rows if row[_KIND_AT] == PUT]
     if len(live) < len(rows):
         items.deleted += [name[:-VERSION_BYTES] for name, row in rows if row[_KIND_AT] != PUT]
     is_plain = _add_plain(items, live, 0, 0, version)

@@ -14,8 +14,8 @@ from ...keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
     is_parts_table,
+    owner_in,
     split_item_key,
-    split_timeline,
     timeline_hash,
     timestamp_floor,
 )
@@ -37,7 +37,7 @@ class TimelineBlocks:
         """`tells_rows`: set `LinkRef.rows`."""
         self.horizon = links.horizon
         self._links = links
-        self._owner = split_timeline(timeline.key)[2] if links is not NO_LINKS else b""
+        self._owner = owner_in(timeline.key) if links is not NO_LINKS else b""
         self._timeline = timeline
         self._tells_rows = tells_rows
 
@@ -85,7 +85,9 @@ class TimelineBlocks:
 
     def _refs_of(self, link: Link, low: bytes, high: bytes) -> list[LinkRef]:
         timeline = self._timeline
-        blocks, version = visible_blocks(link, self._owner, low, high, wiped=timeline.wiped, erasures=timeline.erasures)
+        blocks, version = visible_blocks(
+            link, self._owner, low, high, wiped=timeline.wiped, deleted_spans=timeline.deleted_spans
+        )
         count = link.estimated_count(timeline_hash(link.table, self._owner)) if blocks and self._tells_rows else 0
         return [
             LinkRef(

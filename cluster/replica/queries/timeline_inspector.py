@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from ...blocks.link import Link
 from ...errors import InvalidRequest
@@ -19,6 +20,7 @@ from ...keys import (
     split_item_key,
     split_timeline,
     system_timeline,
+    table_in,
     timeline_hash,
 )
 from ...messages import (
@@ -35,8 +37,9 @@ from ...messages import (
     RowFacts,
     TimelineFacts,
     WindowFacts,
+    life_of,
 )
-from ...timelines.erasures import is_deleted
+from ...timelines.deleted_spans import is_deleted
 from ...timelines.heads import length_of
 from ..state.core import Core
 from ..state.link_index import LinkIndex, TableLinks
@@ -50,7 +53,15 @@ PARTS_PER_ANSWER = 128  # rows of a parts table
 ROWS_PER_ANSWER = 20_000  # rows scanned; an item is never split
 _TIMESTAMP_BYTES = 8
 
-_Version = tuple[int, int, int, int, int]  # version, written, kind, bytes of the value, bytes of the row
+
+class _Version(NamedTuple):
+    """One row of an item."""
+
+    version: int
+    written: int
+    kind: int
+    value_bytes: int
+    row_bytes: int
 
 
 class TimelineInspector:
@@ -104,14 +115,14 @@ class _Inspection:
             windows=[],
             rows=[],
             next=b"",
-            erasures=pinned.erasures,
+            deleted_spans=pinned.deleted_spans,
         )
         if message.want != NO_ROWS:
             takes = _Counts(facts, links, message.window) if message.want == COUNTS else _Named(facts)
             if not (yield from self._rows(pinned, takes, facts, whole)):
                 return None
             takes.end()
-        return facts, pinned.dirty
+        return facts, pinned.last_write_batch
 
     def _rows(self, pinned: PinnedTimeline, takes: _Counts | _Named, facts: TimelineFacts, whole: bool) -> Slices[bool]:
         """Pass the rows on, item by item, up to the limit. Return False if the version no longer holds."""
@@ -119,7 +130,7 @@ class _Inspection:
         prefix = rows_prefix(message.timeline)
         low, high = prefix + message.low, prefix + message.high if message.high else prefix_end(prefix)
         items = _Items(len(prefix), pinned.version)
-        seen, most = 0, PARTS_PER_ANSWER if is_parts_table(split_timeline(pinned.key)[1]) else ROWS_PER_ANSWER
+        seen, most = 0, PARTS_PER_ANSWER if is_parts_table(table_in(pinned.key)) else ROWS_PER_ANSWER
         for part in pinned.rows(low, high, whole=False):  # without interruption if `whole`, but up to the limit
             if part is None:
                 return False
@@ -163,7 +174,7 @@ class _Items:
             version = version_of(name)
             if version <= self._version:
                 written, kind, value = decode_row(row)
-                self._versions.append((version, written, kind, length_of(value), len(name) + len(row)))
+                self._versions.append(_Version(version, written, kind, length_of(value), len(name) + len(row)))
 
     def last(self) -> Iterator[tuple[bytes, list[_Version]]]:
         if self._versions:
@@ -208,15 +219,15 @@ class _Counts:
             written = MAX_TIMESTAMP, MIN_TIMESTAMP
             window = self._present = WindowFacts(start, end, 0, 0, 0, 0, timestamp, timestamp, *written)
         version, _, kind, _, _ = versions[-1]
-        is_there = not is_deleted(self._facts.wiped, self._facts.erasures, key, version)
+        is_there = not is_deleted(self._facts.wiped, self._facts.deleted_spans, key, version)
         is_live = is_there and timestamp >= self._facts.horizon
         window.items += is_live and kind == PUT
         window.tombstones += is_live and kind == DELETE
         window.hidden += len(versions) - is_live
         window.nbytes += sum([size for *_, size in versions])
         window.newest = timestamp
-        window.first_written = min(window.first_written, *[row[1] for row in versions])
-        window.last_written = max(window.last_written, *[row[1] for row in versions])
+        window.first_written = min(window.first_written, *[row.written for row in versions])
+        window.last_written = max(window.last_written, *[row.written for row in versions])
 
     def end(self) -> None:
         if self._present is not None:
@@ -262,4 +273,4 @@ def _open(timeline: Timeline) -> Ballot:
     """Return the ballot of the open entry; its round is -1 if the entry was learned, and is not a vote."""
     if timeline.accepted == NO_BALLOT:
         return NO_BALLOT
-    return (-1, timeline.accepted[1]) if timeline.learned else timeline.accepted
+    return (-1, life_of(timeline.accepted)) if timeline.learned else timeline.accepted

@@ -14,9 +14,9 @@ from math import inf
 from typing import TypeVar
 
 from ...keys import bucket_of
-from ...timelines.erasures import is_deleted, last_version
+from ...timelines.deleted_spans import is_deleted, last_version
 from ..state.core import Core
-from ..state.engine import RowsUnreadable
+from ..state.engine import NAME, VALUE, RowsUnreadable
 from ..state.row_kinds import ITEM, LOG
 from ..state.rows import VERSION_BYTES, decode_record, log_entry, log_key, prefix_end, version_of
 from ..state.timeline import Timeline
@@ -41,13 +41,13 @@ class NewestRows:
     Rows that are wiped or in a deleted span are left out. Names come without `prefix`: item key and version.
     """
 
-    __slots__ = ("_cleared", "_erasures", "_known", "_start", "_version", "_wiped")
+    __slots__ = ("_cleared", "_deleted_spans", "_known", "_start", "_version", "_wiped")
 
     def __init__(self, prefix: bytes, timeline: PinnedTimeline | Timeline, version: int) -> None:
         self._start = len(prefix)
         self._wiped = timeline.wiped
-        self._erasures = timeline.erasures
-        cleared = max(self._wiped, last_version(self._erasures)) if self._erasures else self._wiped
+        self._deleted_spans = timeline.deleted_spans
+        cleared = max(self._wiped, last_version(self._deleted_spans)) if self._deleted_spans else self._wiped
         self._cleared = cleared.to_bytes(VERSION_BYTES)  # as in names, which spares decoding these
         self._version = version.to_bytes(VERSION_BYTES)
         self._known: Row | None = None
@@ -56,11 +56,11 @@ class NewestRows:
         """Yield the rows of the items that are complete: the last one may have newer rows among those that follow."""
         start, cleared, newest = self._start, self._cleared, self._version
         known = self._known
-        known_item = b"" if known is None else known[0][:-VERSION_BYTES]
+        known_item = b"" if known is None else known[NAME][:-VERSION_BYTES]
         for name, row in rows:
             item, version = name[start:-VERSION_BYTES], name[-VERSION_BYTES:]
             if version > newest or (
-                version <= cleared and is_deleted(self._wiped, self._erasures, item, version_of(name))
+                version <= cleared and is_deleted(self._wiped, self._deleted_spans, item, version_of(name))
             ):
                 continue
             if known is not None and item != known_item:
@@ -199,7 +199,7 @@ class VisibleRows:
                 part.visible += newest.last()
                 yield part
                 return
-            room, before = room - part.nbytes, stored[-1][0]
+            room, before = room - part.nbytes, stored[-1][NAME]
             yield part
 
     def stored(self, key: bytes, low: bytes = b"", high: bytes | None = None) -> Iterator[tuple[list[Row], bool]]:
@@ -209,7 +209,7 @@ class VisibleRows:
             yield rows, has_more
             if not has_more:
                 return
-            low = rows[-1][0][len(ITEM + key) :] + b"\x00"
+            low = rows[-1][NAME][len(ITEM + key) :] + b"\x00"
 
     def part(self, key: bytes, low: bytes, high: bytes | None) -> tuple[list[Row], bool]:
         """Return the first result of `stored`. It ends where `take_slice` would, on which fingerprints depend."""
@@ -255,17 +255,17 @@ class VisibleRows:
         source, row = self._advance(scan, low)
         rows: list[Row] = []
         size, limit, is_full = 0, self._core.settings.slice_bytes, False
-        while row is not None and row[0] < high:
+        while row is not None and row[NAME] < high:
             rows.append(row)
-            size += len(row[1])
+            size += len(row[VALUE])
             if size >= limit or len(rows) == most:
-                is_full, high, row = True, row[0] + b"\x00", None
+                is_full, high, row = True, row[NAME] + b"\x00", None
                 break
             row = next(source, None)
         scan.at, scan.ahead = high, row
-        if is_full and len(rows[-1][1]) > _PASSED_BYTES:  # the next row may be as large
+        if is_full and len(rows[-1][VALUE]) > _PASSED_BYTES:  # the next row may be as large
             scan.close()
-        self._cost += len(rows) + (size if row is None else size + len(row[1])) // _ROW_BYTES
+        self._cost += len(rows) + (size if row is None else size + len(row[VALUE])) // _ROW_BYTES
         return rows, is_full
 
     def _advance(self, scan: _Scan, low: bytes) -> tuple[Iterator[Row], Row | None]:
@@ -273,9 +273,9 @@ class VisibleRows:
         if scan.rows is not None and scan.at <= low:
             passed = size = 0
             row = scan.ahead or next(scan.rows, None)
-            while row is not None and row[0] < low:
+            while row is not None and row[NAME] < low:
                 passed += 1
-                size += len(row[1])
+                size += len(row[VALUE])
                 if passed == PASSED_ROWS or size > _PASSED_BYTES:
                     break
                 row = next(scan.rows, None)

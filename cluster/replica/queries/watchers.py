@@ -33,7 +33,7 @@ from ...messages import (
 )
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
-from ..state.rows import decode_record, decode_row, keys_with_rows, log_key, row_key
+from ..state.rows import content_of, decode_record, keys_with_rows, log_key, row_key
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import Timeline
 
@@ -212,17 +212,19 @@ class Watchers:
                 if not step.has_time:
                     break
                 try:
-                    one = step.read(key, watcher.sent[key])
+                    changes = step.read(key, watcher.sent[key])
                 except Exception as error:
                     self._core.isolate(key, error)
-                    one = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
-                if one is None or (one.entries and one.entries[-1].version == self._core.timeline(key).chosen):
+                    changes = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
+                if changes is None or (
+                    changes.entries and changes.entries[-1].version == self._core.timeline(key).chosen
+                ):
                     del watcher.news[key]
-                if one is None:
+                if changes is None:
                     continue
-                sent.append(one)
-                if one.outcome == OK:
-                    watcher.sent[key] = one.entries[-1].version
+                sent.append(changes)
+                if changes.outcome == OK:
+                    watcher.sent[key] = changes.entries[-1].version
                 else:
                     self._leave(watcher, key)
             if sent:
@@ -323,6 +325,6 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
     rows = core.engine.get_many([row_key(key, item, number) for item in keys_with_rows(record.kinds, record.keys)])
     if None in rows:
         return None
-    contents = iter([decode_row(row)[2] for row in rows if row is not None])
+    contents = iter([content_of(row) for row in rows if row is not None])
     values = [b"" if kind in (WIPE, ERASE) else next(contents) for kind in record.kinds]
     return WatchedEntry(number, record.written, record.kinds, record.keys, values)

@@ -5,9 +5,9 @@
 #include <structmember.h>
 
 const char *const slot_names[SLOTS] = {
-    "accepted", "ballot", "checked", "chosen", "digest", "dirty", "erasures", "facts", "floor", "forgotten", "ids",
-    "incoming", "key", "log_bytes", "log_low", "log_split", "noted", "open_bytes", "origin", "promised", "proposal",
-    "settles", "stamp", "waiting", "wiped", "written",
+    "accepted", "ballot", "checked", "chosen", "digest", "last_write_batch", "deleted_spans", "accepted_record",
+    "floor", "forgotten", "ids", "incoming", "key", "log_bytes", "log_low", "log_split", "noted", "open_bytes",
+    "origin", "promised", "proposal", "settles", "stamp", "waiting", "wiped", "written",
 };
 
 typedef struct {
@@ -73,9 +73,10 @@ static int accept_one(const Loops *self, PyObject *const *given, PyObject *timel
     PyObject *number = PyLong_FromLong(kind);
     PyObject *facts = number == NULL ? NULL : PyTuple_Pack(4, given[WRITTEN], request_id, number, item);
     Py_XDECREF(number);
-    if (put(self, timeline, FACTS, facts) < 0 || put(self, timeline, OPEN_BYTES, PyLong_FromSsize_t(size)) < 0)
+    if (put(self, timeline, ACCEPTED_RECORD, facts) < 0 ||
+        put(self, timeline, OPEN_BYTES, PyLong_FromSsize_t(size)) < 0)
         return -1;
-    return put(self, timeline, DIRTIED, Py_NewRef(given[BATCH]));
+    return put(self, timeline, LAST_WRITE_BATCH, Py_NewRef(given[BATCH]));
 }
 
 /* accept_all(timelines, request ids, kinds, items, contents, written, batch, heads): see `loops.py`. */
@@ -173,7 +174,7 @@ static PyObject *shared_number(long long number, PyObject **last) {
 /* Apply an entry of one timeline. Return 0 if it is not of the usual kind, -1 on an error. */
 static int choose_one(const Loops *self, PyObject *timeline, PyObject *entry, Choice *choice) {
     long long chosen, log_bytes, open_bytes, log_low, stamp, number = PyLong_AsLongLong(entry);
-    PyObject *accepted = get(self, timeline, ACCEPTED), *facts = get(self, timeline, FACTS);
+    PyObject *accepted = get(self, timeline, ACCEPTED), *facts = get(self, timeline, ACCEPTED_RECORD);
     PyObject *ids = get(self, timeline, IDS), *key = get(self, timeline, KEY);
     if ((number == -1 && PyErr_Occurred()) || accepted == NULL || facts == NULL || ids == NULL || key == NULL ||
         get_number(self, timeline, CHOSEN, &chosen) < 0 || get_number(self, timeline, LOG_BYTES, &log_bytes) < 0 ||
@@ -206,7 +207,8 @@ static int choose_one(const Loops *self, PyObject *timeline, PyObject *entry, Ch
         put(self, timeline, BALLOT, Py_NewRef(choice->ballot)) < 0 ||
         put(self, timeline, ORIGIN, Py_NewRef(PyTuple_GET_ITEM(choice->ballot, 1))) < 0 ||
         put(self, timeline, ACCEPTED, Py_NewRef(no_ballot)) < 0 ||
-        put(self, timeline, PROMISED, Py_NewRef(no_ballot)) < 0 || put(self, timeline, FACTS, Py_NewRef(Py_None)) < 0)
+        put(self, timeline, PROMISED, Py_NewRef(no_ballot)) < 0 ||
+        put(self, timeline, ACCEPTED_RECORD, Py_NewRef(Py_None)) < 0)
         return -1;
     int is_long = number - log_low >= choice->most_entries || log_bytes >= choice->most_bytes;
     int busy = is_long ? 0 : is_busy(self, timeline);
@@ -275,7 +277,7 @@ static PyObject *loops_changes(Loops *self, PyObject *arguments) {
         int is_open = accepted == NULL || digest == NULL ? -1 : accepted != self->no_ballot;
         if (is_open > 0)
             is_open = PyObject_RichCompareBool(accepted, self->no_ballot, Py_NE);
-        int failed = is_open < 0 || get_number(self, timeline, DIRTIED, &batch) < 0 ||
+        int failed = is_open < 0 || get_number(self, timeline, LAST_WRITE_BATCH, &batch) < 0 ||
                      get_number(self, timeline, NOTED, &noted) < 0 ||
                      (!is_open && batch > durable && PyList_Append(waiting, timeline) < 0) ||
                      (!is_open && batch <= durable && get_number(self, timeline, CHOSEN, &version) < 0);

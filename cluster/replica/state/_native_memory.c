@@ -183,8 +183,8 @@ static int note_last_entry(const Loops *self, PyObject *timeline, long long *num
 
 /* Return the row that records a timeline: see `TimelineMeta.encode`. `numbers`: of one with no ballot promised. */
 static PyObject *meta_row_of(const Loops *self, PyObject *timeline, const long long *numbers) {
-    PyObject *promised = get(self, timeline, PROMISED), *erasures = get(self, timeline, ERASURES);
-    if (promised == NULL || erasures == NULL)
+    PyObject *promised = get(self, timeline, PROMISED), *deleted_spans = get(self, timeline, DELETED_SPANS);
+    if (promised == NULL || deleted_spans == NULL)
         return NULL;
     long long found[META_NUMBERS];
     memcpy(found, numbers, sizeof(found));
@@ -192,7 +192,7 @@ static PyObject *meta_row_of(const Loops *self, PyObject *timeline, const long l
         if (get_number(self, timeline, facts[fact].slot, &found[facts[fact].place]) < 0)
             return NULL;
     }
-    if (promised != self->no_ballot || !PyTuple_CheckExact(erasures) || PyTuple_GET_SIZE(erasures) ||
+    if (promised != self->no_ballot || !PyTuple_CheckExact(deleted_spans) || PyTuple_GET_SIZE(deleted_spans) ||
         (found[META_CHOSEN] && found[META_LOG_LOW] > found[META_CHOSEN])) {
         PyObject *meta = PyObject_CallMethod(timeline, "meta", NULL);
         PyObject *row = meta == NULL ? NULL : PyObject_CallMethod(meta, "encode", NULL);

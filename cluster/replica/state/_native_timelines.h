@@ -5,9 +5,9 @@
 #include "_native.h"
 
 /* What `loops.py` reads and changes of a `Timeline`. */
-enum { ACCEPTED, BALLOT, CHECKED, CHOSEN, DIGEST, DIRTIED, ERASURES, FACTS, FLOOR, FORGOTTEN, IDS, INCOMING, KEY,
-       LOG_BYTES, LOG_LOW, LOG_SPLIT, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, STAMP, WAITING, WIPED,
-       LAST_WRITE, SLOTS };
+enum { ACCEPTED, BALLOT, CHECKED, CHOSEN, DIGEST, LAST_WRITE_BATCH, DELETED_SPANS, ACCEPTED_RECORD, FLOOR, FORGOTTEN,
+       IDS, INCOMING, KEY, LOG_BYTES, LOG_LOW, LOG_SPLIT, NOTED, OPEN_BYTES, ORIGIN, PROMISED, PROPOSAL, SETTLES, STAMP,
+       WAITING, WIPED, LAST_WRITE, SLOTS };
 extern const char *const slot_names[SLOTS];
 
 typedef struct {
@@ -63,8 +63,8 @@ static inline PyObject *element(PyObject *list, Py_ssize_t index) {
 
 /* Fetch a timeline far ahead of `index`, and what a nearer one refers to. */
 static inline void fetch_later(const Loops *self, PyObject *list, Py_ssize_t index) {
-    static const int own[] = {CHOSEN, DIGEST, FACTS, IDS, KEY, LOG_BYTES, OPEN_BYTES, PROPOSAL, SETTLES, STAMP,
-                              WAITING};
+    static const int own[] = {CHOSEN, DIGEST, ACCEPTED_RECORD, IDS, KEY, LOG_BYTES, OPEN_BYTES, PROPOSAL, SETTLES,
+                              STAMP, WAITING};
     if (index + 2 * AHEAD < PyList_GET_SIZE(list)) {
         uintptr_t far = (uintptr_t)PyList_GET_ITEM(list, index + 2 * AHEAD);
         for (Py_ssize_t at = 0; at < self->type->tp_basicsize + 63; at += 64)

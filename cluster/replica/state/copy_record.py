@@ -1,7 +1,7 @@
 """The record that a replica began with the files of a peer (*pure*).
 
-It stays until all timelines were found equal to those of the third replica (`storage/copy_check.py`). Until then it
-proves nothing that the replica agrees with its donor.
+It stays until all timelines were found equal to those of the third replica (`storage/copy_check.py`). Until then
+it proves nothing that the replica agrees with its donor.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ from typing import Protocol
 
 from ...errors import Unavailable
 
+NAME, VALUE = 0, 1  # of a row, which is a plain pair as RocksDB returns it: scans pass millions of them
+
 Seek = Callable[[bytes], Iterator[tuple[bytes, bytes]]]
 
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence, Set
 from ...blocks.link import hold_key
 from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
 from ...messages import PUT
+from .engine import NAME
 from .needs import ScanNeeds
 from .replica_state import ReplicaState
 from .row_kinds import EXPIRY, ITEM, end_of
@@ -143,7 +144,7 @@ class Expiry:
         """Return which table of which bucket is to be processed at this time, None for none."""
         self._now = now
         while self._queue and self._queue[0][0] <= now and not self.is_paused:
-            place = heapq.heappop(self._queue)[1]
+            _, place = heapq.heappop(self._queue)
             if bucket_of(place) not in self._core.owned or self._core.quarantine.covers_bucket(place):
                 self.put_off(place)
             elif place in self._due:
@@ -171,9 +172,9 @@ class Expiry:
             row = None if floor is None else next(iter(self._core.engine.scan(at, end)), None)
             if row is None or floor is None:
                 break
-            key = row[0][1 : len(start) + 1 + row[0][len(start)]]
+            key = row[NAME][1 : len(start) + 1 + row[NAME][len(start)]]
             prefix = rows_prefix(key)
-            if row[0] < prefix + floor:
+            if row[NAME] < prefix + floor:
                 try:
                     is_complete &= yield from self._free(self._core.timeline(key), prefix + floor, now, delete, settle)
                 except Exception as error:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...keys import is_parts_table, split_timeline
+from ...keys import is_parts_table, table_in
 from .replica_state import ReplicaState
 from .timeline import Timeline
 
@@ -57,7 +57,7 @@ class HeldTails:
 
         Another group hears of no new entries, so it will be back for them. Its replicas share one name as holders.
         """
-        passed = sorted(at for one, at in self._holds.get(timeline.key, ()) if one == holder and at <= version)
+        passed = sorted(at for held_by, at in self._holds.get(timeline.key, ()) if held_by == holder and at <= version)
         for at in passed[-1:] if holder == OTHER_GROUP else passed:
             self.release(timeline.key, holder, at)
         if passed and (holder == OTHER_GROUP or not is_done):
@@ -67,7 +67,7 @@ class HeldTails:
         """Return whether trimming a long tail would remove something that is held."""
         if timeline.key not in self._holds:
             return False
-        settings, has_parts = self._core.settings, is_parts_table(split_timeline(timeline.key)[1])
+        settings, has_parts = self._core.settings, is_parts_table(table_in(timeline.key))
         for hold, last in list(self._holds[timeline.key].items()):
             entries, size = timeline.chosen - last.chosen, 0 if has_parts else timeline.log_bytes - last.log_bytes
             if (

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ...messages import ERASE, WIPE
-from ...timelines.erasures import Erasure, Erasures, span_of, with_erasure
+from ...timelines.deleted_spans import DeletedSpan, DeletedSpans, span_of, with_span
 from .replica_state import ReplicaState
 from .rows import decode_record, log_entry, log_key
 from .timeline import Timeline
@@ -21,11 +21,11 @@ MAX_HELD = 1_000
 
 
 class Deletions(NamedTuple):
-    """What `Timeline.wiped` and `Timeline.erasures` were at a version."""
+    """What `Timeline.wiped` and `Timeline.deleted_spans` were at a version."""
 
     version: int
     wiped: int
-    erasures: Erasures
+    deleted_spans: DeletedSpans
 
 
 class HeldVersions:
@@ -42,7 +42,7 @@ class HeldVersions:
 
     def hold(self, timeline: Timeline) -> None:
         """Hold a timeline from its present version on, or renew its hold. Does nothing if too many are held."""
-        start = self._start_of(timeline) or Deletions(timeline.chosen, timeline.wiped, timeline.erasures)
+        start = self._start_of(timeline) or Deletions(timeline.chosen, timeline.wiped, timeline.deleted_spans)
         self.release(timeline.key)
         if len(self._since) < MAX_HELD:
             self._since[timeline.key], self._until[timeline.key] = start, self._now + HOLD_S
@@ -63,15 +63,15 @@ class HeldVersions:
         start = self._start_of(timeline)
         if start is None or not start.version <= version <= timeline.chosen:
             return None
-        key, wiped, erasures = timeline.key, start.wiped, start.erasures
+        key, wiped, deleted_spans = timeline.key, start.wiped, start.deleted_spans
         for name, row in self._core.engine.scan(log_key(key, start.version + 1), log_key(key, version + 1)):
             record, before = decode_record(row), log_entry(name) - 1  # as in `Timeline.delete_older`
             if WIPE in record.kinds:
-                wiped, erasures = before, ()
+                wiped, deleted_spans = before, ()
             for kind, span in zip(record.kinds, record.keys, strict=True):
                 if kind == ERASE:
-                    erasures = with_erasure(erasures, Erasure(*span_of(span), before))
-        return Deletions(version, wiped, erasures)
+                    deleted_spans = with_span(deleted_spans, DeletedSpan(*span_of(span), before))
+        return Deletions(version, wiped, deleted_spans)
 
     def _start_of(self, timeline: Timeline) -> Deletions | None:
         """Return where a hold began. It is void once the log, which keeps its limits, no longer reaches back there."""

@@ -17,10 +17,11 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 from ...keys import MAX_TIMESTAMP, timestamp_floor
-from ...timelines.erasures import Erasure
-from .engine import Engine
+from ...timelines.deleted_spans import DeletedSpan
+from .engine import NAME, Engine
 from .rows import (
     TIMESTAMP_BYTES,
     VERSION_BYTES,
@@ -38,6 +39,13 @@ _MOST_SPANS = 32  # per timeline, about 250 bytes each
 ABOVE = b"\xff"  # an item key with this suffix sorts above all rows of the item, and below the next item
 
 
+class HiddenSpan(NamedTuple):
+    """All rows with low <= item key < high are hidden."""
+
+    low: bytes
+    high: bytes
+
+
 class HiddenSpans:
     """Hidden spans of one replica: by timeline, the lower and the upper ends of its spans, ascending."""
 
@@ -48,11 +56,11 @@ class HiddenSpans:
         """Return whether there are any."""
         return bool(self._spans)
 
-    def around(self, timeline: bytes, key: bytes) -> tuple[bytes, bytes] | None:
+    def around(self, timeline: bytes, key: bytes) -> HiddenSpan | None:
         """Return the span that contains an item key, or None."""
         lows, highs = self._spans.get(timeline, ((), ()))
         at = bisect_right(lows, key) - 1
-        return (lows[at], highs[at]) if at >= 0 and key < highs[at] else None
+        return HiddenSpan(lows[at], highs[at]) if at >= 0 and key < highs[at] else None
 
     def add(self, timeline: bytes, low: bytes, high: bytes) -> None:
         """Record that everything between two item keys is hidden. Adjoining spans are merged."""
@@ -101,7 +109,9 @@ def note_deleted(engine: Engine, hidden: HiddenSpans, timeline: Timeline, key: b
 
     What was written into the span later stays out of it. Nothing is recorded if the log no longer has those writes.
     """
-    span = next((one for one in timeline.erasures if one.covers(key)), Erasure(b"", b"", timeline.wiped))
+    span = next(
+        (deleted for deleted in timeline.deleted_spans if deleted.covers(key)), DeletedSpan(b"", b"", timeline.wiped)
+    )
     if not span.version or span.version < timeline.floor:
         return
     later: list[bytes] = []
@@ -161,12 +171,12 @@ class DescendingScan:
                     key = name[start:-VERSION_BYTES]
                     self._comes_to(key)
                     span = self._hidden.around(self._timeline.key, key) if self._hidden else None
-                    if span is not None and span[0] != needed_from:
+                    if span is not None and span.low != needed_from:
                         if not self._is_needed(*span):
-                            self._last, self._rows = span[0], self._rows + LEAST_ROWS
-                            high = prefix + span[0]
+                            self._last, self._rows = span.low, self._rows + LEAST_ROWS
+                            high = prefix + span.low
                             break
-                        needed_from = span[0]
+                        needed_from = span.low
                 version = version_of(name)
                 if version > chosen:
                     self.sees(key)  # it becomes visible when chosen, without a further write
@@ -210,7 +220,7 @@ class AscendingScan:
         self._high = high
         self._is_hidden = True  # everything so far
         span = hidden.around(timeline.key, self._low) if hidden else None
-        self.skipped = span[1] if span is not None else b""
+        self.skipped = span.high if span is not None else b""
 
     def items(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield (item key, version, row) of the last chosen version of each item."""
@@ -218,7 +228,7 @@ class AscendingScan:
         start, chosen = len(prefix), self._timeline.chosen
         low, high = end_of_rows(prefix, max(self._low, self.skipped)), end_of_rows(prefix, self._high)
         rows = self._engine.scan(low, high) if low < high else ()
-        for key, versions in groupby(rows, key=lambda row: row[0][start:-VERSION_BYTES]):
+        for key, versions in groupby(rows, key=lambda row: row[NAME][start:-VERSION_BYTES]):
             last = 0
             for name, row in versions:  # oldest first
                 self.seen += 1 + len(row) // LARGE_ROW_BYTES

@@ -27,7 +27,7 @@ import msgspec
 from ...blocks.link import Block, Carried, Link
 from ...errors import Unavailable
 from ...gates import Gate
-from ...keys import split_timeline, timeline_hash, timestamp_floor
+from ...keys import owner_in, split_timeline, timeline_hash, timestamp_floor
 from .replica_state import ReplicaState
 from .row_kinds import DIRECTORY, LINK_DIRECTORY
 from .sink_bounds import table_prefix_of
@@ -141,7 +141,7 @@ class DirectoryLinks:
     def _link(self, start: int) -> Link:
         """Return the link of a window as if it had no other owner."""
         self._core.counters.add("links_looked_up")
-        place, owner = table_prefix_of(self._timeline), split_timeline(self._timeline)[2]
+        place, owner = table_prefix_of(self._timeline), owner_in(self._timeline)
         row = _windows.decode(self._row(window_key(place, start)))
         blocks = row.link.blocks
         for number, (first, last) in enumerate(row.further):

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ...blocks.link import HORIZON_PREFIX, RECORDS_AT, Link, decode_link, encode_link
 from ...blocks.needed_versions import NeededVersions
@@ -42,7 +42,13 @@ NO_ENTRY = 0  # of a task for a system timeline that only reads its links, and w
 _MOST_DUE = 256  # tasks, beyond which none of these is added: maintenance may be stopped
 _BUCKET_BYTES = 1_000  # in memory, without its links
 
-_Row = tuple[bytes, int, bytes]  # item key, version, row
+
+class _Row(NamedTuple):
+    """A version of an item of a system timeline, and what is `stored` for it."""
+
+    key: bytes
+    version: int
+    stored: bytes
 
 
 def is_record(bucket: int, key: bytes, value: bytes) -> bool:
@@ -289,9 +295,9 @@ class LinkIndex:
         for name, row in self.core.engine.scan(prefix, prefix_end(prefix)):
             key, entry = name[len(prefix) : -VERSION_BYTES], version_of(name)
             if entry <= system.chosen:  # rows come oldest version first
-                if newest is not None and newest[0] != key:
+                if newest is not None and newest.key != key:
                     yield newest
-                newest = key, entry, row
+                newest = _Row(key, entry, row)
         if newest is not None:
             yield newest
 
@@ -306,7 +312,9 @@ class LinkIndex:
             return None
         newest = {key: entry for entry, keys in records for key in keys}
         rows = engine.get_many([row_key(system.key, key, entry) for key, entry in newest.items()])
-        found = [(key, entry, row) for (key, entry), row in zip(newest.items(), rows, strict=True) if row is not None]
+        found = [
+            _Row(key, entry, row) for (key, entry), row in zip(newest.items(), rows, strict=True) if row is not None
+        ]
         return found if len(found) == len(newest) else None
 
 
@@ -317,7 +325,7 @@ def _changed(table: TableLinks, changes: dict[int, tuple[int, Link] | None], hor
     windows = dict(zip(table.starts, zip(table.entries, table.links, strict=True), strict=True)) | changes
     left = [window for _, window in sorted(windows.items()) if window is not None]
     links = [link for _, link in left]
-    fresh = [window[1] for window in changes.values() if window is not None]
+    fresh = [link for _, link in filter(None, changes.values())]
     # After a deletion it is rebuilt, or it would keep every owner that ever existed.
     needed = table.needed.followed_by(links, fresh) if len(fresh) == len(changes) else NeededVersions(links)
     return TableLinks([link.window_start for link in links], links, [entry for entry, _ in left], horizon, needed)

@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from ...keys import MIN_ITEM_KEY_BYTES
-from ...messages import DELETE, NO_BALLOT, PUT, Ballot, pack_i64
+from ...messages import DELETE, NO_BALLOT, PUT, Ballot, life_of, pack_i64
 from ...timelines.request_stamps import stamp_of
 from .row_kinds import ITEM, LOG, META
 from .rows import (
@@ -169,12 +169,12 @@ def accept_all(
         log_names.append(LOG + key + version)
         records.append(record)
         item_names.append(ITEM + key + item + version)
-        rows.append(heads[1 + kind] + content)
+        rows.append((heads.put if kind == PUT else heads.delete) + content)
         if not timeline.chosen:  # every timeline with any state has a meta row, which peers use to find it
             meta_row_names.append(META + key)
-        timeline.facts = written, request_id, kind, item
+        timeline.accepted_record = written, request_id, kind, item
         timeline.open_bytes = len(record) + len(content)
-        timeline.dirty = batch
+        timeline.last_write_batch = batch
     return log_names + meta_row_names + item_names, records + [heads.meta_row] * len(meta_row_names) + rows
 
 
@@ -215,30 +215,31 @@ def choose_all(
         if timeline is None or timeline.chosen + 1 != entry or timeline.accepted != ballot:
             found.others.append(index)
             continue
-        facts, ids = timeline.facts, timeline.ids
+        facts, ids = timeline.accepted_record, timeline.ids
         if type(facts) is not tuple:
             found.others.append(index)
             continue
         timeline.chosen = entry
-        if (stamp := stamp_of(facts[1])) > timeline.stamp:
+        _, request_id, _, _ = facts
+        if (stamp := stamp_of(request_id)) > timeline.stamp:
             timeline.stamp = stamp
         if ids is not None:
             more -= len(ids)
-            ids[facts[1]] = entry
+            ids[request_id] = entry
             while entry > window and ids and ids[first := next(iter(ids))] <= entry - window:
                 del ids[first]
             more += len(ids)
         timeline.log_bytes += timeline.open_bytes
-        timeline.ballot, timeline.origin = ballot, ballot[1]
+        timeline.ballot, timeline.origin = ballot, life_of(ballot)
         timeline.accepted = timeline.promised = NO_BALLOT
-        timeline.facts = None
+        timeline.accepted_record = None
         if entry - timeline.log_low >= most_entries or timeline.log_bytes >= most_bytes:
             found.long.append(len(found.keys))
         elif timeline.is_occupied:
             found.busy.append(len(found.keys))
         found.timelines.append(timeline)
         found.keys.append(timeline.key)
-        found.request_ids.append(facts[1])
+        found.request_ids.append(request_id)
     return found._replace(more=more)
 
 
@@ -288,7 +289,7 @@ def changes(
             chosen = DIRTY  # it becomes clean again when the open entry is chosen
         elif served is not None and (not timeline.chosen or int.from_bytes(timeline.key[:4], "big") not in served):
             chosen = DIRTY  # another group serves it, or soon may: `forget` can't name empty timelines
-        elif timeline.dirty > durable:
+        elif timeline.last_write_batch > durable:
             waiting.append(timeline)
             chosen = DIRTY
         else:

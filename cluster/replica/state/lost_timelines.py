@@ -13,7 +13,7 @@ import msgspec
 
 from ...messages import DAMAGED_BLOCKS, Lost
 from ...support.key_ranges import KeyRange, union, within, without
-from .engine import Engine
+from .engine import NAME, Engine
 from .row_kinds import FACT, end_of
 from .rows import prefix_end
 
@@ -74,7 +74,8 @@ def table_of_all(keys: KeyRange) -> bytes:
 def buckets_in(keys: KeyRange, buckets: int) -> range:
     """Return the buckets that a range of timeline keys reaches into."""
     first, last = (int.from_bytes(key[:_BUCKET_BYTES].ljust(_BUCKET_BYTES, b"\0")) for key in keys)
-    return range(min(first, buckets), min(last + (len(keys[1]) > _BUCKET_BYTES), buckets))
+    _, end = keys
+    return range(min(first, buckets), min(last + (len(end) > _BUCKET_BYTES), buckets))
 
 
 def timeline_in(key: bytes) -> bytes:
@@ -89,7 +90,7 @@ def timelines_with_rows(engine: Engine, kind: bytes, low: bytes, high: bytes) ->
     """Yield the timelines with low <= key < high that have rows of a kind."""
     at = kind + low
     while row := next(engine.scan_once(at, end_of(kind)), None):
-        key = timeline_in(row[0][1:])
+        key = timeline_in(row[NAME][1:])
         if key >= high:
             return
         if key >= low:

@@ -1,7 +1,7 @@
 """What work is about to read, so that its node can prefetch that from a slow disk (*pure*).
 
 A need is only a hint: the work reads its rows itself afterwards, and is right whatever was prefetched. The needs of
-messages, and the reading, are in `storage/prefetcher.py`. Work in slices announces its own needs here.
+messages, and the reading, are in `storage/prefetch/prefetcher.py`. Work in slices announces its own needs here.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from .engine import NAME, VALUE
 from .replica_state import ReplicaState
 from .row_kinds import ITEM
 from .rows import prefix_end, rows_prefix
@@ -55,16 +56,16 @@ def oldest_rows(core: ReplicaState, place: bytes, at: bytes, stop: bytes, until:
         if (row := next(scan, None)) is None:
             at = b""
             break
-        prefix = row[0][: owner_at + 1 + row[0][owner_at]]
+        prefix = row[NAME][: owner_at + 1 + row[NAME][owner_at]]
         high, rows = prefix + stop, list[Row]()
-        while row is not None and (room := room - len(row[1])) > 0 and row[0] < high and cost + len(rows) < most:
+        while row is not None and (room := room - len(row[VALUE])) > 0 and row[NAME] < high and cost + len(rows) < most:
             rows.append(row)
             row = next(scan, None)
         cost += _SEEK_ROWS + len(rows)
-        if row is not None and row[0] < high:
+        if row is not None and row[NAME] < high:
             is_stuck = at == start or 4 * len(rows) >= most  # else it is likely to fit into the next slice
             break
-        following = row[0][len(prefix) :] if row is not None and row[0].startswith(prefix) else b""
+        following = row[NAME][len(prefix) :] if row is not None and row[NAME].startswith(prefix) else b""
         if following:
             young.append(following)
         if rows:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from .engine import Engine, RowsUnreadable
+from .engine import NAME, Engine, RowsUnreadable
 
 _LEAST_KEY_BYTES = 128  # of the keys that are tried: rows that differ only behind these go with the damage
 
@@ -20,7 +20,7 @@ def readable_rows(
     while low < high:
         try:
             for row in engine.scan_once(low, high):
-                low = row[0] + b"\0"
+                low = row[NAME] + b"\0"
                 yield row
         except RowsUnreadable:
             following = end_of_damage(engine, low, high)

@@ -31,7 +31,7 @@ from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
 from .row_kinds import FACT, POPPED, RECEIPT, RECEIPT_INDEX
-from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, row_head_of, version_of
+from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, kind_of, version_of
 from .settings import ReplicaSettings
 from .timeline import PlainEntry, Timeline
 
@@ -108,7 +108,7 @@ class Receipts:
         effect = WROTE
         if record.kinds == bytes((DELETE,)):
             effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
-        ids = [one if keyed_id_of(one) else b"" for one in record.request_ids]
+        ids = [request_id if keyed_id_of(request_id) else b"" for request_id in record.request_ids]
         appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
         name = receipt_key(timeline, version)
         # The later of two times, so that a proposer whose clock is behind shortens nothing.
@@ -146,7 +146,7 @@ class Receipts:
         aliased = {entry: ids for entry, ids in request_ids if ids and keyed_id_of(ids[-1]) and not is_keyed(ids[-1])}
         puts: dict[int, list[bytes]] = {}
         for name, row in rows if aliased else ():
-            if version_of(name) in aliased and row_head_of(row)[1] == PUT:
+            if version_of(name) in aliased and kind_of(row) == PUT:
                 puts.setdefault(version_of(name), []).append(name[:-VERSION_BYTES])
         for entry, keys in puts.items():
             appended = {key for key in keys if _APPENDED.search(key, TIMESTAMP_BYTES)}

@@ -16,11 +16,25 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import compress
 from operator import attrgetter
-from typing import cast
+from typing import NoReturn, cast
 
 from ...errors import InvalidRequest, Unavailable
 from ...keys import has_right_bucket, have_right_buckets, is_system
-from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Message, PeerMessage, Prepare, Value
+from ...messages import (
+    ERASE,
+    NO_BALLOT,
+    NO_LIFE,
+    WIPE,
+    Accept,
+    Ballot,
+    Life,
+    Message,
+    PeerMessage,
+    Prepare,
+    Value,
+    incarnation_of,
+    replica_of,
+)
 from ...placement.bucket_set import BucketSet
 from ...support.adaptive_timeout import AdaptiveTimeout
 from ...support.counters import Counters
@@ -145,7 +159,9 @@ class ReplicaState:
         self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
         self.makes_offers = True  # its node may forbid them; see `paxos/round_zero.py`
         self.lives: dict[int, Life] = {}  # the latest that is known of each peer
-        self._incarnations = [life[1] if number == replica else 0 for number in range(replicas)]  # by replica
+        self._incarnations = [
+            incarnation_of(life) if number == replica else 0 for number in range(replicas)
+        ]  # by replica
 
         # What its node provides, so that the protocol itself has no I/O, clock or chance.
         self.engine = engine
@@ -214,8 +230,8 @@ class ReplicaState:
 
     def know_life(self, life: Life) -> None:
         """Set the greatest life of a peer."""
-        self.lives[life[0]] = life
-        self._incarnations[life[0]] = life[1]
+        self.lives[replica_of(life)] = life
+        self._incarnations[replica_of(life)] = incarnation_of(life)
 
     # ---- errors
 
@@ -242,15 +258,21 @@ class ReplicaState:
             return
         self.isolates_errors, self.is_half_written = False, True  # an error from here on ends the life
         if is_system(added):
-            keys = [one for one in itertools.chain(dict.keys(self._timelines), self._guests) if one[:4] == added[:4]]
+            keys = [name for name in itertools.chain(dict.keys(self._timelines), self._guests) if name[:4] == added[:4]]
         else:
             keys = [added]
-        found = [timeline for one in keys if (timeline := self._timelines.get(one) or self._guests.get(one))]
+        found = [timeline for name in keys if (timeline := self._timelines.get(name) or self._guests.get(name))]
         self.on_quarantine(added, found)
         for timeline in found:
             self._drop(timeline)
         self.unsaved.pop(key, None)  # also if it failed while it was loaded
         self.isolates_errors, self.is_half_written = True, False
+
+    def isolate_and_restart(self, key: bytes, error: Exception) -> NoReturn:
+        """Do the same as `isolate` in work on columns, which can't go on without a timeline: so this life ends."""
+        self.is_half_written = True
+        self.isolate(key, error)
+        raise error
 
     def _drop(self, timeline: Timeline) -> None:
         """Drop a timeline from memory without a meta row. Flights may still hold it, and can do nothing with it."""
@@ -259,7 +281,7 @@ class ReplicaState:
         self.ids.forget(timeline)
         if self._guests.pop(timeline.key, None) is None:
             del self._timelines[timeline.key]
-        timeline.facts, timeline.promised, timeline.accepted, timeline.noted = None, _NEVER, _NEVER, NOT_NOTED
+        timeline.accepted_record, timeline.promised, timeline.accepted, timeline.noted = None, _NEVER, _NEVER, NOT_NOTED
         self.versions.changed.append(timeline)  # with something accepted it is dirty in the version cache
 
     def set_subject(self, key: bytes) -> None:
@@ -298,7 +320,7 @@ class ReplicaState:
     def forget_sent(self) -> None:
         """Stop counting large messages that no longer wait for the disk."""
         if self._large:
-            self._large = [large for large in self._large if large[0] > self.durable]
+            self._large = [(after, size) for after, size in self._large if after > self.durable]
             self._large_bytes = sum(size for _, size in self._large)
 
     # ---- messages that arrived too early
@@ -314,13 +336,15 @@ class ReplicaState:
         self._held[timeline.key] = (timeline, size)
         self._held_bytes += size
         while self._held_bytes > self.settings.max_queued_bytes and len(self._held) > 1:
-            self.drop_held(next(iter(self._held.values()))[0])
+            oldest, _ = next(iter(self._held.values()))
+            self.drop_held(oldest)
 
     def drop_held(self, timeline: Timeline) -> None:
         """Drop the message held for a timeline, if there is one."""
         if timeline.held is not None:
             timeline.held = None
-            self._held_bytes -= self._held.pop(timeline.key)[1]
+            _, size = self._held.pop(timeline.key)
+            self._held_bytes -= size
 
     # ---- timers
 
@@ -410,7 +434,7 @@ class ReplicaState:
         if found := self._timelines.get(key) or self._guests.get(key) or self.relearned.get(key):
             return found
         (timeline,) = self._read([key], [self.engine.get(meta_key(key)) or _NO_META_ROW], is_kept=False)
-        timeline.dirty = self.engine.commit()
+        timeline.last_write_batch = self.engine.commit()
         return timeline
 
     def to_relearn(self, key: bytes) -> Timeline:
@@ -444,7 +468,7 @@ class ReplicaState:
         if timeline.key in self.unsaved:
             self.save_meta(timeline)
         self.ids.forget(timeline)
-        timeline.facts = None
+        timeline.accepted_record = None
         del self._guests[timeline.key]
 
     def in_buckets(self, prefixes: Set[bytes]) -> list[Timeline]:
@@ -545,7 +569,7 @@ class ReplicaState:
         clean = self.versions.clean_versions(digests)
         if all(found) and loops.chosen_of(found) == clean:
             return cast("list[Timeline]", found)
-        metas = [one or TimelineMeta.decode(meta_row) for one, meta_row in zip(found, meta_rows, strict=True)]
+        metas = [timeline or TimelineMeta.decode(meta_row) for timeline, meta_row in zip(found, meta_rows, strict=True)]
         lasts = [at for at, meta in enumerate(metas) if meta.ballot == NO_BALLOT and meta.log_low <= meta.chosen]
         doubts = [at for at, meta in enumerate(metas) if meta.chosen != clean[at]]
         last = self._records(keys, metas, lasts, 0)
@@ -560,7 +584,9 @@ class ReplicaState:
             if at in lags:
                 rows = self.engine.scan(log_key(key, meta.chosen), log_key(key, MAX_ENTRY))
                 records = ((log_entry(name), encoded) for name, encoded in rows)
-            found[at] = self._from_rows(key, meta, records, is_kept=is_kept)
+            found[at] = loaded = self._from_rows(key, meta, records, is_kept=is_kept)
+            has_more = loaded.chosen > meta.chosen or loaded.accepted_record is not None
+            assert has_more or at not in following, "The log after a meta row is read"
         return cast("list[Timeline]", found)
 
     def _records(
@@ -576,7 +602,7 @@ class ReplicaState:
         """Make timelines that were just read the one object of each."""
         if self.copied_batch:
             for timeline in timelines:
-                timeline.dirty = self.copied_batch
+                timeline.last_write_batch = self.copied_batch
         # The rows were read back from disk, but may not have been fsync'd before this process began.
         self.versions.changed += timelines
 
@@ -675,10 +701,10 @@ class ReplicaState:
         for timeline in self._timelines.values():
             if timeline.busy:
                 continue
-            if timeline.dirty <= self.durable:
+            if timeline.last_write_batch <= self.durable:
                 yield timeline
             elif (unflushed := unflushed + 1) >= MAX_UNFLUSHED:
-                self.eviction_batch = timeline.dirty
+                self.eviction_batch = timeline.last_write_batch
                 return
 
     def evict(self, timeline: Timeline) -> None:
@@ -687,7 +713,7 @@ class ReplicaState:
             self.save_meta(timeline)
         self.drop_held(timeline)
         self.ids.forget(timeline)
-        timeline.facts = None  # shows holders of this object that it is outdated
+        timeline.accepted_record = None  # shows holders of this object that it is outdated
         del self._timelines[timeline.key]
 
     # ---- durable records that need no fsync of their own
@@ -728,10 +754,10 @@ class ReplicaState:
 
     def touch(self, timeline: Timeline) -> int:
         """Record that the pending engine batch holds state of this timeline; return the batch's number."""
-        timeline.dirty = self.engine.sequence
+        timeline.last_write_batch = self.engine.sequence
         self.versions.changed.append(timeline)
         self.on_touched(timeline.key)
-        return timeline.dirty
+        return timeline.last_write_batch
 
 
 def value_bytes(value: Value) -> int:

@@ -46,7 +46,7 @@ class RequestIds:
 
     def of_waiting(self, timeline: Timeline) -> dict[bytes, int]:
         """Return the same as `of`, or nothing if no waiting request can be among them."""
-        are_new = (stamp_of(one) > timeline.stamp or is_keyed(one) for one in timeline.waiting)
+        are_new = (stamp_of(request_id) > timeline.stamp or is_keyed(request_id) for request_id in timeline.waiting)
         if timeline.ids is None and timeline.chosen and all(are_new):
             return {}
         return self.of(timeline)
@@ -87,13 +87,14 @@ class RequestIds:
 
         If the timeline's stamp is unknown, they must be its whole log, since a later life may have a greater W.
         """
-        is_unknown, stamp = timeline.stamp == LAST_STAMP, 0
+        logged: list[bytes] = []
         for entry, encoded in records:
             request_ids = decode_record(encoded).request_ids
             self._add(timeline, entry, request_ids)
-            if is_unknown:
-                stamp = max(stamp, last_stamp(request_ids))
-        if is_unknown:
+            logged += request_ids
+        stamp = last_stamp(logged)
+        assert stamp <= timeline.stamp, "A timeline's stamp covers its log"
+        if timeline.stamp == LAST_STAMP:
             timeline.stamp = stamp
 
     def older(self, timeline: Timeline, version: int) -> Iterator[tuple[int, list[bytes]]]:
@@ -146,6 +147,7 @@ class RequestIds:
             while ids and ids[first := next(iter(ids))] <= oldest:
                 del ids[first]
         self._held += len(ids) - held
+        assert not request_ids or request_ids[-1] in ids, "The ids of the last entries are remembered"
 
     def forget(self, timeline: Timeline) -> None:
         """Drop the ids of a timeline from memory."""

@@ -11,15 +11,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value
-from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
+from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value, life_of, round_of
+from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
 from ...timelines.request_stamps import LAST_STAMP
 from .row_kinds import FACT, ITEM, LOG, META, TASK
 
 _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
 _MORE = struct.Struct("<cqqq")  # follows unless its numbers are all 0, as in folders of formats 2 and 3
-_MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no erasures
+_MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no deleted spans
 _SHORT = struct.Struct("<q")  # begins the meta row of a timeline without a log: `chosen`, negated
 _ROW_HEAD = struct.Struct("<qB")
 ROW_HEAD_BYTES = _ROW_HEAD.size
@@ -62,7 +62,7 @@ class TimelineMeta(msgspec.Struct):
 
     `floor`: entries up to this one can't be sent as log entries any more, because rows they refer to were evicted,
     superseded or replaced by a state transfer. `log_low`: the oldest record still there. `wiped`: items of a version
-    up to this one are deleted; `erasures`: so are these spans. `promised`: valid for entry `promised_entry` only.
+    up to this one are deleted; `deleted_spans`: so are these spans. `promised`: valid for entry `promised_entry` only.
     `log_split`, `log_bytes`: where the younger part of the log tail begins, and its bytes; see `Maintenance.trim`.
 
     `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write is later whose record is gone, or has
@@ -82,7 +82,7 @@ class TimelineMeta(msgspec.Struct):
     promised: Ballot = NO_BALLOT
     log_split: int = 1
     log_bytes: int = 0
-    erasures: Erasures = ()
+    deleted_spans: DeletedSpans = ()
     checked: int = 0
     forgotten: int = 0
     written: int = 0
@@ -91,41 +91,44 @@ class TimelineMeta(msgspec.Struct):
     stamp: int = LAST_STAMP
 
     def encode(self) -> bytes:
+        assert self.promised_entry >= 0 and self.stamp >= 0, "The layout of a meta row"  # a sign tells the two apart
         if 0 < self.chosen == self.floor < self.log_low:
             promised = self.promised if self.promised_entry == self.log_low else None
-            rest = self.wiped, self.checked, self.forgotten, self.written, self.origin, promised, self.erasures
+            rest = self.wiped, self.checked, self.forgotten, self.written, self.origin, promised, self.deleted_spans
             return _SHORT.pack(-self.chosen) + _record_encoder.encode(rest)
         entry, (number, life) = self.promised_entry, self.promised
-        if not entry and self.log_low <= self.chosen and self.ballot[1] == self.origin and _fits(self.ballot):
+        if not entry and self.log_low <= self.chosen and life_of(self.ballot) == self.origin and _fits(self.ballot):
             entry, (number, life) = -1 - self.stamp, self.ballot
         log = self.log_split, self.log_bytes
         row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *life, *log)
         if self.checked or self.forgotten or self.written:
             row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
-        return row + encode_erasures(self.erasures) if self.erasures else row
+        return row + encode_spans(self.deleted_spans) if self.deleted_spans else row
 
     @classmethod
     def decode(cls, row: bytes) -> TimelineMeta:
         if row[_SHORT.size - 1] & 0x80:
             chosen = -_SHORT.unpack_from(row)[0]
-            wiped, checked, forgotten, written, origin, promised, erasures = _short_decoder.decode(row[_SHORT.size :])
+            wiped, checked, forgotten, written, origin, promised, deleted_spans = _short_decoder.decode(
+                row[_SHORT.size :]
+            )
             entry = 0 if promised is None else chosen + 1
-            rest = erasures, checked, forgotten, written, origin
+            rest = deleted_spans, checked, forgotten, written, origin
             return cls(chosen, chosen, chosen + 1, wiped, entry, promised or NO_BALLOT, chosen + 1, 0, *rest)
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, split, size = _META.unpack_from(row)
         meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), split, size)
         if entry < 0:
-            meta.ballot, meta.origin, meta.stamp = meta.promised, meta.promised[1], -1 - entry
+            meta.ballot, meta.origin, meta.stamp = meta.promised, life_of(meta.promised), -1 - entry
             meta.promised_entry, meta.promised = 0, NO_BALLOT
         if len(row) > (end := _META.size):
             if row.startswith(_MORE_TAG, end):
                 _, meta.checked, meta.forgotten, meta.written = _MORE.unpack_from(row, end)
                 end += _MORE.size
-            meta.erasures = decode_erasures(row[end:])
+            meta.deleted_spans = decode_spans(row[end:])
         return meta
 
 
-_short_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int, Life, Ballot | None, Erasures])
+_short_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int, Life, Ballot | None, DeletedSpans])
 _record_encoder = msgspec.msgpack.Encoder()
 _record_decoder = msgspec.msgpack.Decoder(Record)
 
@@ -141,7 +144,7 @@ VOTE = b"\xc3"
 
 def _fits(ballot: Ballot) -> bool:
     """Return whether a ballot is one that a life can have used, and that a meta row can hold."""
-    return min(ballot[0], *ballot[1]) >= 0 and max(ballot[0], *ballot[1]) < 1 << 63
+    return min(round_of(ballot), *life_of(ballot)) >= 0 and max(round_of(ballot), *life_of(ballot)) < 1 << 63
 
 
 def is_plain_meta(row: bytes) -> bool:
@@ -216,6 +219,16 @@ row_head_of: Callable[[bytes], tuple[int, int]] = _ROW_HEAD.unpack_from
 """Returns (written, kind) of a row, without a call of Python code."""
 
 
+def kind_of(row: bytes) -> int:
+    """Return whether an item's row is a PUT or a DELETE."""
+    return row[ROW_HEAD_BYTES - 1]
+
+
+def content_of(row: bytes) -> bytes:
+    """Return the item's value in its row."""
+    return row[ROW_HEAD_BYTES:]
+
+
 def written_of(row: bytes) -> int:
     """Return when a row was written, in microseconds."""
     return int(_ROW_HEAD.unpack_from(row)[0])
@@ -239,7 +252,7 @@ def encode_record(record: Record) -> bytes:
 
 def record_head(ballot: Ballot, written: int, is_offer: bool = False) -> bytes:
     """Return the start of a record with one request and one item, proposed by the ballot's own life."""
-    record = Record(OFFERED if is_offer else ballot, ballot[1], written, [], b"", [])
+    record = Record(OFFERED if is_offer else ballot, life_of(ballot), written, [], b"", [])
     return _record_encoder.encode(record)[: -len(_NOTHING)] + _ONE_ID
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
+from .engine import VALUE
 from .settings import ReplicaSettings
 
 
@@ -32,7 +33,7 @@ def take_slice(
     rows, room = [], settings.slice_bytes
     for row in islice(scan, settings.slice_rows):
         rows.append(row)
-        room -= len(row[1])
+        room -= len(row[VALUE])
         if room <= 0:
             return rows, True
     return rows, len(rows) == settings.slice_rows

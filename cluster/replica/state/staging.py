@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
-from .engine import Engine, Seek
+from .engine import NAME, Engine, Seek
 from .replica_state import ReplicaState
 from .row_kinds import REDIRECT, STAGED
 from .rows import prefix_end
@@ -73,7 +73,7 @@ class RedirectedEngine:
         self._engine.delete(self._place(key))
 
     def try_delete_prefix(self, prefix: bytes) -> bool:
-        is_redirected = any(one.prefix.startswith(prefix) for one in self._redirects)
+        is_redirected = any(redirect.prefix.startswith(prefix) for redirect in self._redirects)
         return not is_redirected and self._engine.try_delete_prefix(prefix)
 
     def commit(self) -> int:
@@ -98,24 +98,24 @@ class RedirectedEngine:
     def _place(self, key: bytes) -> bytes:
         """Return the key under which a row is stored."""
         if at := bisect_right(self._redirects, key, key=_prefix_of):
-            one = self._redirects[at - 1]
-            if key.startswith(one.prefix) and (name := key[len(one.prefix) :]) >= one.cursor:
-                return one.area + name
+            redirect = self._redirects[at - 1]
+            if key.startswith(redirect.prefix) and (name := key[len(redirect.prefix) :]) >= redirect.cursor:
+                return redirect.area + name
         return key
 
     def _scans(self, scan: Callable[[bytes, bytes], Iterator[Row]], low: bytes, high: bytes) -> list[Iterator[Row]]:
         """Open the scans that make up a range, ascending. All at once, so that they show the same moment."""
         scans: list[Iterator[Row]] = []
         first = max(bisect_right(self._redirects, low, key=_prefix_of) - 1, 0)
-        for one in self._redirects[first : bisect_right(self._redirects, high, key=_prefix_of)]:
-            start, size = max(low, one.prefix + one.cursor), len(one.prefix)
-            if start >= high or not start.startswith(one.prefix):
+        for redirect in self._redirects[first : bisect_right(self._redirects, high, key=_prefix_of)]:
+            start, size = max(low, redirect.prefix + redirect.cursor), len(redirect.prefix)
+            if start >= high or not start.startswith(redirect.prefix):
                 continue
             if low < start:
                 scans.append(scan(low, start))
-            end = one.area + high[size:] if high.startswith(one.prefix) else prefix_end(one.area)
-            scans.append(_renamed(scan(one.area + start[size:], end), one.prefix))
-            low = prefix_end(one.prefix)
+            end = redirect.area + high[size:] if high.startswith(redirect.prefix) else prefix_end(redirect.area)
+            scans.append(_renamed(scan(redirect.area + start[size:], end), redirect.prefix))
+            low = prefix_end(redirect.prefix)
         if low < high or not scans:
             scans.append(scan(low, high))
         return scans
@@ -142,9 +142,9 @@ class Staging:
         self._redirected = RedirectedEngine(engine, self._redirects)
         self._filling: set[bytes] = set()
         self._dropped: dict[bytes, bytes] = {}  # area -> the name from which it has rows
-        swapped, at = {one.area for one in self._redirects}, STAGED
+        swapped, at = {redirect.area for redirect in self._redirects}, STAGED
         while (row := next(engine.scan(at, prefix_end(STAGED)), None)) is not None:
-            area = row[0][:AREA_BYTES]
+            area = row[NAME][:AREA_BYTES]
             if area not in swapped:
                 self._dropped[area] = b""
             at = prefix_end(area)
@@ -183,7 +183,10 @@ class Staging:
 
     def has_any_up_to(self, area: bytes) -> bool:
         """Return whether anything is left of the areas up to this one, or of the rows that they replace."""
-        return any(one <= area for one in (*self._filling, *self._dropped, *(one.since for one in self._redirects)))
+        return any(
+            redirect <= area
+            for redirect in (*self._filling, *self._dropped, *(redirect.since for redirect in self._redirects))
+        )
 
     def run(self) -> bool:
         """Delete and move a slice of rows. True if there is more."""
@@ -202,7 +205,7 @@ class Staging:
         for name, _ in rows:
             self._engine.delete(name)
         if is_full:
-            self._dropped[area] = rows[-1][0][AREA_BYTES:]
+            self._dropped[area] = rows[-1][NAME][AREA_BYTES:]
         else:
             del self._dropped[area]
 

@@ -14,8 +14,8 @@ from typing import Annotated, Any, NamedTuple, cast
 
 import msgspec
 
-from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value
-from ...timelines.erasures import Erasure, Erasures, is_deleted, last_version, span_of, with_erasure
+from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value, life_of, round_of
+from ...timelines.deleted_spans import DeletedSpan, DeletedSpans, is_deleted, last_version, span_of, with_span
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import ALIASES, stamp_of
 from .row_kinds import LOG_ARCHIVE
@@ -117,6 +117,14 @@ class SettleWaiter:
     prepared: Ballot = NO_BALLOT
 
 
+class PromiseOfPeer(NamedTuple):
+    """What a replica had `accepted` when this `life` of it promised; NO_BALLOT and no `value` for nothing."""
+
+    accepted: Ballot
+    value: Value | None
+    life: Life
+
+
 class Proposal(msgspec.Struct, eq=False):
     """This replica's attempt to have `entry` decided. Votes are by replica, with the life that gave them.
 
@@ -133,7 +141,7 @@ class Proposal(msgspec.Struct, eq=False):
     made: Value | Waiter | None = None
     written: int = 0
     votes: Mapping[int, Life] = NO_VOTES
-    promises: Mapping[int, tuple[Ballot, Value | None, Life]] = NO_VOTES
+    promises: Mapping[int, PromiseOfPeer] = NO_VOTES
     resends: int = 0
     flight: Any = None  # Flight | None
     sent_at: float = 0.0
@@ -141,12 +149,12 @@ class Proposal(msgspec.Struct, eq=False):
 
     @property
     def promisers(self) -> dict[int, Life]:
-        return {replica: life for replica, (_, _, life) in self.promises.items()}
+        return {replica: promise.life for replica, promise in self.promises.items()}
 
     @property
     def is_open_offer(self) -> bool:
         """Whether it is an offer that has not gone on to a higher round."""
-        return self.is_offer and not self.ballot[0]
+        return self.is_offer and not round_of(self.ballot)
 
     @property
     def value(self) -> Value | None:
@@ -154,7 +162,7 @@ class Proposal(msgspec.Struct, eq=False):
         made = self.made
         if type(made) is Waiter:
             self.made = made = Value(
-                self.ballot[1], self.written, [made.request_id], made.kinds, made.keys, made.values
+                life_of(self.ballot), self.written, [made.request_id], made.kinds, made.keys, made.values
             )
         return cast("Value | None", made)
 
@@ -194,7 +202,7 @@ class IncomingState:
     ballot: Ballot = NO_BALLOT
     origin: Life = NO_LIFE
     wiped: int = 0
-    erasures: Erasures = ()
+    deleted_spans: DeletedSpans = ()
     request_ids: list[tuple[int, list[bytes]]] = field(default_factory=list)
     forgotten: int = 0
 
@@ -218,21 +226,21 @@ class Timeline:
 
     __slots__ = (
         "accepted",
+        "accepted_record",
         "asked_until",
         "backoff_s",
         "ballot",
         "checked",
         "chosen",
+        "deleted_spans",
         "digest",
-        "dirty",
-        "erasures",
-        "facts",
         "floor",
         "forgotten",
         "held",
         "ids",
         "incoming",
         "key",
+        "last_write_batch",
         "learned",
         "linked",
         "linked_at",
@@ -264,7 +272,7 @@ class Timeline:
         self.ballot = meta.ballot  # at which it was chosen
         self.origin = meta.origin  # the life that first proposed it, and so has the right to round 0 of the next
         # The engine batch that must be durable before this state may be reported to others.
-        self.dirty = 0
+        self.last_write_batch = 0
 
         # The log of chosen entries.
         self.floor = meta.floor  # entries up to here can't be sent any more, since rows that they refer to are gone
@@ -282,12 +290,12 @@ class Timeline:
 
         # Deletions of many items at once: see `hides`.
         self.wiped = meta.wiped  # all items of a version up to this one are deleted
-        self.erasures = meta.erasures  # deleted spans, each with the version up to which it hides items
+        self.deleted_spans = meta.deleted_spans  # deleted spans, each with the version up to which it hides items
 
         # As acceptor of the open entry.
         self.promised: Ballot = NO_BALLOT  # it accepts nothing below this ballot
         self.accepted: Ballot = NO_BALLOT  # the ballot of the value that it has accepted
-        self.facts: PlainEntry | Record | None = None  # that value without its items' values: use `record`
+        self.accepted_record: PlainEntry | Record | None = None  # that value without its items' values: use `record`
         self.open_bytes = 0  # its size: record and values
         self.learned = False  # the acceptance was copied from a peer, so it is no vote of this replica
 
@@ -314,15 +322,15 @@ class Timeline:
     @property
     def record(self) -> Record | None:
         """The accepted entry without its values, None if there is none."""
-        facts = self.facts
+        facts = self.accepted_record
         if type(facts) is tuple:
             written, request_id, kind, item = facts
-            return Record(self.accepted, self.accepted[1], written, [request_id], bytes((kind,)), [item])
+            return Record(self.accepted, life_of(self.accepted), written, [request_id], bytes((kind,)), [item])
         return cast("Record | None", facts)
 
     @record.setter
     def record(self, record: Record | None) -> None:
-        self.facts = record
+        self.accepted_record = record
 
     @property
     def busy(self) -> bool:
@@ -337,11 +345,11 @@ class Timeline:
     @property
     def cleared(self) -> int:
         """Version up to which rows may be gone because they were deleted together: by a wipe, or in a span."""
-        return max(self.wiped, last_version(self.erasures)) if self.erasures else self.wiped
+        return max(self.wiped, last_version(self.deleted_spans)) if self.deleted_spans else self.wiped
 
     def hides(self, key: bytes, version: int) -> bool:
         """Return whether a row was deleted together with others, given its item key and version."""
-        return is_deleted(self.wiped, self.erasures, key, version)
+        return is_deleted(self.wiped, self.deleted_spans, key, version)
 
     def may_have_forgotten(self, request_id: bytes, seen: int) -> bool:
         """Return whether a request may have been applied by an entry after `seen` whose record is gone."""
@@ -351,11 +359,11 @@ class Timeline:
         """Apply the deletions of the last chosen entry: rows of earlier versions are hidden, those of its own stay."""
         before = self.chosen - 1
         if WIPE in record.kinds:
-            self.wiped, self.erasures = before, ()
+            self.wiped, self.deleted_spans = before, ()
         if ERASE in record.kinds:
             for kind, key in zip(record.kinds, record.keys, strict=True):
                 if kind == ERASE:
-                    self.erasures = with_erasure(self.erasures, Erasure(*span_of(key), before))
+                    self.deleted_spans = with_span(self.deleted_spans, DeletedSpan(*span_of(key), before))
 
     def all_waiters(self) -> list[Waiter | SettleWaiter]:
         """Return the write and settle requests that have no answer yet."""
@@ -372,7 +380,7 @@ class Timeline:
             self.promised,
             self.log_split,
             self.log_bytes,
-            self.erasures,
+            self.deleted_spans,
             self.checked,
             self.forgotten,
             self.written,

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...messages import boot_of
 from .journal import Journal
 from .replica_state import ReplicaState
 from .row_kinds import FACT, META, TRIM_QUEUE, end_of
@@ -44,6 +45,13 @@ class DueTimelines(NamedTuple):
     cursor: bytes = b""
 
 
+class _Row(NamedTuple):
+    """A row of the queue, without its timelines."""
+
+    name: bytes
+    time_us: int
+
+
 class TrimQueue:
     """The queue of one replica.
 
@@ -59,9 +67,8 @@ class TrimQueue:
         self._number = 0
         self._pending: list[bytes] = []
         self._noted: set[bytes] = set()
-        self._generation: tuple[bytes, int] | None = None  # name and time of its first row
-        # The same of the oldest row, or before it; None for no row.
-        self._head: tuple[bytes, int] | None = (TRIM_QUEUE, 0)
+        self._generation: _Row | None = None  # its first row
+        self._head: _Row | None = _Row(TRIM_QUEUE, 0)  # the oldest row, or a place before it; None for no row
         self._hurried_to = b""  # rows up to this one are due whatever their age
         swept = core.engine.get(SWEPT_KEY)
         self._is_new = swept is None and next(core.engine.scan(META, end_of(META)), None) is None
@@ -91,8 +98,8 @@ class TrimQueue:
             return
         self._noted.update(fresh)
         self._number += 1
-        row = self._last_name(), now_us
-        engine.put(row[0], _TIME.pack(now_us) + _encoder.encode(list(fresh)))
+        row = _Row(self._last_name(), now_us)
+        engine.put(row.name, _TIME.pack(now_us) + _encoder.encode(list(fresh)))
         self._generation, self._head = self._generation or row, self._head or row
         if self._is_new:
             self._is_new = False
@@ -103,11 +110,11 @@ class TrimQueue:
         return self._core.settings.log_keep_s * 1e6 / GENERATIONS
 
     def _last_name(self) -> bytes:
-        return visit_key(self._core.life[2], self._number)
+        return visit_key(boot_of(self._core.life), self._number)
 
     def _limit_generation(self, now_us: int) -> None:
         if self._generation is not None and (
-            abs(now_us - self._generation[1]) >= self._generation_us or len(self._noted) >= MAX_NOTED
+            abs(now_us - self._generation.time_us) >= self._generation_us or len(self._noted) >= MAX_NOTED
         ):
             self._end_generation()
 
@@ -156,15 +163,15 @@ class TrimQueue:
         rows: list[bytes] = []
         head = None
         # Before the head lie RocksDB's tombstones.
-        for name, row in self._core.engine.scan(self._head[0], end_of(TRIM_QUEUE)):
+        for name, row in self._core.engine.scan(self._head.name, end_of(TRIM_QUEUE)):
             (time_us,) = _TIME.unpack_from(row)
-            head = head or (name, time_us)
+            head = head or _Row(name, time_us)
             if max(len(timelines), len(rows)) >= _AT_ONCE or not self._is_due(name, time_us, now_us):
                 break
             timelines.update(dict.fromkeys(_decoder.decode(row[_TIME.size :])))
             rows.append(name)
         self._head = head
-        if rows and self._generation is not None and rows[-1] >= self._generation[0]:
+        if rows and self._generation is not None and rows[-1] >= self._generation.name:
             self._end_generation()
         return DueTimelines(list(timelines), rows) if rows else None
 

@@ -198,6 +198,7 @@ class VersionCache:
     def _put_first(self, row: int, place: int, low: int, high: int, version: int) -> None:
         first = row * WAYS
         self._sequence_of[row] += 1
+        assert self._sequence_of[row] % 2 == 1, "A changing row of the version cache is marked"
         for column, value in ((self._low_of, low), (self._high_of, high), (self._version_of, version)):
             column[first + 1 : place + 1] = column[first:place]
             column[first] = value

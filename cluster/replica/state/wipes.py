@@ -6,7 +6,7 @@ it.
 
 | key | value | meaning |
 |---|---|---|
-| `V timeline` | version, erasures | what was deleted; kept, as a link may arrive that was read before |
+| `V timeline` | version, deleted spans | what was deleted; kept, as a link may arrive that was read before |
 | `W timeline` | version | links hold deleted rows of it (`Link.holds_deleted`): a scan reports it |
 
 Both are written by tasks: by that of the deletion (or of the state that brought one), in the write that deletes the
@@ -24,7 +24,8 @@ import numpy as np
 
 from ...blocks.link import Link
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_timeline, timeline_hash
-from ...timelines.erasures import Erasures, decode_erasures, encode_erasures
+from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
+from .engine import NAME
 from .replica_state import ReplicaState
 from .row_kinds import HELD, WIPED, end_of
 from .rows import prefix_end
@@ -45,10 +46,10 @@ class Wipes:
         for name, _ in core.engine.scan(HELD, end_of(HELD)):
             self._count(table_prefix_of(name[1:]), 1)
 
-    def note(self, timeline: bytes, wiped: int, erasures: Erasures, links: Sequence[Link]) -> None:
+    def note(self, timeline: bytes, wiped: int, deleted_spans: DeletedSpans, links: Sequence[Link]) -> None:
         """Record that a timeline was wiped up to a version, and in some spans."""
-        row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_erasures(erasures)
-        if not erasures:  # so that erasure rewrites the files with the bounds of earlier spans
+        row = wiped.to_bytes(_VERSION_BYTES, "big") + encode_spans(deleted_spans)
+        if not deleted_spans:  # so that erasure rewrites the files with the bounds of earlier spans
             self._core.engine.delete(WIPED + timeline)
         self._core.engine.put(WIPED + timeline, row)
         self._check([(timeline, row)], links)
@@ -69,14 +70,14 @@ class Wipes:
         """
         at = WIPED + place
         while part := self._notes(at, prefix_end(WIPED + place)):
-            notes = [note for note in part if not self._core.quarantine.covers(note[0])]
+            notes = [(timeline, note) for timeline, note in part if not self._core.quarantine.covers(timeline)]
             try:
                 self._check(notes, links)
             except Exception as error:
                 if not self._core.can_isolate(error):
                     raise
                 self._check_each(notes, links)
-            at = WIPED + part[-1][0] + b"\x00"
+            at = WIPED + part[-1][NAME] + b"\x00"
             yield True
 
     def _notes(self, low: bytes, high: bytes) -> list[tuple[bytes, bytes]]:
@@ -92,11 +93,11 @@ class Wipes:
 
     def _check_each(self, notes: Sequence[tuple[bytes, bytes]], links: Sequence[Link]) -> None:
         """Check one timeline after the other, to find the timeline that fails."""
-        for note in notes:
+        for timeline, note in notes:
             try:
-                self._check([note], links)
+                self._check([(timeline, note)], links)
             except Exception as error:
-                self._core.isolate(note[0], error)
+                self._core.isolate(timeline, error)
 
     def forget(self, timeline: bytes) -> None:
         """Update the count after the `W` row of a timeline was deleted."""
@@ -107,7 +108,7 @@ class Wipes:
         tables = []
         at, end = HELD + bucket_bytes, prefix_end(HELD + bucket_bytes)
         while (row := next(iter(self._core.engine.scan(at, end)), None)) is not None:
-            place = table_prefix_of(row[0][1:])
+            place = table_prefix_of(row[NAME][1:])
             tables.append(place[5:])
             at = prefix_end(HELD + place)
         return tables
@@ -118,7 +119,7 @@ class Wipes:
             return None
         low = max(HELD + cursor, HELD + place)
         row = next(iter(self._core.engine.scan(low, prefix_end(HELD + place))), None)
-        return None if row is None else row[0][1:]
+        return None if row is None else row[NAME][1:]
 
     def _check(self, notes: Sequence[tuple[bytes, bytes]], links: Sequence[Link]) -> None:
         """Determine which of these timelines have deleted rows in linked blocks: in columns, as both may be many.
@@ -130,7 +131,7 @@ class Wipes:
         for at, (timeline, note) in enumerate(notes):
             hashes.append(timeline_hash(*split_timeline(timeline)[1:]))
             deletions.append((at, int.from_bytes(note[:_VERSION_BYTES], "big"), MIN_TIMESTAMP, MAX_TIMESTAMP))
-            deletions += [(at, one.version, *one.instants) for one in decode_erasures(note[_VERSION_BYTES:])]
+            deletions += [(at, span.version, *span.instants) for span in decode_spans(note[_VERSION_BYTES:])]
         of, versions, firsts, lasts = np.array(deletions, dtype=np.int64).reshape(-1, 4).T
         owners = np.array(hashes, dtype=np.uint64)[of]
         are_held = np.zeros(len(notes), dtype=np.bool_)

@@ -66,7 +66,10 @@ def meta_rows_from(
 ) -> tuple[dict[bytes, bytes], bytes]:
     """Return a slice of the meta rows in buckets by timeline, maybe none, and the next cursor: b"" at the end."""
     rows = list(islice(walk(engine, META, buckets, cursor), most + 1))
-    following = rows.pop()[1][1:] if len(rows) > most else b""
+    following = b""
+    if len(rows) > most:
+        _, name, _ = rows.pop()
+        following = name[1:]
     return {name[1:]: row for is_wanted, name, row in rows if is_wanted}, following
 
 
@@ -89,7 +92,7 @@ def whole_timelines(engine: Engine, buckets: Sequence[int], cursor: bytes, *, ha
     whole = {
         key: meta.chosen
         for key, meta in metas.items()
-        if meta.chosen and not (meta.wiped or meta.erasures or is_system(key))
+        if meta.chosen and not (meta.wiped or meta.deleted_spans or is_system(key))
     }
     found = {key: _Found() for key in whole}
     for kind in _COPIED:

@@ -15,6 +15,7 @@ from ...blocks.link import Carried, Link
 from ...keys import MIN_TIMESTAMP, bucket_prefix, system_timeline
 from ...messages import pack_i64
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.link_directory import (
     ENTRY,
     LATER,
@@ -74,7 +75,7 @@ def update_directories(core: Core, index: LinkIndex, bucket: int) -> Iterator[bo
 def _stored_places(core: Core, bucket: int) -> Iterator[bytes]:
     at, end = DIRECTORY + bucket_prefix(bucket), prefix_end(DIRECTORY + bucket_prefix(bucket))
     while (row := next(iter(core.engine.scan_once(at, end)), None)) is not None:
-        yield (place := table_prefix_of(row[0][1:]))
+        yield (place := table_prefix_of(row[NAME][1:]))
         at = prefix_end(DIRECTORY + place)
 
 
@@ -91,7 +92,7 @@ def _update(core: Core, place: bytes, table: TableLinks, links: BucketLinks) -> 
             columns += _columns_of(link)
             if number % _ROWS_PER_SLICE == 0:
                 yield
-        bits = (sum(len(one.hashes) for one in columns) // SHARD_ENTRIES).bit_length()
+        bits = (sum(len(column.hashes) for column in columns) // SHARD_ENTRIES).bit_length()
         rows, names = chain(_shards(place, columns, bits), _window_rows(place, table.links)), set[bytes]()
         while part := dict(islice(rows, _ROWS_PER_SLICE)):
             for (name, row), stored in zip(part.items(), engine.get_many(list(part)), strict=True):
@@ -137,14 +138,14 @@ def _shards(place: bytes, columns: Sequence[_Columns], bits: int) -> Iterator[_R
     for first in range(0, 1 << bits, _ROWS_PER_SLICE):
         numbers = range(first, min(first + _ROWS_PER_SLICE, 1 << bits))
         low, high = numbers.start << 64 - bits, numbers.stop << 64 - bits
-        spans = [(one, bisect_left(one.hashes, low), bisect_left(one.hashes, high)) for one in columns]
+        spans = [(column, bisect_left(column.hashes, low), bisect_left(column.hashes, high)) for column in columns]
         sizes = [end - start for _, start, end in spans]
-        hashes = np.frombuffer(b"".join([one.hashes[start:end] for one, start, end in spans]), "<u8")
+        hashes = np.frombuffer(b"".join([column.hashes[start:end] for column, start, end in spans]), "<u8")
         entries = np.empty(len(hashes), _ENTRIES)
-        entries["start"] = np.repeat([one.start for one in columns], sizes)
-        entries["kind"] = np.repeat([one.kind for one in columns], sizes)
-        entries["version"] = np.frombuffer(b"".join([one.versions[8 * a : 8 * b] for one, a, b in spans]), "<i8")
-        entries["rows"] = np.frombuffer(b"".join([one.rows[a:b] or bytes(b - a) for one, a, b in spans]), "u1")
+        entries["start"] = np.repeat([column.start for column in columns], sizes)
+        entries["kind"] = np.repeat([column.kind for column in columns], sizes)
+        entries["version"] = np.frombuffer(b"".join([column.versions[8 * a : 8 * b] for column, a, b in spans]), "<i8")
+        entries["rows"] = np.frombuffer(b"".join([column.rows[a:b] or bytes(b - a) for column, a, b in spans]), "u1")
         order = np.argsort(hashes, kind="stable")  # which keeps the order of windows and kinds
         hashes, entries = hashes[order], entries[order]
         cuts = np.searchsorted(hashes, np.array([number << 64 - bits for number in numbers], np.uint64)).tolist()

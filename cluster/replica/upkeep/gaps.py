@@ -30,6 +30,7 @@ from ...messages import ABOVE_ALL, DAMAGED_BLOCKS, ERASE, WIPE
 from ...support.key_ranges import KeyRange, covers, only, union, within
 from ..state import row_kinds as kinds
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.journal import cut_journal_below
 from ..state.lost_timelines import LOST_KEY, also_lost, decode_lost, read_lost, save_lost, timeline_in
 from ..state.receipts import KEYED_KEY
@@ -86,7 +87,8 @@ def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -
     if _hit(gaps, kinds.TRIM_QUEUE):
         engine.delete(SWEPT_KEY)
     if of_journal := _hit(gaps, kinds.JOURNAL, kinds.FACT):
-        end, hides_lags = cut_journal_below(engine, of_journal[-1][1])
+        _, gap_end = of_journal[-1]
+        end, hides_lags = cut_journal_below(engine, gap_end)
         engine.delete_range(kinds.JOURNAL, end)
         if hides_lags:
             again = [(b"", ABOVE_ALL)]
@@ -110,7 +112,7 @@ def _revisit(core: Core, low: bytes, high: bytes) -> None:
                 core.save_meta(timeline)
             for entry in _entries_with_tasks(core, timeline):
                 core.engine.put(task_key(timeline.key, entry), b"")
-        at = rows[-1][0] + b"\0"
+        at = rows[-1][NAME] + b"\0"
 
 
 def _entries_with_tasks(core: Core, timeline: Timeline) -> set[int]:

@@ -117,6 +117,13 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Placement)
 
 
+class _Departure(NamedTuple):
+    """The buckets that this replica goes on serving, and those that it has stopped to."""
+
+    staying: Set[int]
+    leaving: BucketSet
+
+
 class Handover:
     """Moves buckets into and out of one replica's group.
 
@@ -138,7 +145,7 @@ class Handover:
         self._behind = -1  # timelines of the batch that were behind at the last comparison; -1 before the first
         self._compared_at = -math.inf
         self._cleanup = MovedCleanup(core)
-        self._left: tuple[Set[int], BucketSet] | None = None  # set by `leave`: buckets that stay, and that leave
+        self._left: _Departure | None = None  # set by `leave`
         self._final: dict[tuple[bytes, bytes], _Listed] = {}  # lists of sealed buckets, by buckets and cursor
 
     @property
@@ -185,10 +192,10 @@ class Handover:
         for keys in all_meta_rows(core.engine, list(leaving), LEAVING_PER_SLICE):
             core.versions.forget(keys)
             for timeline in filter(None, map(core.peek, keys)):
-                if not timeline.busy and timeline.dirty <= core.durable:
+                if not timeline.busy and timeline.last_write_batch <= core.durable:
                     core.evict(timeline)
             yield
-        self._left = served, leaving
+        self._left = _Departure(served, leaving)
 
     def place(self, growth: Rebalancing, share: GroupShare, *, learns: bool = False) -> int:
         """Apply a state of the rebalancing, unless a later one is known.
@@ -275,12 +282,12 @@ class Handover:
             core.evict(timeline)
         # A vote that still waits for the disk could be mistaken for a vote of a later tenure.
         core.messages = [
-            row
-            for row in core.messages
-            if not isinstance(row[2], SingleMessage) or bucket_of(row[2].timeline) not in buckets
+            (after, peer, message)
+            for after, peer, message in core.messages
+            if not isinstance(message, SingleMessage) or bucket_of(message.timeline) not in buckets
         ]
         # `leave` has already removed these buckets from the version cache, unless another state was applied since.
-        if self._left is None or self._left[0] is not core.versions.served or not buckets <= self._left[1]:
+        if self._left is None or self._left.staying is not core.versions.served or not buckets <= self._left.leaving:
             for keys in all_meta_rows(core.engine, list(buckets)):
                 core.versions.forget(keys)
         self._left = None
@@ -383,7 +390,7 @@ class Handover:
         core = self._core
         taken = [(after, message) for after, peer, message in core.messages if peer == _OUTSIDE]
         if taken:
-            core.messages = [one for one in core.messages if one[1] != _OUTSIDE]
+            core.messages = [(after, peer, message) for after, peer, message in core.messages if peer != _OUTSIDE]
         return taken
 
     # ---- the new group's side

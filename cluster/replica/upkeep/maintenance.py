@@ -31,9 +31,10 @@ from ...keys import (
     bucket_prefix,
     is_parts_table,
     is_system,
+    owner_in,
     split_item_key,
-    split_timeline,
     system_timeline,
+    table_in,
     timeline_hash,
     timestamp_floor,
 )
@@ -41,7 +42,7 @@ from ...messages import DELETE, NO_BALLOT
 from ...timelines.request_stamps import last_stamp
 from ..paxos.acceptor import Acceptor
 from ..state.core import Core
-from ..state.engine import Engine
+from ..state.engine import NAME, Engine
 from ..state.link_index import NO_ENTRY, LinkIndex
 from ..state.needs import ScanNeeds
 from ..state.oldest_rows import oldest_rows
@@ -142,7 +143,7 @@ class Maintenance:
                 self.core.expiry.put_off(self._sweeps)
         self._evicted.clear()
         self._ready = deque([name for name in self._ready if name[1:5] not in prefixes])
-        self._later = deque([one for one in self._later if one[1][1:5] not in prefixes])
+        self._later = deque([(due, name) for due, name in self._later if name[1:5] not in prefixes])
 
     @property
     def pending(self) -> int:
@@ -162,7 +163,8 @@ class Maintenance:
         self._missed |= len(self.core.tasks_due) > room
         self.core.tasks_due.clear()
         while self._later and self._later[0][0] <= now:
-            self._ready.append(self._later.popleft()[1])
+            _, name = self._later.popleft()
+            self._ready.append(name)
         if self._running is None:
             if not self._ready and len(self._later) < MAX_IN_MEMORY:
                 self._read_more()
@@ -246,7 +248,7 @@ class Maintenance:
         """Record a timeline's wipe and deleted spans for as long as links hold rows of it; see `wipes.py`."""
         timeline = self.core.timeline(key)
         if timeline.cleared:
-            self.core.wipes.note(key, timeline.wiped, timeline.erasures, self.links.all_of_owner(key))
+            self.core.wipes.note(key, timeline.wiped, timeline.deleted_spans, self.links.all_of_owner(key))
         else:
             self.core.wipes.clear(key)  # of a state that was replaced
 
@@ -258,9 +260,9 @@ class Maintenance:
         timeline = self.core.timeline(key)
         if timeline.wiped >= entry - 1:
             yield from self._clear_all(timeline)
-        for one in timeline.erasures:
-            if one.version == entry - 1:
-                yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+        for span in timeline.deleted_spans:
+            if span.version == entry - 1:
+                yield from self._clear_span(key, prefix + span.low, end_of_rows(prefix, span.high))
 
     def clear_since(self, key: bytes, entry: int) -> Iterator[bool]:
         """Delete the rows that an entry and all later ones have hidden so far, ahead of their tasks."""
@@ -269,9 +271,9 @@ class Maintenance:
             yield from self._clear_all(timeline)
             self._note_wipe(key)
             return
-        for one in timeline.erasures:
-            if one.version >= entry - 1:
-                yield from self._clear_span(key, prefix + one.low, end_of_rows(prefix, one.high))
+        for span in timeline.deleted_spans:
+            if span.version >= entry - 1:
+                yield from self._clear_span(key, prefix + span.low, end_of_rows(prefix, span.high))
 
     def _clear_all(self, timeline: Timeline) -> Iterator[bool]:
         # Earlier meta rows have the ids that bound deleted spans.
@@ -347,7 +349,7 @@ class Maintenance:
                 scan = core.engine.scan(at, prefix_end(ITEM + place))
                 if (first := next(scan, None)) is None:
                     break
-                key = first[0][1 : len(place) + 2 + first[0][len(place) + 1]]
+                key = first[NAME][1 : len(place) + 2 + first[NAME][len(place) + 1]]
                 others, at, is_stuck = [(key, first, scan)], prefix_end(rows_prefix(key)), False
             else:  # each of these fits into the slice: after a pause the rows of the next ones would be outdated
                 found, _, at, is_stuck, _ = oldest_rows(core, place, at, stop, ahead.until, load=False)
@@ -365,21 +367,26 @@ class Maintenance:
         self, key: bytes, links: list[Link], first: _Row, rows: Iterable[_Row], now: float
     ) -> Generator[bool, None, bool]:
         """Do the same as `_evict_table` for one timeline, given its first row and those that follow."""
-        owner_hash = timeline_hash(links[0].table, split_timeline(key)[2])
+        owner_hash = timeline_hash(links[0].table, owner_in(key))
         if len(links) > _FEW_LINKS:  # most of them are older than all its rows, and can be skipped
             needed = self.links.of_table(links[0].bucket, links[0].table).needed.of(owner_hash)
-            oldest = split_item_key(first[0][len(rows_prefix(key)) : -VERSION_BYTES])[0]
+            oldest = split_item_key(first[NAME][len(rows_prefix(key)) : -VERSION_BYTES])[0]
             if self.core.timeline(key).chosen >= needed:
                 links = [link for link in links if link.window_end > oldest]
         held = [_EvictableRows(rows_prefix(key), link, rule) for link in links for rule in link.rules_of(owner_hash)]
         later = [link.needed_version(owner_hash) for link in links if link.later]
-        if held and self._is_behind(self.core.timeline(key), max([one.version for one in held] + later), now):
+        if held and self._is_behind(
+            self.core.timeline(key), max([evictable.version for evictable in held] + later), now
+        ):
             return False
         if held:
-            low, high = min(one.low for one in held), max(one.high for one in held)
-            rows = itertools.chain([first], rows) if first[0] >= low else self.core.engine.scan(low, high)
+            covered = max(evictable.version for evictable in held)
+            low, high = min(evictable.low for evictable in held), max(evictable.high for evictable in held)
+            rows = itertools.chain([first], rows) if first[NAME] >= low else self.core.engine.scan(low, high)
             for part, is_last in _whole_items(rows, high, SliceBudget(self.core.settings)):
-                self._evict(key, list({name: None for one in held for name in one.names(part)}))
+                doomed = list({name: None for evictable in held for name in evictable.names(part)})
+                assert max(map(version_of, doomed), default=0) <= covered, "Only rows that a link covers are evicted"
+                self._evict(key, doomed)
                 if not is_last:
                     yield True
         return True
@@ -426,7 +433,7 @@ class Maintenance:
         """
         settings = self.core.settings
         self.core.quarantine.require_free(timeline.key)
-        if is_parts_table(split_timeline(timeline.key)[1]):
+        if is_parts_table(table_in(timeline.key)):
             timeline.log_bytes = 0
         if timeline.log_bytes >= settings.log_keep_bytes:
             if self._empty(timeline, timeline.log_split, keep_ids=True) == timeline.log_split:
@@ -561,13 +568,13 @@ def _whole_items(rows: Iterable[_Row], high: bytes, budget: SliceBudget) -> Iter
     """
     part: list[_Row] = []
     is_full = False
-    for row in rows:
-        if row[0] >= high:
+    for name, row in rows:
+        if name >= high:
             break
-        if is_full and row[0][:-VERSION_BYTES] != part[-1][0][:-VERSION_BYTES]:
+        if is_full and name[:-VERSION_BYTES] != part[-1][NAME][:-VERSION_BYTES]:
             yield part, False
             part, is_full = [], False
-        part.append((row[0], row[1][:ROW_HEAD_BYTES]))
-        is_full = is_full or budget.ends_with(row[1])
+        part.append((name, row[:ROW_HEAD_BYTES]))
+        is_full = is_full or budget.ends_with(row)
     if part:
         yield part, True

@@ -31,6 +31,7 @@ from ...keys import bucket_of, is_system, split_timeline, timeline_hash
 from ...messages import DELETE, PUT
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
+from ..state.engine import NAME, VALUE
 from ..state.link_index import LinkIndex
 from ..state.needs import TIMELINES_AT_ONCE, Need, Part
 from ..state.request_ids import FEW_ENTRIES
@@ -39,6 +40,7 @@ from ..state.rows import (
     Record,
     decode_record,
     keys_with_rows,
+    kind_of,
     last_write,
     log_entry,
     log_key,
@@ -187,7 +189,7 @@ class OldEntries:
         if timeline.log_low <= timeline.floor or timeline.log_low > timeline.chosen > 0:
             old = yield from self._old_records(timeline)
             timeline = self._ahead.timeline(key)
-            if old.deletes or (not is_system(key) and (timeline.erasures or old.last == timeline.chosen)):
+            if old.deletes or (not is_system(key) and (timeline.deleted_spans or old.last == timeline.chosen)):
                 yield from self._drop_deletions(timeline, old.last, old.written)
                 timeline = self._ahead.timeline(key)
             self._delete_records(timeline, old)
@@ -234,10 +236,10 @@ class OldEntries:
             for row in scan:
                 is_full = len(part) >= self._core.settings.slice_rows or size >= self._core.settings.slice_bytes
                 if is_full and _item_of(row) != _item_of(part[-1]):
-                    low = row[0][:-VERSION_BYTES]
+                    low = row[NAME][:-VERSION_BYTES]
                     break
                 part.append(row)
-                size += len(row[1])
+                size += len(row[VALUE])
             self._count(len(part), size)
             yield part
 
@@ -268,7 +270,9 @@ class OldEntries:
                     timeline = self._ahead.timeline(key)
             elif records:
                 last = records[-1][0]
-                gone = max([entry for entry, one in records if one.kinds.count(PUT) < len(one.kinds)], default=0)
+                gone = max(
+                    [entry for entry, record in records if record.kinds.count(PUT) < len(record.kinds)], default=0
+                )
                 gone = last if is_system(key) else gone  # nobody watches links
                 items = [] if last == 1 or self._has_only_new_items(timeline, records) else _items_of(records)
                 step = 1 if is_system(key) else core.settings.slice_rows  # links are large
@@ -316,7 +320,7 @@ class OldEntries:
             if len(rows) >= most:
                 break
             rows.append(row)
-            size += len(row[1])
+            size += len(row[VALUE])
         else:
             return rows, len(items)
         rows, size = [], 0
@@ -325,7 +329,7 @@ class OldEntries:
                 return rows, count
             for row in scan(prefix + item, prefix + item + b"\xff"):
                 rows.append(row)
-                size += len(row[1])
+                size += len(row[VALUE])
         return rows, len(items)
 
     def _delete_among(self, timeline: Timeline, rows: list[_Row], last: int) -> None:
@@ -358,16 +362,16 @@ class OldEntries:
             links = self._links.all_of_owner(key)
             timeline.wiped = max(timeline.wiped, last - 1)
             timeline.written = max(timeline.written, written)
-            timeline.erasures = tuple(one for one in timeline.erasures if one.version > timeline.wiped)
+            timeline.deleted_spans = tuple(span for span in timeline.deleted_spans if span.version > timeline.wiped)
             core.save_meta(timeline)
-            core.wipes.note(key, timeline.wiped, timeline.erasures, links)
+            core.wipes.note(key, timeline.wiped, timeline.deleted_spans, links)
         for rows in self._rows(key):
             self._drop_tombstones(key, rows, last)
             yield
 
     def _drop_tombstones(self, key: bytes, rows: list[_Row], last: int) -> None:
         """Delete the tombstones up to entry `last` among rows of whole items, whose hidden rows are gone."""
-        if doomed := [name for name, row in rows if version_of(name) <= last and row_head_of(row)[1] == DELETE]:
+        if doomed := [name for name, row in rows if version_of(name) <= last and kind_of(row) == DELETE]:
             self._core.links_dropped += is_system(key)
             self._write(self._ahead.timeline(key), doomed)
             self._core.counters.add("tombstones_dropped", len(doomed))
@@ -375,7 +379,7 @@ class OldEntries:
     def _last_below_live(self, timeline: Timeline, last: int) -> Generator[None, None, int]:
         """Return the last entry up to `last` that has left a deletion, and before which no row is needed; else 0."""
         start, wiped, room = len(rows_prefix(timeline.key)), timeline.wiped, _LIVE_ROWS
-        deleting = {one.version + 1 for one in timeline.erasures}
+        deleting = {span.version + 1 for span in timeline.deleted_spans}
         for number, rows in enumerate(self._rows(timeline.key)):
             for name, row in rows:
                 (written, kind), version = row_head_of(row), version_of(name)
@@ -456,9 +460,9 @@ def forget_records(core: Core, timeline: Timeline, last: int, stamp: int, writte
 
 def _items_of(records: list[tuple[int, Record]]) -> list[bytes]:
     """Return the keys of the items that have rows of these entries, ascending."""
-    return sorted({item for _, one in records for item in keys_with_rows(one.kinds, one.keys)})
+    return sorted({item for _, record in records for item in keys_with_rows(record.kinds, record.keys)})
 
 
 def _item_of(row: _Row) -> bytes:
     """Return the name of a row without its version."""
-    return row[0][:-VERSION_BYTES]
+    return row[NAME][:-VERSION_BYTES]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 
 from ..state.core import Core
+from ..state.engine import NAME, VALUE
 from ..state.receipts import decode_receipt, encode_receipt, popped_at_us
 from ..state.row_kinds import POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, prefix_end
@@ -71,7 +72,7 @@ class OldReceipts:
                     core.engine.delete(name)
                 elif oldest_us is None or time_us < oldest_us:
                     oldest_us = time_us
-            at = rows[-1][0] + b"\x00"
+            at = rows[-1][NAME] + b"\x00"
             yield True
         return oldest_us
 
@@ -79,7 +80,7 @@ class OldReceipts:
         rows, size = [], 0
         for row in self._core.engine.scan_once(low, prefix_end(kind)):
             rows.append(row)
-            size += len(row[1])
+            size += len(row[VALUE])
             if len(rows) >= self._core.settings.slice_rows or size >= _SLICE_BYTES:
                 break
         return rows

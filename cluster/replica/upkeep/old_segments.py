@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from ...keys import bucket_of
 from ..state.core import Core
+from ..state.engine import NAME, VALUE
 from ..state.log_archive import Segment, decode_segment, encode_segment
 from ..state.row_kinds import ARCHIVE, end_of
 from ..state.rows import VERSION_BYTES, prefix_end
@@ -41,7 +42,7 @@ class OldSegments:
         core, at = self._core, ARCHIVE
         timeline, wiped = b"", 0
         while (row := next(core.engine.scan_once(at, end_of(ARCHIVE)), None)) is not None:
-            name, segment, at = row[0], decode_segment(row[1]), row[0] + b"\x00"
+            name, segment, at = row[NAME], decode_segment(row[VALUE]), row[NAME] + b"\x00"
             if name[1:-VERSION_BYTES] != timeline:  # only once, so that further deletions can't keep it from ending
                 timeline = name[1:-VERSION_BYTES]
                 wiped = self._wiped(timeline) if is_purge else 0

@@ -82,7 +82,7 @@ class PlainEvictions:
         """Return the log records up to `floor` by name, if a visit would only delete them; else None."""
         core, timeline, key = self._core, old.timeline, old.timeline.key
         count = max(0, floor + 1 - timeline.log_low)
-        may_have_deletions = timeline.erasures or (old.has_more and floor == timeline.chosen)
+        may_have_deletions = timeline.deleted_spans or (old.has_more and floor == timeline.chosen)
         is_in_use = key in core.held_versions or key == core.trim_queue.visiting
         if timeline.checked < floor or may_have_deletions or is_in_use or count > _RECORDS_A_ROW * len(old.rows):
             return None
@@ -101,7 +101,7 @@ class PlainEvictions:
         if records is None:
             core.trim_queue.note(timeline.key)
         elif records:
-            stamp = last_stamp([one for record in records.values() for one in record.request_ids])
+            stamp = last_stamp([request_id for record in records.values() for request_id in record.request_ids])
             forget_records(core, timeline, floor, stamp, max([record.written for record in records.values()]))
             core.counters.add("old_entries_deleted", len(records))
         core.save_meta(timeline)

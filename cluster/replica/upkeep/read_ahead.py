@@ -31,7 +31,7 @@ class ReadAhead:
         self._timelines = {timeline.key: timeline for timeline in core.read_absent(keys)}
         most_bytes = core.settings.slice_bytes // max(1, len(keys))
         found = filter(None, [core.peek(key) or self._timelines.get(key) for key in keys])
-        names = [log_key(one.key, entry) for one in found for entry in _entries_to_read(one, most_bytes)]
+        names = [log_key(timeline.key, entry) for timeline in found for entry in _entries_to_read(timeline, most_bytes)]
         self._records = dict(zip(names, core.engine.get_many(names), strict=True)) if names else {}
 
     def forget(self) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 from ...keys import bucket_of, is_system
 from ..state.core import Core
+from ..state.engine import NAME
 from ..state.row_kinds import TASK, end_of
 from ..state.rows import log_entry, prefix_end
 from ..state.timeline import Timeline
@@ -124,7 +125,7 @@ class RowPurger:
         """
         at = TASK
         while (row := next(self._core.engine.scan(at, end_of(TASK)), None)) is not None:
-            at = row[0]
+            at = row[NAME]
             key, entry = at[1:-8], log_entry(at)
             if self._is_applied(key, entry):
                 if is_system(key):

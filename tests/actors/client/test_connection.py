@@ -26,7 +26,7 @@ from timetier import AsyncStore, AsyncTable, InvalidRequest, Store, Table, conne
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.cluster.client.subscriptions import subscriptions_of
+from timetier.cluster.client.watches.subscriptions import subscriptions_of
 from timetier.cluster.config.model import load_config
 
 NAMESPACE = "test-connecting"

@@ -10,7 +10,7 @@ from timetier.cluster.errors import Corrupt
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import DELETE, PUT, TimelineState
 from timetier.cluster.replica.state.rows import encode_row
-from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan
 from timetier.cluster.timelines.request_stamps import KEYED, LAST_STAMP, listed_aliases, stamp_at
 
 STATE = TimelineState(
@@ -22,7 +22,7 @@ STATE = TimelineState(
     False,
     [item_key(5) + (6).to_bytes(8, "big")],
     [encode_row(9, PUT, b"x")],
-    (Erasure(b"", timestamp_floor(3), 5), Erasure(item_key(8), b"", 4)),
+    (DeletedSpan(b"", timestamp_floor(3), 5), DeletedSpan(item_key(8), b"", 4)),
 )
 
 
@@ -34,7 +34,7 @@ def test_a_part_has_the_deleted_spans_and_one_of_format_1_has_none() -> None:
     with pa.ipc.new_file(sink, table.schema) as writer:
         writer.write_table(table)
     (found,) = decode_part(sink.getvalue().to_pybytes(), items, "part", 64)
-    assert (found.version, found.rows, found.erasures) == (7, STATE.rows, ())
+    assert (found.version, found.rows, found.deleted_spans) == (7, STATE.rows, ())
 
 
 def test_the_columns_keep_every_byte() -> None:

@@ -16,7 +16,7 @@ from support.waiting import wait_for
 from timetier.cluster.blocks.block import checksum, read_index
 from timetier.cluster.blocks.block_cache import BlockCache
 from timetier.cluster.cache.read_lanes import ReadLimits
-from timetier.cluster.cache.reader.block_reader import NO_TURN
+from timetier.cluster.cache.reader.block_reader import NOT_SENT
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.cache.shared_block_reads import SharedBlockReads
 from timetier.cluster.carriers.base import CallError
@@ -77,7 +77,7 @@ def test_block_reads_of_all_pages_share_one_limit_and_what_waits_costs_its_node_
         calls = [asyncio.create_task(reads.call("cold-0-0", question(n, timeout_ms=10_000), 5.0)) for n in range(10)]
         await wait_for(lambda: node.at_work == 3, "three reads under way")
         hasty = asyncio.create_task(reads.call("cold-0-0", question(99, timeout_ms=20), 5.0))
-        with pytest.raises(CallError, match=NO_TURN):
+        with pytest.raises(CallError, match=NOT_SENT):
             await hasty
         node.gate.set()
         assert all(isinstance(answer, BlockBytes) for answer in await asyncio.gather(*calls))

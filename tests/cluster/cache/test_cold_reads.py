@@ -42,7 +42,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.placement.cold_rebalancing import BY_THE_MAP
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.scripting.suspicion import Suspicion
+from timetier.cluster.scripting.health.suspicion import Suspicion
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink

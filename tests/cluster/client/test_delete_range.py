@@ -16,7 +16,7 @@ from timetier.cluster.errors import InvalidRequest, TooLarge, VersionConflict
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.replica.paxos import entry_values
 from timetier.cluster.replica.state.core import Core
-from timetier.cluster.timelines.erasures import MAX_ERASURES
+from timetier.cluster.timelines.deleted_spans import MAX_DELETED_SPANS
 
 
 def cores_of(tiers: ThreeTiers) -> list[Core]:
@@ -146,7 +146,7 @@ def test_appends_can_keep_a_timeline_short(tmp_path: Path) -> None:
         newest = await table.timeline("chat", limit=10)
         assert [item.value for item in newest.items] == [b"24", b"23", b"22", b"21", b"20"]
         timeline = timeline_key(b"t", b"chat", tiers.storage.topology.buckets)
-        assert len(cores_of(tiers)[0].timeline(timeline).erasures) == 1, "each takes the place of those before"
+        assert len(cores_of(tiers)[0].timeline(timeline).deleted_spans) == 1, "each takes the place of those before"
 
     run(tmp_path, body)
 
@@ -193,7 +193,7 @@ def test_wrong_spans_are_refused_with_what_to_pass(tmp_path: Path) -> None:
 def test_a_timeline_with_too_many_deleted_spans_says_how_to_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(entry_values, "MAX_ERASURES", 10)
+    monkeypatch.setattr(entry_values, "MAX_DELETED_SPANS", 10)
 
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table
@@ -201,7 +201,7 @@ def test_a_timeline_with_too_many_deleted_spans_says_how_to_go_on(
             await table.delete_range("alice", after=100 * number, before=100 * number + 50)
         with pytest.raises(TooLarge, match="covers some of them") as error:
             await table.delete_range("alice", after=5_000, before=5_050)
-        assert error.value.limit == MAX_ERASURES
+        assert error.value.limit == MAX_DELETED_SPANS
         await table.put("alice", 7, b"writes go on")
         await table.delete_range("alice", before=450)
         await table.delete_range("alice", after=5_000, before=5_050)

@@ -37,7 +37,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.paxos import shortening
 from timetier.cluster.storage.anti_entropy import AntiEntropy
 from timetier.cluster.storage.count_reads import CountReads
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 
 def another_client(tiers: ThreeTiers, name: str) -> AsyncTable:

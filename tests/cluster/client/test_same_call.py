@@ -27,7 +27,7 @@ from support.waiting import TIMEOUT_S
 from timetier import Batch, InvalidRequest, ItemExists, LargeValues, Put, Store, Table
 from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
-from timetier.cluster.client.call_digests import append_rows, with_digest
+from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
 from timetier.cluster.client.transport import reads_and_writes
 from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.http.client.store import RemoteStore

@@ -11,13 +11,13 @@ import msgspec
 import pytest
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from support.waiting import wait_for
-from timetier.cluster.client import watch
 from timetier.cluster.client.changes import BaseWatch, Change
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest
+from timetier.cluster.client.watches import watch
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT
 from timetier.cluster.replica.queries import watchers as node_changes
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 EXPIRED = NOW_US - 2 * POLICY.retention
 

@@ -1,23 +1,36 @@
-"""The list of safety rules names only what exists, and the copies of the right to round 0 agree."""
+"""The list of safety rules is true, a broken rule costs one timeline, and the copies of the right to round 0 agree."""
 
 from __future__ import annotations
 
 import ast
 import re
+from functools import cache
+from importlib import import_module
+from inspect import getsource
 from itertools import product
+from operator import attrgetter
 from pathlib import Path
+from random import Random
+from textwrap import dedent
 
 import pytest
-from groups.replica_group import ReplicaGroup, key_of
+from fakes.memory_engine import MemoryEngine
+from groups.replica_group import BUCKETS, ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import item_key, priority
-from timetier.cluster.messages import NO_LIFE, PUT
+from timetier.cluster.messages import NO_BALLOT, NO_LIFE, OK, PUT, QUARANTINED
 from timetier.cluster.replica.paxos.round_zero import may_propose, must_offer
+from timetier.cluster.replica.replica import Replica
 from timetier.cluster.replica.state import loops, native
+from timetier.cluster.replica.state.quarantine import Quarantine
 from timetier.cluster.replica.state.rows import TimelineMeta
+from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.timeline import Timeline
+from timetier.cluster.support.counters import Counters
+from timetier.cluster.timelines.request_stamps import stamp_at
 
 TESTS = Path(__file__).parent
 ROOT = TESTS.parents[2]
+CODE = ROOT / "cluster" / "replica"
 PAGE = ROOT / "docs" / "internals" / "safety-rules.md"
 NAME = re.compile(r"`(\w+\.(?:py|c)):([\w.]+)`")
 
@@ -35,20 +48,77 @@ def functions_in(path: Path) -> set[str]:
     return found
 
 
-def test_every_rule_names_copies_and_tests_that_exist() -> None:
-    sections = PAGE.read_text().split("\n## ")[1:]
-    assert len(sections) >= 10
-    functions: dict[Path, set[str]] = {}
-    for section in sections:
-        rule, copies, tests = re.split(r"\n- (?:Copies|Tests): ", section)
-        for listed, folder, least in ((copies, ROOT / "cluster" / "replica", 2), (tests, TESTS, 1)):
+def rules() -> dict[str, dict[str, str]]:
+    """Return the lists of the page by the rule's title, and by their label."""
+    found = {}
+    for section in PAGE.read_text().split("\n## ")[1:]:
+        text, *lists = section.split("\n- ")
+        found[text.partition("\n")[0].replace('"', "")] = dict(listed.split(": ", 1) for listed in lists)
+    return found
+
+
+def test_every_rule_names_a_home_copies_and_tests_that_exist() -> None:
+    assert len(rules()) >= 24
+    functions = cache(functions_in)
+    for title, lists in rules().items():
+        assert list(lists) == ["Home", "Copies", "Asserted in", "Tests"], title
+        assert len(NAME.findall(lists["Home"])) == 1, title
+        for label, listed in lists.items():
             names = NAME.findall(listed)
-            assert len(names) == listed.count("`") // 2 >= least, rule
+            assert len(names) == listed.count("`") // 2 >= 1, title
             for file, name in names:
-                (path,) = folder.rglob(file)
-                if path not in functions:
-                    functions[path] = functions_in(path)
-                assert name in functions[path], f"{PAGE.name} names {name}, which {file} does not define"
+                (path,) = (TESTS if label == "Tests" else CODE).rglob(file)
+                assert name in functions(path), f"{PAGE.name} names {name}, which {file} does not define"
+
+
+def test_every_rule_is_asserted_where_the_page_says() -> None:
+    for title, lists in rules().items():
+        for file, name in NAME.findall(lists["Asserted in"]):
+            (path,) = CODE.rglob(file)
+            module = import_module(".".join(("timetier", *path.relative_to(ROOT).with_suffix("").parts)))
+            function = ast.parse(dedent(getsource(attrgetter(name)(module))))
+            asserts = [node for node in ast.walk(function) if isinstance(node, ast.Assert)]
+            assert title in [node.msg.value for node in asserts if isinstance(node.msg, ast.Constant)], name
+
+
+ALICE, BOB = key_of("alice"), key_of("bob")
+
+
+def sole_replica(quarantine: Quarantine) -> Replica:
+    place = {"replica": 0, "replicas": 1, "life": (0, 1, 1), "buckets": BUCKETS, "owned": range(BUCKETS)}
+    node = {"engine": MemoryEngine(), "rng": Random(1), "wall_us": lambda: 1, "counters": Counters()}
+    return Replica(**place, **node, settings=ReplicaSettings(), quarantine=quarantine)  # type: ignore[arg-type]
+
+
+def put(replica: Replica, key: bytes, wall_s: int, *, flushes: bool = True) -> int | None:
+    """Return the outcome of a write whose id has this stamp, None if it has no answer yet."""
+    replica.write(0.0, 1, write_message(key, stamp_at(wall_s).ljust(16, b"x"), [(wall_s, b"", b"value")]))
+    if flushes:
+        replica.durable(0.0, replica.core.engine.commit())
+    return next((answer.outcomes[0] for _, answer in replica.take(0.0).replies), None)  # type: ignore[attr-defined]
+
+
+def test_a_broken_rule_puts_its_timeline_into_quarantine_and_is_named() -> None:
+    replica = sole_replica(quarantine := Quarantine())
+    assert put(replica, ALICE, 100) == put(replica, BOB, 100) == OK
+    timeline = replica.core.timeline(ALICE)
+    replica.core.ids.forget(timeline)
+    timeline.stamp = 50  # then a retry of the first write would be taken for a new request
+    assert put(replica, ALICE, 40) == QUARANTINED
+    (alarm,) = quarantine.alarms()
+    assert "alice" in alarm and "A timeline's stamp covers its log" in alarm
+    assert put(replica, BOB, 101) == OK
+
+
+def test_a_rule_that_is_broken_amid_columns_ends_the_life_and_the_next_has_the_quarantine() -> None:
+    replica = sole_replica(quarantine := Quarantine())
+    assert put(replica, ALICE, 100, flushes=False) is None
+    timeline = replica.core.timeline(ALICE)
+    timeline.accepted, timeline.proposal, timeline.waiting = NO_BALLOT, None, {}  # as if round 0 were unused
+    with pytest.raises(AssertionError, match="The right to round 0"):
+        put(replica, ALICE, 101)
+    replica = sole_replica(quarantine)
+    assert (put(replica, ALICE, 102), put(replica, BOB, 102)) == (QUARANTINED, OK)
 
 
 @pytest.mark.parametrize("incarnation", [1, 2])

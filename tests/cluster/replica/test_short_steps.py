@@ -16,7 +16,7 @@ from timetier.cluster.replica.state.rows import rows_prefix
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.replica.upkeep import maintenance
-from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan
 
 ALICE = key_of("alice")
 FIRST, SECOND, _ = priority(ALICE, 3)
@@ -98,7 +98,7 @@ def test_a_piece_of_a_dump_that_may_not_be_interrupted_ends_at_its_limit() -> No
 
 def test_timelines_with_many_deleted_spans_are_checked_a_few_at_a_time() -> None:
     wipes = ReplicaGroup(1).replica(FIRST).core.wipes
-    spans = tuple(Erasure(timestamp_floor(2 * at), timestamp_floor(2 * at + 1), 1) for at in range(1_000))
+    spans = tuple(DeletedSpan(timestamp_floor(2 * at), timestamp_floor(2 * at + 1), 1) for at in range(1_000))
     keys = [key for number in range(600) if (key := key_of(str(number)))[:4] == ALICE[:4]]
     for key in keys:
         wipes.note(key, 0, spans, [])

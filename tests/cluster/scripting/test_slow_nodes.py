@@ -10,9 +10,9 @@ import pytest
 from clusters.storage_cluster import topology
 from support.waiting import wait_for
 from timetier.cluster.messages import Ping, Pong, Settle, Write
-from timetier.cluster.scripting.slow_nodes import LONGEST_HOLD_S, GroupSpeeds, delay_s, group_of
-from timetier.cluster.scripting.speed_watch import SpeedWatch
-from timetier.cluster.scripting.suspicion import Health, Suspicion
+from timetier.cluster.scripting.health.slow_nodes import LONGEST_HOLD_S, GroupSpeeds, delay_s, group_of
+from timetier.cluster.scripting.health.speed_watch import SpeedWatch
+from timetier.cluster.scripting.health.suspicion import Health, Suspicion
 from timetier.cluster.support.wait_times import WaitTimes
 
 NODES = A, B, C = ("storage-0-0", "storage-0-1", "storage-0-2")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from timetier.cluster.messages import Life, Lives, Message
 from timetier.cluster.scripting.effects import CallFailed, Sleep
-from timetier.cluster.storage.rejoin import RejoinProgress, ask_lives
+from timetier.cluster.storage.rejoin.script import RejoinProgress, ask_lives
 
 NODES = {0: "storage-0-0", 1: "storage-0-1"}
 A: Life = (0, 1, 5)

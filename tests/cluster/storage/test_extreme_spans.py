@@ -17,7 +17,7 @@ from timetier.cluster.client.arguments import erase_request
 from timetier.cluster.client.transport.reads_and_writes import write
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key, timestamp_floor
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan
 from timetier.jobs.commands.explain import explanation_text
 
 RUINED = Path(__file__).parent / "testdata" / "least_bound.tar.xz"
@@ -37,13 +37,13 @@ BOUNDS = [
     timestamp_floor(MAX_TIMESTAMP + 1),
 ]
 SPANS = [
-    Erasure(low, high, 1)
+    DeletedSpan(low, high, 1)
     for low, high in [*((b"", bound) for bound in BOUNDS), *((bound, b"") for bound in BOUNDS), (BOUNDS[0], BOUNDS[1])]
 ]
 
 
 @pytest.mark.parametrize("span", SPANS, ids=range(len(SPANS)))
-def test_the_instants_of_a_span_fit_in_64_bits_and_include_its_items(span: Erasure) -> None:
+def test_the_instants_of_a_span_fit_in_64_bits_and_include_its_items(span: DeletedSpan) -> None:
     first, last = span.instants
     assert MIN_TIMESTAMP <= first <= MAX_TIMESTAMP
     assert MIN_TIMESTAMP <= last <= MAX_TIMESTAMP

@@ -33,8 +33,9 @@ from timetier.cluster.replica.queries import digests
 from timetier.cluster.replica.state import row_kinds
 from timetier.cluster.replica.state.rows import prefix_end, row_key, rows_prefix
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.storage import file_copy, file_donor
-from timetier.cluster.storage.rejoin import RejoinProgress
+from timetier.cluster.storage import file_donor
+from timetier.cluster.storage.rejoin import file_copy
+from timetier.cluster.storage.rejoin.script import RejoinProgress
 from timetier.cluster.storage.rocksdb.checkpoint import link_checkpoint
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.garbage import END, KeyRange

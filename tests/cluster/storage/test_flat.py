@@ -19,7 +19,7 @@ from timetier.cluster.messages import DELETE, ERASE, OK, PUT, WIPE, Written, pac
 from timetier.cluster.replica.state.core import Core
 from timetier.cluster.replica.state.row_kinds import DIRECTORY
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 ITEMS = 12
 NOW = 1_700_000_000_000_000

@@ -20,7 +20,7 @@ from timetier.cluster.storage import anti_entropy, life_cycle
 from timetier.cluster.storage.catch_up import catch_up
 from timetier.cluster.storage.data_folder import rocks_opener
 from timetier.cluster.storage.life_cycle import DAMAGED_FOR_S
-from timetier.cluster.storage.rejoin import Rejoin
+from timetier.cluster.storage.rejoin.script import Rejoin
 from timetier.cluster.storage.rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed
 
 ALICE = timeline_key(b"t", b"alice", BUCKETS)

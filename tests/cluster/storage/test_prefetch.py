@@ -41,12 +41,12 @@ from timetier.cluster.messages import (
 )
 from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.replica.state.rows import meta_key
-from timetier.cluster.storage import prefetcher, slow_reads
+from timetier.cluster.storage.prefetch import prefetcher, slow_reads
+from timetier.cluster.storage.prefetch.slow_reads import SlowReads
 from timetier.cluster.storage.rocksdb import block_loader
 from timetier.cluster.storage.rocksdb.block_loader import SECONDARY_FOLDER, BlockLoader
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
-from timetier.cluster.storage.slow_reads import SlowReads
 
 HOT, COLD, OTHER = (timeline_key(b"t", name, BUCKETS) for name in (b"hot", b"cold", b"other"))
 HOLD_S = 60  # after which a test has failed anyway

@@ -29,7 +29,7 @@ from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.sink.run import TableSink
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 from clusters.in_process import InProcessCluster
 from clusters.storage_cluster import topology

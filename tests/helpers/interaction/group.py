@@ -329,7 +329,7 @@ class ManualGroup:
             parts.append(f"floor {timeline.floor}" + (f", records {kept[0]}..{kept[-1]}" if kept else ""))
         if timeline.wiped:
             parts.append(f"wiped up to {timeline.wiped}")
-        if timeline.dirty > core.durable:
+        if timeline.last_write_batch > core.durable:
             parts.append("not on disk yet")
         mood = "paused" if member.paused else member.replica.state
         return ("" if mood == VOTING else f"{mood}, ") + ", ".join(parts)

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.scripting.effects import Script
-from timetier.cluster.storage.rejoin import Rejoin, RejoinProgress
+from timetier.cluster.storage.rejoin.script import Rejoin, RejoinProgress
 
 from interaction.calls import ManualScriptRunner
 from interaction.group import ManualGroup

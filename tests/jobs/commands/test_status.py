@@ -13,7 +13,7 @@ from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.status.cluster import ClusterStatus
-from timetier.cluster.storage.rejoin import RejoinProgress
+from timetier.cluster.storage.rejoin.script import RejoinProgress
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 from timetier.jobs.commands.status import status_text

@@ -18,7 +18,7 @@ from timetier.cluster.keys import (
 )
 from timetier.cluster.messages import ERASE, WIPE
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
-from timetier.cluster.timelines.erasures import Erasure, Erasures, is_erased, span_of, with_erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, DeletedSpans, is_erased, span_of, with_span
 
 from ...helpers.fakes.memory_engine import Batch
 from ..plan import TABLE
@@ -139,29 +139,29 @@ class ExpiryChecks:
                         )
                         return
 
-    def _held(self, links: Callable[[bytes, int], list[Link]]) -> Iterator[tuple[bytes, Erasures, Link]]:
+    def _held(self, links: Callable[[bytes, int], list[Link]]) -> Iterator[tuple[bytes, DeletedSpans, Link]]:
         """Yield (timeline, deleted spans, link) where a link indicates that its blocks may hold deleted rows."""
         for timeline, history in sorted(self._truth.timelines.items()):
             if is_system(timeline):
                 continue
-            deleted: Erasures = ()
+            deleted: DeletedSpans = ()
             for number in sorted(history.entries):
                 for erasure in deletions_of(history.entries[number], number):
-                    deleted = with_erasure(deleted, erasure)
+                    deleted = with_span(deleted, erasure)
             system = system_timeline(bucket_of(timeline))
             for link in links(system, self._truth.of(system).version) if deleted else []:
                 if link.table == split_timeline(timeline)[1] and link.holds_deleted(_hash(timeline), 0, deleted):
                     yield timeline, deleted, link
 
 
-def deletions_of(entry: Entry, number: int) -> list[Erasure]:
+def deletions_of(entry: Entry, number: int) -> list[DeletedSpan]:
     """Return what an entry deletes together: a wipe is a span without bounds."""
     spans = [
         (b"", b"") if kind == WIPE else span_of(key)
         for kind, key in zip(entry.kinds, entry.keys or (), strict=False)
         if kind in (WIPE, ERASE)
     ]
-    return [Erasure(*span, number - 1) for span in spans]
+    return [DeletedSpan(*span, number - 1) for span in spans]
 
 
 def _hash(timeline: bytes) -> int:

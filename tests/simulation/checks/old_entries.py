@@ -60,7 +60,7 @@ def leftovers(world: World, name: str) -> str:
             return f"{name} has records {entries} {what}, with floor {timeline.floor} at version {timeline.chosen}"
         if is_system(key) and DELETE in kinds:
             return f"{name} has tombstones {what}"
-        if not is_system(key) and kinds <= {DELETE} and (kinds or timeline.erasures) and not _has_sunk(world, key):
+        if not is_system(key) and kinds <= {DELETE} and (kinds or timeline.deleted_spans) and not _has_sunk(world, key):
             return f"{name} has nothing but deletions {what}"
     return hidden_rows(world, name)
 

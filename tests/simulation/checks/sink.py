@@ -14,7 +14,7 @@ from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.cold.fence import EPOCH_FILE
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.sink.run_record import decode_record, run_timeline
-from timetier.cluster.timelines.erasures import Erasure, last_version
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, last_version
 
 from ..plan import BUCKETS
 from ..trace import show_timeline
@@ -44,7 +44,7 @@ class SinkChecks:
         self._names: Counter[str] = Counter()  # of all buckets
         self._unnamed_at: dict[str, float] = {}
         self._known: set[tuple[bytes, int, int, str]] = set()
-        self._wiped: dict[bytes, list[tuple[float, Erasure]]] = {}  # when, and what
+        self._wiped: dict[bytes, list[tuple[float, DeletedSpan]]] = {}  # when, and what
 
     # ------------------------------------------------------------ epochs
 

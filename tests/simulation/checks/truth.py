@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from timetier.cluster.messages import ERASE, PUT, WIPE, Life
-from timetier.cluster.timelines.erasures import Erasure, span_of
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_of
 
 from ..trace import show_key, show_timeline
 
@@ -93,7 +93,7 @@ class History:
                     # Within one entry a wipe hides only items older than the entry.
                     items = {name: row for name, row in items.items() if row.version == version}
                 elif kind == ERASE:
-                    span = Erasure(*span_of(key), version)
+                    span = DeletedSpan(*span_of(key), version)
                     items = {
                         name: row for name, row in items.items() if row.version == version or not span.covers(name)
                     }

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.consumers.positions import STATE_TABLE
-from timetier.cluster.client.restore_record import restore_record_timeline
+from timetier.cluster.client.watches.restore_record import restore_record_timeline
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end

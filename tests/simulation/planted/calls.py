@@ -56,7 +56,7 @@ BUGS = [
     Bug(
         "append behind what was not chosen",
         "the newest place in memory counts only while the entry that made it is the last one",
-        [Edit("Appends._newest", "known[0] == timeline.chosen and known[1] == timeline.ballot", "True")],
+        [Edit("Appends._newest", "entry == timeline.chosen and ballot == timeline.ballot", "True")],
         plans="appends",
     ),
     Bug(

@@ -12,7 +12,7 @@ BUGS = [
         [
             Edit(
                 "Acceptor.on_accept",
-                "Accepted(timeline.key, message.entry, ballot), timeline.dirty)",
+                "Accepted(timeline.key, message.entry, ballot), timeline.last_write_batch)",
                 "Accepted(timeline.key, message.entry, ballot))",
             )
         ],
@@ -23,7 +23,7 @@ BUGS = [
         [
             Edit(
                 "Proposer.durable",
-                "ready = [vote for vote in self._own_votes if vote[0] <= self.core.durable]",
+                "ready = [vote for vote in self._own_votes if vote.batch <= self.core.durable]",
                 "ready = list(self._own_votes)",
             )
         ],
@@ -107,7 +107,7 @@ BUGS = [
     Bug(
         "version cache ahead of the engine",
         "a version is clean in the cache when all of it is on disk",
-        [Edit("changes", "elif timeline.dirty > durable:", "elif False:")],
+        [Edit("changes", "elif timeline.last_write_batch > durable:", "elif False:")],
     ),
     Bug(
         "version cache behind the engine",
@@ -253,8 +253,8 @@ BUGS = [
         [
             Edit(
                 "Proposer.on_promise",
-                "accepted, value, _ = max(proposal.promises.values(), key=lambda p: p[0])",
-                "accepted, value, _ = min(proposal.promises.values(), key=lambda p: p[0])",
+                "max(proposal.promises.values(),",
+                "min(proposal.promises.values(),",
             )
         ],
         plans="duels",

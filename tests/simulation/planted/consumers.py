@@ -62,7 +62,7 @@ BUGS = [
     _bug(
         "moved partitions begin with the lively owners",
         "the owner that has waited longest comes first",
-        Edit("WorkerState.end", "one.owner.ticket = self.behind.next_ticket()", "pass"),
+        Edit("WorkerState.end", "delivery.owner.ticket = self.behind.next_ticket()", "pass"),
         plans="turns",
     ),
     _bug(
@@ -86,7 +86,7 @@ BUGS = [
     _bug(
         "a backlog skips cold blocks",
         "the items after a position are also looked for in the windows that have sunk",
-        Edit("later_spans", "one.needed_version(owner_hash) > place.position", "False"),
+        Edit("later_spans", "link.needed_version(owner_hash) > place.position", "False"),
     ),
     _bug(
         "a backlog comes in the order of time",

@@ -86,8 +86,8 @@ BUGS = [
         "deleted span shown from blocks",
         "a reader leaves out the rows of blocks that lie in a deleted span",
         [
-            Edit("merge", "is_deleted(wiped, erasures, key, version)", "is_deleted(wiped, (), key, version)"),
-            Edit("merge", "not erases_any(erasures, joined.keys)", "True"),
+            Edit("merge", "is_deleted(wiped, deleted_spans, key, version)", "is_deleted(wiped, (), key, version)"),
+            Edit("merge", "not erases_any(deleted_spans, joined.keys)", "True"),
             Edit("visible_end", "while at >= 0 and high > low:", "while False:"),
         ],
         plans="sunk deletions",
@@ -111,7 +111,7 @@ BUGS = [
     Bug(
         "deleted span missing in a state",
         "a state that is sent to a replica has its deleted spans",
-        [Edit("CatchUp._send_state", "timeline.erasures,", "(),")],
+        [Edit("CatchUp._send_state", "timeline.deleted_spans,", "(),")],
         plans="erasures",
         schedule="test_a_state_brings_its_deleted_spans",
     ),
@@ -125,25 +125,25 @@ BUGS = [
     Bug(
         "deleted span hides what was written later",
         "a deletion hides only what is older than its entry",
-        [Edit("Timeline.delete_older", "Erasure(*span_of(key), before)", "Erasure(*span_of(key), before + 3)")],
+        [Edit("Timeline.delete_older", "DeletedSpan(*span_of(key), before)", "DeletedSpan(*span_of(key), before + 3)")],
         plans="erasures",
     ),
     Bug(
         "sink takes deleted spans along",
         "a rewrite leaves out what was deleted in spans",
-        [Edit("merge_window", "erasures.get(owner, ())", "()")],
+        [Edit("merge_window", "deleted_spans.get(owner, ())", "()")],
         plans="erasures",
     ),
     Bug(
         "deleted span not noted",
         "a scan names a timeline as long as blocks hold rows of its deleted spans",
-        [Edit("Wipes._check", "decode_erasures(note[_VERSION_BYTES:])", "()")],
+        [Edit("Wipes._check", "decode_spans(note[_VERSION_BYTES:])", "()")],
         plans="sunk deletions",
     ),
     Bug(
         "dataset shows a deleted span",
         "a cold dataset has no rows of deleted spans",
-        [Edit("visible_rows", "for owner, erasure in block.erased:", "for owner, erasure in ():")],
+        [Edit("visible_rows", "for owner, deleted_span in block.erased:", "for owner, deleted_span in ():")],
         plans="sunk deletions",
     ),
     # ---- old log entries
@@ -157,7 +157,7 @@ BUGS = [
     Bug(
         "retry of a removed entry taken in a batch",
         "common requests are checked against removed entries, too",
-        [Edit("Intake._propose_fast_path", "one.log_low > seen + 1", "False")],
+        [Edit("Intake._propose_fast_path", "timeline.log_low > seen + 1", "False")],
         plans="old entries",
         schedule="test_a_retry_is_refused_among_common_requests",
     ),
@@ -317,7 +317,7 @@ BUGS = [
     Bug(
         "digest of a held version with later deletions",
         "a digest hides only what was deleted at its version",
-        [Edit("_Digest.read", "pinned.wiped, pinned.erasures = held.wiped, held.erasures", "pass")],
+        [Edit("_Digest.read", "pinned.wiped, pinned.deleted_spans = held.wiped, held.deleted_spans", "pass")],
         plans="old entries",
         schedule="test_a_rejoin_verifies_a_timeline_that_is_cleared_again_and_again",
     ),

@@ -90,7 +90,10 @@ BUGS = [
     Bug(
         "accepted rows shown",
         "a row above the chosen version is invisible",
-        [Edit("_other_rows", "if version > timeline.chosen or key == last:", "if key == last:")],
+        [
+            Edit("_other_rows", "if version > timeline.chosen or key == last:", "if key == last:"),
+            Edit("Reads._answer_one", "max(versions) <= timeline.chosen", "True"),  # so that the check has to find it
+        ],
         plans="rivals",
     ),
     Bug(
@@ -124,7 +127,7 @@ BUGS = [
     Bug(
         "wiped rows shown again",
         "delete_timeline hides all that came before it",
-        [Edit("Timeline.delete_older", "self.wiped, self.erasures = before, ()", "pass")],
+        [Edit("Timeline.delete_older", "self.wiped, self.deleted_spans = before, ()", "pass")],
     ),
     Bug(
         "page skips items at the border of the tiers",
@@ -201,14 +204,14 @@ BUGS = [
     Bug(
         "record of another timeline taken",
         "a record has its key",
-        [Edit("DiskCache._take", "found[0] == timeline", "True")],
+        [Edit("DiskCache._take", "its_timeline == timeline", "True")],
         schedule="test_a_record_is_taken_only_for_its_own_timeline",
         plans="disk caches",
     ),
     Bug(
         "hashes of a horizon without its cut",
         "a page gets later hashes only with their horizon",
-        [Edit("KnownHorizons.applied", "page.expire(known[0])", "page")],
+        [Edit("KnownHorizons.applied", "page.expire(known.horizon)", "page")],
         schedule="test_a_page_gets_the_hashes_of_a_horizon_only_with_its_cut",
         plans="disk caches",
     ),

@@ -153,7 +153,7 @@ BUGS = [
     Bug(
         "votes of an earlier stay count",
         "messages of peers that do not know of a bucket's return are refused",
-        [Edit("Replica.peer", " or batch.placed < self.handover.since", "")],
+        [Edit("Replica.peer", " or peer_batch.placed < self.handover.since", "")],
         plans="moves",
         schedule="test_an_accept_from_before_a_return_does_not_count_after_it",
     ),
@@ -194,7 +194,7 @@ BUGS = [
     Bug(
         "copies vouch before the fsync",
         "a replica has a vote about copied timelines once they are on its disk",
-        [Edit("ReplicaState._keep", "timeline.dirty = self.copied_batch", "pass")],
+        [Edit("ReplicaState._keep", "timeline.last_write_batch = self.copied_batch", "pass")],
         plans="moves",
         schedule="test_a_replica_that_copied_late_has_no_vote_before_that_is_on_its_disk",
     ),

@@ -41,7 +41,7 @@ BUGS = [
     Bug(
         "old lives are heard",
         "messages of a replaced life are refused",
-        [Edit("Member._take_lives", "if known is not None and not follows(batch, known):", "if False:")],
+        [Edit("Member._take_lives", "if known is not None and not follows(peer_batch, known):", "if False:")],
         plans="losses",
         schedule="old_life",
     ),

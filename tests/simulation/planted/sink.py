@@ -14,7 +14,7 @@ BUGS = [
                 "Acceptor.on_accept",
                 "self.accept(timeline, ballot, message.value)",
                 "self.accept(timeline, ballot, message.value)\n"
-                "        is_system(timeline.key) and self.choose(timeline)",
+                "        is_system(timeline.key) and self.choose(timeline, timeline.accepted)",
             )
         ],
         plans="sinks",

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from timetier.cluster.client import change_waits, group_calls
 from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.client.consumers import backlogs, batches, behind, positions, worker
+from timetier.cluster.client.consumers import backlogs, behind, portions, positions, worker
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
@@ -41,15 +41,15 @@ def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
     patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
     patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
-    patch.setattr(batches, "_SHORT_ITEMS", 2)
+    patch.setattr(portions, "_SHORT_ITEMS", 2)
     patch.setattr(behind, "OWNERS_A_READ", 2)
     patch.setattr(worker, "BACKLOGS_AT_ONCE", 1)
     patch.setattr(behind, "LONGEST_PROBLEM_S", 1.0)
     patch.setattr(behind, "FEW_OWNERS", 4)
     patch.setattr(backlogs, "PAGE_ITEMS", 2)
     patch.setattr(backlogs, "KEYS_IN_MEMORY", 2)
-    for module in (batches, backlogs):
-        patch.setattr(module, "BATCH_CHANGES", 2)
+    for module in (portions, backlogs):
+        patch.setattr(module, "PORTION_CHANGES", 2)
     for module in (change_waits, worker):
         patch.setattr(module, "LONGEST_WAIT_S", 2.0)
 
@@ -184,9 +184,9 @@ class SimConsumers:
 
     async def _finish(self, work: Any, count: int, *, wait: bool) -> None:
         """Report that so many changes are done."""
-        owner, batch = work.owner, work._delivery.batch
-        rest = batch.changes[work._delivery.start + count :]
-        version = rest[0].version - 1 if rest else batch.version
+        owner, portion = work.owner, work._delivery.portion
+        rest = portion.changes[work._delivery.start + count :]
+        version = rest[0].version - 1 if rest else portion.version
         self._handled.update((owner, change.version, _told(change)) for change in work.changes[:count])
         self._done[owner] = max(self._done[owner], version)
         await work.done(through=work.changes[count - 1] if count < len(work.changes) else None, wait=wait)
@@ -194,8 +194,8 @@ class SimConsumers:
             self._saved[owner] = max(self._saved[owner], version)
 
     def _check(self, name: str, work: Any, saved_at_start: Counter[str]) -> None:
-        world, owner, batch = self._world, work.owner, work._delivery.batch
-        history, position, version = self._history(owner), batch.position, batch.version
+        world, owner, portion = self._world, work.owner, work._delivery.portion
+        history, position, version = self._history(owner), portion.position, portion.version
         what = f"{name}: {owner} from {position} to {version}{', with a gap' * work.missed_deletions}"
         world.trace.note(name, f"gets {what}")
         self.changes += len(work.changes)
@@ -205,7 +205,7 @@ class SimConsumers:
         if version > history.version:
             world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
             return
-        got = [(change.version, _told(change)) for change in batch.changes]
+        got = [(change.version, _told(change)) for change in portion.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
         written = self._written(history, position, version)

@@ -24,7 +24,7 @@ from timetier.cluster.keys import (
     timestamp_floor,
 )
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 from ..histories.history import (

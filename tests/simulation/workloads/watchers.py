@@ -13,12 +13,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.client import subscriptions, watch
+from timetier.cluster.client.watches import subscriptions, watch
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.replica.queries import watchers
-from timetier.cluster.timelines.erasures import bound_position, span_of
+from timetier.cluster.timelines.deleted_spans import bound_position, span_of
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 from ..checks.truth import Entry

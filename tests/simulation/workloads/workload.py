@@ -116,7 +116,7 @@ class Workload:
         while client.left:
             planned = client.left.pop(0)
             await asyncio.sleep(max(0.0, planned.at_s - self._world.loop.now))
-            if self._world.plan.shape.has_disk_caches and planned.kind in ("get", "page"):
+            if self._world.plan.shape.has_disk_caches and planned.kind in ("get", "page", "span", "count"):
                 await self._read_together(client, store, planned, random)
             else:
                 await session.do(planned)

@@ -12,7 +12,7 @@ from support.read_answers import keys_of, values_of
 from timetier.cluster.cache.pages.page import CachedPage, TimelineRows, merge
 from timetier.cluster.keys import MIN_TIMESTAMP, item_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.timelines.erasures import Erasure, Erasures, span_key, with_erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, DeletedSpans, span_key, with_span
 from timetier.cluster.timelines.packed_items import unpack_items
 
 ALL_BYTES = 1 << 40
@@ -73,11 +73,11 @@ def wiped_of(log: list[Entry]) -> int:
     return max((v - 1 for v, entry in enumerate(log, start=1) if entry.kind == WIPE), default=0)
 
 
-def erasures_of(log: list[Entry]) -> Erasures:
-    found: Erasures = ()
+def deleted_spans_of(log: list[Entry]) -> DeletedSpans:
+    found: DeletedSpans = ()
     for version, entry in enumerate(log, start=1):
         if entry.kind == ERASE:
-            found = with_erasure(found, Erasure(*entry.span(), version - 1))
+            found = with_span(found, DeletedSpan(*entry.span(), version - 1))
     return found
 
 
@@ -229,7 +229,7 @@ def test_merge_of_hot_and_cold_rows_equals_the_truth(
     hot = pick([at for at in plain if at not in evicted])
     cold = [pick([at for at in plain if at in evicted and at % 2 == half]) for half in (0, 1)]
     cold.append(pick([at for at in plain if at in sunk and rows.kinds[at] == PUT]))
-    got = merge(hot, cold, wiped=wiped_of(log), horizon=horizon, erasures=erasures_of(log))
+    got = merge(hot, cold, wiped=wiped_of(log), horizon=horizon, deleted_spans=deleted_spans_of(log))
     truth = model(log, horizon)
     assert got.keys == sorted(truth, reverse=True)
     assert got.values == [truth[k][0] for k in got.keys]

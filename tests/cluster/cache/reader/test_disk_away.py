@@ -22,7 +22,7 @@ from timetier.cluster.object_stores.store import STORE_REASON
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
-from timetier.cluster.scripting.suspicion import Suspicion
+from timetier.cluster.scripting.health.suspicion import Suspicion
 from timetier.cluster.support.counters import Counters
 
 DATA = cold_file("a")

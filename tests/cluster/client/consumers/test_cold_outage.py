@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.client.consumers import batches, behind, direct
+from timetier.cluster.client.consumers import behind, direct, portions
 from timetier.cluster.config.gateway import GatewayConfig
 from timetier.cluster.http.client.store import connect
 from timetier.cluster.http.gateway.rights import Rights
@@ -122,7 +122,7 @@ def test_an_owner_beyond_its_log_that_has_not_sunk_is_found_among_those_that_hav
 
 @WAYS
 def test_long_timelines_whose_beginning_has_sunk_hold_up_no_new_item(tmp_path, way, monkeypatch):
-    monkeypatch.setattr(batches, "_SHORT_ITEMS", 1)
+    monkeypatch.setattr(portions, "_SHORT_ITEMS", 1)
     monkeypatch.setattr(behind, "UNTRIED_OWNERS", 20)
 
     async def main(cluster):

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
+from timetier.cluster.client.consumers.erased_owners import ErasedOwner, erased_timeline, record_erasure, without_erased
+from timetier.cluster.client.consumers.group_erasure import await_recalls, recall_work
 from timetier.cluster.client.consumers.groups import Group
-from timetier.cluster.client.erased_owners import ErasedOwner, erased_timeline, record_erasure, without_erased
-from timetier.cluster.client.group_calls import Batch, Renewal
-from timetier.cluster.client.group_erasure import await_recalls, recall_work
+from timetier.cluster.client.group_calls import OwnerChanges, Renewal
 from timetier.cluster.client.spans import TimelineSpan, count_span
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
@@ -146,7 +146,7 @@ def test_a_read_of_many_owners_finds_the_records_of_its_table_whether_they_are_f
         view, owners = cluster.store.view, [b"%d" % number for number in range(150)]
         records = [("t", one) for one in owners[:erased]] + [(table, owners[-1]) for table in ("t-", "t0")]
         await asyncio.gather(*[run(cluster, record_erasure(view, *one, ErasedOwner(2, []))) for one in records])
-        emptied = [Batch(owner, 0, 2, [], missed_deletions=True) for owner in owners]
+        emptied = [OwnerChanges(owner, 0, 2, [], missed_deletions=True) for owner in owners]
         checked = await run(cluster, without_erased(view, "t", "g", emptied))
         assert [one.owner for one in checked if one.is_work] == owners[erased:]
 

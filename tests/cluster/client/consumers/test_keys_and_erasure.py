@@ -14,9 +14,9 @@ import pytest
 import timetier
 from timetier import Change, InvalidRequest, OnceKey
 from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.client.consumers.work_keys import work_key
 from timetier.cluster.client.group_calls import NotesPlace, Renewal
 from timetier.cluster.client.sync_store import run_script
-from timetier.cluster.client.work_keys import work_key
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.tokens import create_token
 from timetier.jobs.command_line import commands

@@ -7,7 +7,7 @@ from timetier import Change
 from timetier.cluster.client.consumers.membership import Assignment, Membership
 from timetier.cluster.client.consumers.positions import Positions, Standing
 from timetier.cluster.client.consumers.state import Options, Outcome, WorkerState
-from timetier.cluster.client.group_calls import Batch, Heartbeat, Lease, Noted, Progress, Renewal, digest_of
+from timetier.cluster.client.group_calls import Heartbeat, Lease, Noted, OwnerChanges, Progress, Renewal, digest_of
 
 # ------------------------------------------------------------ a worker
 
@@ -25,7 +25,9 @@ def joined(*changed, pending=(), drain=False, claim=1, **lease):
 def read(state, **done_us):
     for owner in state.behind.next_read():
         change = Change(owner.name, 5, "put", 0, b"", b"")
-        state.behind.arrived(owner, Batch(owner.name, 0, 5, [change], done_us=done_us.get(owner.name.decode(), 0)), 0.0)
+        state.behind.arrived(
+            owner, OwnerChanges(owner.name, 0, 5, [change], done_us=done_us.get(owner.name.decode(), 0)), 0.0
+        )
     state.behind.begin_round()
 
 

@@ -39,7 +39,7 @@ from timetier.cluster.messages import APPEND, PUT, Dump, Message, Write
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
-from timetier.cluster.scripting.speed_watch import SpeedWatch
+from timetier.cluster.scripting.health.speed_watch import SpeedWatch
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER

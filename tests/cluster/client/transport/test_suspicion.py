@@ -17,7 +17,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, Ping, Write, failure
 from timetier.cluster.placement.address import Address
-from timetier.cluster.scripting.suspicion import Suspicion
+from timetier.cluster.scripting.health.suspicion import Suspicion
 from timetier.cluster.scripting.view import ClientSettings, View
 
 NODE = "storage-0-0"

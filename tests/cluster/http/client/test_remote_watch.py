@@ -15,7 +15,7 @@ import timetier
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S, until, wait_for
 from timetier import Corrupt, Forbidden, InvalidRequest, Store, Unauthorized, Unavailable
-from timetier.cluster.client import watch
+from timetier.cluster.client.watches import watch
 from timetier.cluster.http.client import cancellation
 from timetier.cluster.http.client import watch as remote_watch
 from timetier.cluster.http.gateway.tokens import revoke_token

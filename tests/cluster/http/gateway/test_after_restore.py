@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import timetier
 from servers.gateway import ServedGateway, serve_gateway
-from timetier.cluster.client.restore_record import distrust_versions_request, trust_versions_request
+from timetier.cluster.client.watches.restore_record import distrust_versions_request, trust_versions_request
 
 pytestmark = pytest.mark.medium
 

@@ -13,7 +13,7 @@ from urllib.parse import quote
 import pytest
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S, until
-from timetier.cluster.client import watch
+from timetier.cluster.client.watches import watch
 from timetier.cluster.errors import Corrupt, Unauthorized, Unavailable
 from timetier.cluster.http.gateway import event_json
 from timetier.cluster.http.gateway.tokens import revoke_token

@@ -29,7 +29,7 @@ from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.state.hidden_spans import DescendingScan
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 LATER = 10**15
 

@@ -21,7 +21,7 @@ from timetier.cluster.messages import (
     Written,
 )
 from timetier.cluster.replica.paxos import entry_values
-from timetier.cluster.timelines.erasures import MAX_BATCH_SPANS, span_key
+from timetier.cluster.timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 
 
 def request(number: int, *mutations: tuple[int, bytes], since: int = -1) -> Write:
@@ -81,7 +81,7 @@ def test_a_log_that_can_not_tell_is_no_conflict(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_the_spans_of_a_request_count_towards_the_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entry_values, "MAX_ERASURES", 5)
+    monkeypatch.setattr(entry_values, "MAX_DELETED_SPANS", 5)
     group, spans = ScriptedGroup(7), [span(2 * at, 2 * at + 1) for at in range(MAX_BATCH_SPANS + 1)]
     tried = [spans, spans[:3], spans[3:6], spans[3:5], [(WIPE, b""), spans[6]]]
     outcomes = [answer(group, request(number, *some)).outcomes[0] for number, some in enumerate(tried)]

@@ -8,7 +8,7 @@ from interaction.interpreter import Interpreter
 from interaction.text import owner_key
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import POINT, AcceptedList, Check, Digests, Life, Message, pack_i64, pack_u32
-from timetier.cluster.storage.rejoin import SETTLE_ROUNDS
+from timetier.cluster.storage.rejoin.script import SETTLE_ROUNDS
 
 
 def play(interpreter: Interpreter, script: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import priority, timestamp_floor
 from timetier.cluster.messages import ERASE, OK
-from timetier.cluster.timelines.erasures import Erasure, span_key
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
 
 ALICE = key_of("alice")
 FIRST, _, THIRD = priority(ALICE, 3)
@@ -26,4 +26,4 @@ def test_a_state_brings_its_deleted_spans() -> None:
     group.pump(THIRD)
     group.run_until(lambda: late.core.timeline(ALICE).chosen == 2)
     assert late.core.counters.totals["states_installed"] == 1
-    assert late.core.timeline(ALICE).erasures == (Erasure(b"", timestamp_floor(5), 1),)
+    assert late.core.timeline(ALICE).deleted_spans == (DeletedSpan(b"", timestamp_floor(5), 1),)

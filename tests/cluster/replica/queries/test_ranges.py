@@ -11,7 +11,7 @@ from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, POINT, PUT, RANGE, WIPE, Check, Write, pack_i64, pack_u32
 from timetier.cluster.replica.queries import reads
 from timetier.cluster.replica.replica import Replica
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 TIMELINES = [key_of(owner) for owner in ("alice", "bob", "carol")]
 INSTANTS = 40

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import gc
+import fcntl
 import os
 import shutil
 import struct
@@ -371,9 +371,8 @@ class SharedCluster(StorageCluster):
         home, service._versions = service._versions, PrivateVersions(1 << 20)
         await self.stop(number)
         assert isinstance(home, SharedVersions)
+        fcntl.flock(home._file, fcntl.LOCK_UN)  # else it is held for as long as anything refers to the memory
         os.close(home._file)
-        del home, service
-        gc.collect()  # the lock is held for as long as the memory is mapped
 
 
 def knows(cluster: StorageCluster, number: int, version: int) -> bool:

@@ -56,7 +56,7 @@ from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.slice_budget import take_slice
 from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 Row = tuple[bytes, bytes]
 INSTANTS = 12
@@ -128,7 +128,12 @@ class World:
     def evict(self, share: float) -> None:
         for key in sorted(self.written):
             timeline = self.core.peek(key)
-            if timeline and not timeline.busy and timeline.dirty <= self.core.durable and self.random.random() < share:
+            if (
+                timeline
+                and not timeline.busy
+                and timeline.last_write_batch <= self.core.durable
+                and self.random.random() < share
+            ):
                 self.core.evict(timeline)
 
     def stage(self, key: bytes) -> None:
@@ -151,12 +156,12 @@ class World:
         ids = [(entry, found) for entry, found in ids if entry > version - self.core.settings.request_id_entries]
         newest = visible(timeline, version, self.stored(key))
         names, rows = [name for name, _ in newest], [row for _, row in newest]
-        return TimelineState(key, version, timeline.wiped, ids, 0, False, names, rows, timeline.erasures)
+        return TimelineState(key, version, timeline.wiped, ids, 0, False, names, rows, timeline.deleted_spans)
 
     def fingerprint(self, key: bytes) -> bytes:
         """As earlier releases make it: else the first backup after an upgrade could reuse nothing."""
         timeline, rows, is_full = self.core.read_only(key), self.stored(key), True
-        facts = key, timeline.chosen, timeline.origin, timeline.log_low, timeline.wiped, timeline.erasures
+        facts = key, timeline.chosen, timeline.origin, timeline.log_low, timeline.wiped, timeline.deleted_spans
         found = hashlib.sha256(msgspec.msgpack.encode(facts))
         while is_full:
             part, is_full = take_slice(rows, self.core.settings)
@@ -206,7 +211,7 @@ class World:
                     break
                 taken.append((name, row))
                 size += len(name) + len(row)
-            items = TimelineItems(key, timeline.wiped, timeline.erasures)
+            items = TimelineItems(key, timeline.wiped, timeline.deleted_spans)
             for name, row in visible(timeline, timeline.chosen, taken):
                 written, kind, value = decode_row(row)
                 if kind == DELETE:
@@ -217,7 +222,7 @@ class World:
                 items.versions.append(version_of(name))
                 items.written.append(written)
             found[key] = items, high
-            total += size + sum(len(span.low) + len(span.high) + 16 for span in timeline.erasures)
+            total += size + sum(len(span.low) + len(span.high) + 16 for span in timeline.deleted_spans)
             if total >= message.limit_bytes:
                 break
         return found
@@ -237,7 +242,7 @@ def visible(timeline: Timeline, version: int, rows: list[Row]) -> list[Row]:
     newest = {}
     for name, row in rows:
         short, at = name.removeprefix(rows_prefix(timeline.key)), version_of(name)
-        is_erased = any(span.covers(short[:-8]) and at <= span.version for span in timeline.erasures)
+        is_erased = any(span.covers(short[:-8]) and at <= span.version for span in timeline.deleted_spans)
         if timeline.wiped < at <= version and not is_erased:
             newest[short[:-8]] = short, row
     return list(newest.values())

@@ -17,7 +17,7 @@ from timetier.cluster.messages import ERASE, NO_BALLOT, OK, Prepare, Write, Writ
 from timetier.cluster.replica.state.request_ids import FEW_ENTRIES
 from timetier.cluster.replica.state.rows import TimelineMeta, is_plain_meta, meta_key
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
 
 FIRST = 0

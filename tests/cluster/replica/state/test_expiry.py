@@ -273,5 +273,6 @@ def test_horizons_are_known_after_a_restart_at_once_and_after_a_crash_in_the_mid
     replica = group.replica(FIRST)
     assert replica.core.summaries.in_doubt(BUCKET, b"t"), "it was accepted, and maybe chosen"
     assert replica.links.summary(BUCKET, b"t").horizon == 35
-    replica.acceptor.choose(replica.core.timeline(SYSTEM))
+    system = replica.core.timeline(SYSTEM)
+    replica.acceptor.choose(system, system.accepted)
     assert replica.links.summary(BUCKET, b"t").horizon == 45 and not replica.core.summaries.in_doubt(BUCKET, b"t")

@@ -25,7 +25,7 @@ from timetier.cluster.replica.state.timeline import (
     WaitingMessage,
 )
 from timetier.cluster.replica.state.version_cache import HEADER_BYTES, ROW_BYTES, CacheOwner, VersionCache
-from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan
 from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at
 
 pytestmark = pytest.mark.native
@@ -76,13 +76,13 @@ def a_timeline(rng: random.Random, number: int) -> Timeline:
     """Return a timeline in any state, the usual one more often."""
     timeline = Timeline(rng.randbytes(rng.choice([6, 12, 40])), TimelineMeta(), number.to_bytes(16, "little"))
     timeline.chosen = rng.choice([0, 1, 2, 7, 300, 1 << 40])
-    timeline.log_low, timeline.log_bytes, timeline.dirty = 1, rng.choice([0, 90, 1 << 40]), rng.randrange(4)
+    timeline.log_low, timeline.log_bytes, timeline.last_write_batch = 1, rng.choice([0, 90, 1 << 40]), rng.randrange(4)
     timeline.accepted = rng.choice([BALLOT, BALLOT, (0, (1, 1, 1)), (1, BALLOT[1]), NO_BALLOT, (-1, (-1, -1, -1))])
     timeline.noted = rng.choice([NOT_NOTED, -1, timeline.chosen])
     timeline.stamp = rng.choice([0, 5, LAST_STAMP])
     timeline.open_bytes = rng.randrange(400)
     if rng.random() < 0.9:
-        timeline.facts = 5, an_id(rng)[: mostly(rng, 16, 0, 1, 2, 5)], rng.choice([PUT, DELETE]), b"item"
+        timeline.accepted_record = 5, an_id(rng)[: mostly(rng, 16, 0, 1, 2, 5)], rng.choice([PUT, DELETE]), b"item"
     elif rng.random() < 0.5:
         timeline.record = Record(BALLOT, BALLOT[1], 5, [b"1", b"2"], b"\0\0", [b"a", b"b"])
     if rng.random() < 0.8:
@@ -204,7 +204,7 @@ def test_both_begin_and_record_timelines_alike(seed: int) -> None:
         timelines = [a_timeline(rng, number) for number in range(40)]
         for timeline in timelines:
             timeline.promised = mostly(rng, NO_BALLOT, BALLOT)
-            timeline.erasures = mostly(rng, (), (Erasure(b"a", b"b", 3),))
+            timeline.deleted_spans = mostly(rng, (), (DeletedSpan(b"a", b"b", 3),))
             timeline.floor, timeline.wiped, timeline.log_split = (rng.choice([0, 5, 1 << 61]) for _ in range(3))
             timeline.checked, timeline.forgotten, timeline.written = (rng.choice([0, 0, 1 << 31]) for _ in range(3))
             timeline.ballot = rng.choice([BALLOT, BALLOT, (3, (2, 1, 1 << 61)), (1 << 63, BALLOT[1]), NO_BALLOT])
@@ -328,7 +328,7 @@ def test_arguments_of_other_types_or_lengths_are_refused(name: str) -> None:
         ("admit_all", ["chosen", "key"]),
         ("accept_all", ["chosen", "key"]),
         ("choose_all", ["chosen", "ids", "log_bytes", "log_low", "open_bytes", "stamp"]),
-        ("changes", ["digest", "dirty", "noted"]),
+        ("changes", ["digest", "last_write_batch", "noted"]),
     ],
 )
 def test_a_timeline_is_refused_if_an_attribute_that_a_loop_computes_with_has_another_type(
@@ -338,7 +338,7 @@ def test_a_timeline_is_refused_if_an_attribute_that_a_loop_computes_with_has_ano
     for slot in slots:
         timeline = Timeline(b"key", TimelineMeta(), bytes(16))
         if name in ("choose_all", "changes"):
-            timeline.accepted, timeline.facts = BALLOT, (1, b"id", 0, b"item")
+            timeline.accepted, timeline.accepted_record = BALLOT, (1, b"id", 0, b"item")
         setattr(timeline, slot, 1.5)
         with pytest.raises((TypeError, ValueError, AttributeError)):
             getattr(loops_in_c(), name)([timeline], *others)
@@ -351,7 +351,7 @@ def test_no_attribute_of_another_type_ends_the_process() -> None:
             for wrong in (None, 1.5, (1, 2, 3, 4), "absent"):
                 timeline = Timeline(b"key", TimelineMeta(), bytes(16))
                 if name in ("choose_all", "changes"):
-                    timeline.accepted, timeline.facts = BALLOT, (1, b"id", 0, b"item")
+                    timeline.accepted, timeline.accepted_record = BALLOT, (1, b"id", 0, b"item")
                 setattr(timeline, slot, wrong)
                 if wrong == "absent":
                     delattr(timeline, slot)

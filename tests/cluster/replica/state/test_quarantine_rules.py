@@ -18,7 +18,7 @@ from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.replica.state.version_cache import DIRTY
 from timetier.cluster.support.counters import Counters
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.timelines.deleted_spans import span_key
 
 ALICE, BOB = key_of("alice"), key_of("bob")
 BALLOT = (1, (1, 1, 1))

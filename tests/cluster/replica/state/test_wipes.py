@@ -14,7 +14,7 @@ from timetier.cluster.keys import timeline_hash, timestamp_floor
 from timetier.cluster.messages import DELETE, OK, PUT, WIPE, Scan, Scanned, pack_i64, pack_u32, unpack_i64, unpack_u32
 from timetier.cluster.replica.queries.slices import in_one_slice
 from timetier.cluster.replica.state.settings import ReplicaSettings
-from timetier.cluster.timelines.erasures import Erasure
+from timetier.cluster.timelines.deleted_spans import DeletedSpan
 
 PLACE = ALICE[:4] + b"\x01t"
 OTHER = next(key for key in (key_of(f"other-{n}") for n in range(10_000)) if key[:4] == ALICE[:4])
@@ -180,7 +180,7 @@ def test_a_bucket_with_many_wiped_timelines_and_many_links_holds_its_replica_for
     wipes = group.replica(FIRST).core.wipes
     names = [key for key in (key_of(f"wiped-{n}") for n in range(40_000)) if key[:4] == ALICE[:4]][:250]
     links = [link_of(1, window=(at, at + 1)) for at in range(300)]
-    spans = tuple(Erasure(timestamp_floor(at), timestamp_floor(at + 1), 5) for at in (0, 40, 90))
+    spans = tuple(DeletedSpan(timestamp_floor(at), timestamp_floor(at + 1), 5) for at in (0, 40, 90))
     for name in names:
         wipes.note(name, 5, spans, [])
     longest_s, slices = 0.0, wipes.check_all(PLACE, links)

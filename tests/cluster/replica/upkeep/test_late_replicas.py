@@ -22,7 +22,7 @@ from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.version_cache import DIRTY
 from timetier.cluster.replica.upkeep.moved_cleanup import ROWS_PER_SLICE
 from timetier.cluster.storage.catch_up import catch_up
-from timetier.cluster.storage.rejoin import Rejoin, RejoinProgress
+from timetier.cluster.storage.rejoin.script import Rejoin, RejoinProgress
 
 KEY = moving_key()
 FIRST = priority(KEY, 3)[0]
@@ -253,7 +253,7 @@ def test_a_replica_that_copied_late_has_no_vote_before_that_is_on_its_disk() -> 
     groups.apply((1, THIRD))
     groups.copy((1, THIRD), flush=False)
     core = groups.replica((1, THIRD)).core
-    assert core.timeline(KEY).dirty > core.durable
+    assert core.timeline(KEY).last_write_batch > core.durable
     assert core.versions.look_up([KEY]) == [DIRTY]
 
 

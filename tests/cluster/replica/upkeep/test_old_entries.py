@@ -50,7 +50,7 @@ from timetier.cluster.replica.state.rows import (
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
 from timetier.cluster.scripting.view import View
-from timetier.cluster.timelines.erasures import Erasure, span_key
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
 from timetier.cluster.timelines.request_stamps import LAST_STAMP, stamp_at, stamp_of
 
 KEEP_S = 2.0
@@ -511,7 +511,7 @@ def test_a_link_that_is_being_read_does_not_outlive_its_tombstone() -> None:
 
 
 def test_a_meta_row_without_a_log_keeps_all_facts() -> None:
-    rest = (Erasure(b"a", b"b", 3),), 7, 1 << 31, 1 << 50, (1, 2, 1 << 40)
+    rest = (DeletedSpan(b"a", b"b", 3),), 7, 1 << 31, 1 << 50, (1, 2, 1 << 40)
     meta = TimelineMeta(7, 7, 8, 2, 8, (3, (2, 1, 9)), 8, 0, *rest)
     assert TimelineMeta.decode(meta.encode()) == meta
     meta = TimelineMeta(9, 7, 8, 2, 10, (3, (2, 1, 9)), 8, 50, *rest[:-1])

@@ -28,8 +28,8 @@ from timetier.cluster.replica.state.held_versions import HOLD_S
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep import maintenance
 from timetier.cluster.scripting.effects import Call, Sleep
-from timetier.cluster.storage.rejoin import Rejoin, RejoinProgress
-from timetier.cluster.timelines.erasures import span_key
+from timetier.cluster.storage.rejoin.script import Rejoin, RejoinProgress
+from timetier.cluster.timelines.deleted_spans import span_key
 
 SETTINGS = ReplicaSettings(log_keep_s=600.0, slice_rows=3)
 CLEAR, SHORTEN = (WIPE, b""), (ERASE, span_key(timestamp_floor(1), timestamp_floor(9)))

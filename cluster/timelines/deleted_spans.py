@@ -1,11 +1,11 @@
 """Deleted spans of a timeline (*pure*).
 
-Deleting a span is one log entry, however many items it has. It leaves an *erasure*: the span's rows up to a version are
+Deleting a span is one log entry, however many items it has. It leaves a *deleted span*: its rows up to a version are
 deleted. They are hidden at once in every tier, and removed in the background: from the storage tier by each replica,
-from blocks by the next run of the sink. The erasure stays, since a block that was made earlier may still arrive.
+from blocks by the next run of the sink. The span stays, since a block that was made earlier may still arrive.
 
-The erasures of a timeline are disjoint and sorted. A later erasure has a greater version, so it replaces whatever it
-overlaps. Repeatedly deleting "everything before now" therefore leaves a single erasure.
+The spans of a timeline are disjoint and sorted. A later span has a greater version, so it replaces whatever it
+overlaps. Repeatedly deleting "everything before now" therefore leaves a single span.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import msgspec
 
 from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_item_key
 
-MAX_ERASURES = 1_000  # of a timeline
-MAX_BATCH_SPANS = 32  # per request, because each span is compared with all erasures and all of the request's items
-MANY_ERASURES = 50  # once a timeline has this many erasures, those of expired spans are dropped
+MAX_DELETED_SPANS = 1_000  # of a timeline
+MAX_BATCH_SPANS = 32  # per request, because each span is compared with all spans and all of the request's items
+MANY_DELETED_SPANS = 50  # once a timeline has this many spans, those of expired spans are dropped
 MAX_BOUND_BYTES = 8 + 2 * 255 + 3  # an item key of the greatest length, and one byte to sort above it
 _TIMESTAMP_BYTES = 8
 _LENGTH_BYTES = 2
@@ -29,7 +29,7 @@ _END = item_key(0)[_TIMESTAMP_BYTES:]
 _LEAST_KEY, _GREATEST_KEY = item_key(MIN_TIMESTAMP), item_key(MAX_TIMESTAMP, b"\xff" * MAX_ID_BYTES)
 
 
-class Erasure(NamedTuple):
+class DeletedSpan(NamedTuple):
     """Rows with low <= item key < high (b"" = no bound) of a version up to `version` are deleted."""
 
     low: bytes
@@ -61,63 +61,63 @@ class Erasure(NamedTuple):
         return (not high or self.low < high) and (not self.high or low < self.high)
 
 
-Erasures = tuple[Erasure, ...]
+DeletedSpans = tuple[DeletedSpan, ...]
 
 _low_of = attrgetter("low")
 _version_of = attrgetter("version")
 
 
-def is_erased(erasures: Erasures, key: bytes, version: int) -> bool:
+def is_erased(deleted_spans: DeletedSpans, key: bytes, version: int) -> bool:
     """Return whether a row is deleted, given its item key and version."""
-    at = bisect_right(erasures, key, key=_low_of) - 1
-    return at >= 0 and version <= erasures[at].version and erasures[at].covers(key)
+    at = bisect_right(deleted_spans, key, key=_low_of) - 1
+    return at >= 0 and version <= deleted_spans[at].version and deleted_spans[at].covers(key)
 
 
-def is_deleted(wiped: int, erasures: Erasures, key: bytes, version: int) -> bool:
+def is_deleted(wiped: int, deleted_spans: DeletedSpans, key: bytes, version: int) -> bool:
     """Return whether a row was deleted together with others: wiped with its timeline, or in a span."""
-    return version <= wiped or (bool(erasures) and is_erased(erasures, key, version))
+    return version <= wiped or (bool(deleted_spans) and is_erased(deleted_spans, key, version))
 
 
-def erases_any(erasures: Erasures, keys: Sequence[bytes]) -> bool:
+def erases_any(deleted_spans: DeletedSpans, keys: Sequence[bytes]) -> bool:
     """Return whether any of the item keys may be erased. The keys must be sorted, ascending or descending."""
-    if not erasures or not keys:
+    if not deleted_spans or not keys:
         return False
     low, high = min(keys[0], keys[-1]), max(keys[0], keys[-1])
-    return any(one.low <= high and (not one.high or low < one.high) for one in erasures)
+    return any(span.low <= high and (not span.high or low < span.high) for span in deleted_spans)
 
 
-def with_erasure(erasures: Erasures, later: Erasure) -> Erasures:
-    """Return the erasures with `later` added. Its version must not be lower than any of theirs."""
+def with_span(deleted_spans: DeletedSpans, later: DeletedSpan) -> DeletedSpans:
+    """Return the spans with `later` added. Its version must not be lower than any of theirs."""
     found = [later]
-    for one in erasures:
-        if not one.meets(later.low, later.high):
-            found.append(one)
+    for span in deleted_spans:
+        if not span.meets(later.low, later.high):
+            found.append(span)
             continue
-        if one.low < later.low:
-            found.append(one._replace(high=later.low))
-        if later.high and (not one.high or one.high > later.high):
-            found.append(one._replace(low=later.high))
+        if span.low < later.low:
+            found.append(span._replace(high=later.low))
+        if later.high and (not span.high or span.high > later.high):
+            found.append(span._replace(low=later.high))
     return tuple(sorted(found))
 
 
-def without_expired(erasures: Erasures, floor: bytes) -> Erasures:
-    """Drop the erasures that end at or below `floor`, the item key below which everything has expired."""
-    return tuple(one for one in erasures if not one.high or one.high > floor)
+def without_expired(deleted_spans: DeletedSpans, floor: bytes) -> DeletedSpans:
+    """Drop the spans that end at or below `floor`, the item key below which everything has expired."""
+    return tuple(span for span in deleted_spans if not span.high or span.high > floor)
 
 
-def joined(erasures: Erasures, others: Erasures) -> Erasures:
-    """Return the union of two sets of erasures of one timeline."""
-    if erasures == others or not others:
-        return erasures
-    found: Erasures = ()
-    for one in sorted({*erasures, *others}, key=_version_of):
-        found = with_erasure(found, one)
+def joined(deleted_spans: DeletedSpans, others: DeletedSpans) -> DeletedSpans:
+    """Return the union of two sets of spans of one timeline."""
+    if deleted_spans == others or not others:
+        return deleted_spans
+    found: DeletedSpans = ()
+    for span in sorted({*deleted_spans, *others}, key=_version_of):
+        found = with_span(found, span)
     return found
 
 
-def last_version(erasures: Iterable[Erasure]) -> int:
-    """Return the greatest version that an erasure deletes, 0 for none."""
-    return max(map(_version_of, erasures), default=0)
+def last_version(deleted_spans: Iterable[DeletedSpan]) -> int:
+    """Return the greatest version that a span deletes, 0 for none."""
+    return max(map(_version_of, deleted_spans), default=0)
 
 
 def bound_position(bound: bytes) -> tuple[int, bytes] | None:
@@ -160,14 +160,14 @@ def is_span_key(key: bytes) -> bool:
 # ---- on disk
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Erasures)
+_decoder = msgspec.msgpack.Decoder(DeletedSpans)
 
 
-def encode_erasures(erasures: Erasures) -> bytes:
-    """Encode erasures; b"" for none."""
-    return _encoder.encode(erasures) if erasures else b""
+def encode_spans(deleted_spans: DeletedSpans) -> bytes:
+    """Encode spans; b"" for none."""
+    return _encoder.encode(deleted_spans) if deleted_spans else b""
 
 
-def decode_erasures(encoded: bytes) -> Erasures:
-    """Decode the result of `encode_erasures`."""
+def decode_spans(encoded: bytes) -> DeletedSpans:
+    """Decode the result of `encode_spans`."""
     return _decoder.decode(encoded) if encoded else ()

@@ -9,12 +9,12 @@ proposals with that timestamp, and expires with the key. Nothing else is left.
 
 from __future__ import annotations
 
-from ..errors import TimeTierError
-from ..keys import timeline_key, timestamp_floor
-from ..messages import APPEND, WIPE
-from .arguments import appended_items
-from .keyed_writes import IdempotencyKey, WriteOne
-from .transport.write_requests import WriteRequest
+from ...errors import TimeTierError
+from ...keys import timeline_key, timestamp_floor
+from ...messages import APPEND, WIPE
+from ..arguments import appended_items
+from ..keyed_writes import IdempotencyKey, WriteOne
+from ..transport.write_requests import WriteRequest
 
 
 async def agree_on_size(write: WriteOne, buckets: int, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:

@@ -12,8 +12,8 @@ from dataclasses import asdict, dataclass, field
 from itertools import cycle
 from typing import Protocol, TypeVar, cast
 
-from ..keys import bucket_of, system_timeline
-from ..messages import (
+from ...keys import bucket_of, system_timeline
+from ...messages import (
     NO_LIFE,
     AcceptedList,
     ApplyRebalancing,
@@ -29,15 +29,15 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
-from ..placement.rebalancing import Rebalancing
-from ..replica.paxos.learning import DONE, CopyPosition
-from ..replica.queries.digests import DIGEST_BYTES
-from ..replica.queries.slices import Slices
-from ..replica.replica import Replica
-from ..scripting.effects import Call, CallFailed, Script, Sleep
-from ..status.storage import RejoinStatus
-from ..support.key_ranges import covers
-from ..timelines.digest_parts import comparable
+from ...placement.rebalancing import Rebalancing
+from ...replica.paxos.learning import DONE, CopyPosition
+from ...replica.queries.digests import DIGEST_BYTES
+from ...replica.queries.slices import Slices
+from ...replica.replica import Replica
+from ...scripting.effects import Call, CallFailed, Script, Sleep
+from ...status.storage import RejoinStatus
+from ...support.key_ranges import covers
+from ...timelines.digest_parts import comparable
 
 T = TypeVar("T")
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from weakref import WeakSet
 
-from ..keys import item_key, timeline_key
-from ..messages import DELETE, PUT
-from .store_interface import TableStore
-from .transport.reads_and_writes import WriteRequest
-from .watch_marks import WatchMark
+from ...keys import item_key, timeline_key
+from ...messages import DELETE, PUT
+from ..store_interface import TableStore
+from ..transport.reads_and_writes import WriteRequest
+from ..watch_marks import WatchMark
 
 _KEY = item_key(0, b"restored")
 

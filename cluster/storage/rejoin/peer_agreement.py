@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from ..messages import AskJournals, Journals, Position
-from ..scripting.effects import Call, Script, Sleep
-from .rejoin import ASK_S, RETRY_S
+from ...messages import AskJournals, Journals, Position
+from ...scripting.effects import Call, Script, Sleep
+from .script import ASK_S, RETRY_S
 
 
 def until_peers_agree(nodes: dict[int, str]) -> Script[None]:

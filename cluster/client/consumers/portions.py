@@ -19,6 +19,7 @@ from ...keys import (
     split_item_keys,
     split_timeline,
     system_timeline,
+    table_in,
     timeline_hash,
     timestamp_floor,
 )
@@ -45,49 +46,49 @@ from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
 from ..changes import Change
 from ..columns import has_head
-from ..group_calls import Batch
+from ..group_calls import OwnerChanges
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
 from ..types import Item
-from ..watch import changes_of
+from ..watches.watch import changes_of
 from .positions import Place
 
-BATCH_CHANGES, BATCH_BYTES = 1_000, 8 << 20  # a batch ends with the version that reaches one of these
+PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
 _NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
 
 
-def unreadable(owner: bytes, position: int, problem: str) -> Batch:
-    """Return the batch of an owner that can't be read now."""
-    return Batch(owner, position, position, [], problem=problem)
+def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:
+    """Return the portion of an owner that can't be read now."""
+    return OwnerChanges(owner, position, position, [], problem=problem)
 
 
-def read_batches(view: View, places: Sequence[Place]) -> Script[tuple[list[Batch], list[Place]]]:
-    """Return the next batches from the logs, and the places that are beyond theirs. The cold tier is not needed.
+def read_portions(view: View, places: Sequence[Place]) -> Script[tuple[list[OwnerChanges], list[Place]]]:
+    """Return the next portions from the logs, and the places that are beyond theirs. The cold tier is not needed.
 
     It covers as many owners as fit, and one at least. All must be behind. Large values are heads.
     """
     found, problems = yield from read_entries(view, places)
-    logged = [(place, one) for place in places if (one := found.get(place.timeline)) and one.outcome != STALE]
-    horizons = yield from _horizons(view, [one for _, one in logged])
-    batches = []
+    logged = [(place, log) for place in places if (log := found.get(place.timeline)) and log.outcome != STALE]
+    horizons = yield from _horizons(view, [log for _, log in logged])
+    portions = []
     for place, entries in logged:
         if isinstance(horizon := horizons.get(bucket_of(place.timeline), MIN_TIMESTAMP), str):
-            batches.append(unreadable(place.owner, place.position, horizon))
+            portions.append(unreadable(place.owner, place.position, horizon))
         else:
-            batches.append(_from_log(place, entries, horizon))
-    beyond = [place for place in places if (one := found.get(place.timeline)) and one.outcome == STALE]
+            portions.append(_from_log(place, entries, horizon))
+    beyond = [place for place in places if (log := found.get(place.timeline)) and log.outcome == STALE]
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
         yield from read_pages(view, queries, shared_timeout_s(view), own=True)
-    batches += [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
-    return batches, beyond
+    portions += [unreadable(owner, at, problems[key]) for owner, key, at, _ in places if key in problems]
+    return portions, beyond
 
 
-def bytes_of(batch: Batch) -> int:
-    """Return the size of the whole values of a batch."""
-    values = [change.value for change in batch.changes]
+def bytes_of(portion: OwnerChanges) -> int:
+    """Return the size of the whole values of a portion."""
+    values = [change.value for change in portion.changes]
     return sum(map(length_of, values) if has_head(values) else map(len, values))
 
 
@@ -118,11 +119,11 @@ def read_entries(
                 problems.update((place.timeline, f"{node}: {reason_of(answer)}") for place in its)
                 left += its
                 continue
-            for place, one in zip(its, answer.timelines, strict=False):
-                if one.entries or one.puts or one.outcome == STALE:
-                    found[place.timeline] = one
-                if not (one.entries or one.puts):
-                    why = "has a timeline in quarantine" if one.outcome == QUARANTINED else "lacks a version so far"
+            for place, log in zip(its, answer.timelines, strict=False):
+                if log.entries or log.puts or log.outcome == STALE:
+                    found[place.timeline] = log
+                if not (log.entries or log.puts):
+                    why = "has a timeline in quarantine" if log.outcome == QUARANTINED else "lacks a version so far"
                     problems.setdefault(place.timeline, f"{node} {why}")
                     left.append(place)
             for place in its[len(answer.timelines) :]:  # a replica that was not asked may have a longer log
@@ -133,17 +134,17 @@ def read_entries(
 
 def _query(view: View, places: Sequence[Place], only_times: bool) -> AskEntries:
     forms = (only_times, not only_times) if ENTRY_FORMS.is_open(view.routing.topology.cluster_version) else ()
-    return AskEntries([one.timeline for one in places], pack_i64([one.position for one in places]), *forms)
+    return AskEntries([place.timeline for place in places], pack_i64([place.position for place in places]), *forms)
 
 
 def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:
     """Return by bucket below which time items have expired, or why that is unknown. See "Expiry" in `watch.py`."""
     if not found:
         return {}
-    table = split_timeline(found[0].timeline)[1]
+    table = table_in(found[0].timeline)
     policy = view.routing.topology.policy(table.decode())
     has_retention = policy is None or policy.retention > 0
-    buckets = sorted({bucket_of(one.timeline) for one in found if has_retention or one.horizon != MIN_TIMESTAMP})
+    buckets = sorted({bucket_of(log.timeline) for log in found if has_retention or log.horizon != MIN_TIMESTAMP})
     if not buckets:
         return {}
     queries = ReadQueries(list(map(system_timeline, buckets)), [horizon_key(table)] * len(buckets))
@@ -153,7 +154,7 @@ def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, 
     return horizons | {buckets[index]: error.message for index, error in read.errors.items()}
 
 
-def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
+def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChanges:
     owner, version, size = as_text(place.owner), place.position, 0
     changes: list[Change] = []
     entries: Iterable[WatchedEntry] = found.entries
@@ -163,41 +164,53 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> Batch:
             rows = zip(versions, puts.written, puts.keys, puts.values, strict=False)
             entries = (WatchedEntry(at, written, bytes((PUT,)), [key], [value]) for at, written, key, value in rows)
         else:
-            columns = repeat(owner, BATCH_CHANGES), versions, repeat("put"), timestamps, ids, puts.values, puts.written
+            columns = (
+                repeat(owner, PORTION_CHANGES),
+                versions,
+                repeat("put"),
+                timestamps,
+                ids,
+                puts.values,
+                puts.written,
+            )
             changes += map(tuple.__new__, repeat(Change), zip(*columns, repeat(True), repeat(None), strict=False))
             version += len(changes)
     for entry in entries:
         changes += changes_of(owner, entry, horizon)
         version, size = entry.version, size + sum(map(length_of, entry.values))
-        if len(changes) >= BATCH_CHANGES or size >= BATCH_BYTES:
+        if len(changes) >= PORTION_CHANGES or size >= PORTION_BYTES:
             break
-    return Batch(place.owner, place.position, version, changes, done_us=place.done_us)
+    return OwnerChanges(place.owner, place.position, version, changes, done_us=place.done_us)
 
 
 def _first_pages(places: Sequence[Place]) -> ReadQueries:
     return ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
 
 
-def find_unreadable(view: View, places: Sequence[Place]) -> Script[tuple[list[Batch], list[Place]]]:
-    """Return the batches of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
+def find_unreadable(view: View, places: Sequence[Place]) -> Script[tuple[list[OwnerChanges], list[Place]]]:
+    """Return the portions of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
     pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True, values=False)
     failed = [unreadable(places[at].owner, places[at].position, error.message) for at, error in pages.errors.items()]
     return failed, [place for at, place in enumerate(places) if at not in pages.errors]
 
 
-def read_beyond_logs(view: View, places: Sequence[Place]) -> Script[list[Batch]]:
-    """Return the next batches of a few owners from their items, in any tier. Large values are heads."""
+def read_beyond_logs(view: View, places: Sequence[Place]) -> Script[list[OwnerChanges]]:
+    """Return the next portions of a few owners from their items, in any tier. Large values are heads."""
     pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True)
-    batches = []
+    portions = []
     for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
         if index in pages.errors:
-            batches.append(unreadable(place.owner, place.position, pages.errors[index].message))
+            portions.append(unreadable(place.owner, place.position, pages.errors[index].message))
             continue
-        later = sorted((item for item in reversed(items) if item.version > place.position), key=lambda one: one.version)
-        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > BATCH_BYTES
+        later = sorted(
+            (item for item in reversed(items) if item.version > place.position), key=lambda item: item.version
+        )
+        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > PORTION_BYTES
         changes = [] if is_long else as_changes(place.owner, later)
-        batches.append(Batch(place.owner, place.position, version, changes, True, is_long, done_us=place.done_us))
-    return batches
+        portions.append(
+            OwnerChanges(place.owner, place.position, version, changes, True, is_long, done_us=place.done_us)
+        )
+    return portions
 
 
 def as_changes(owner: bytes, items: Sequence[Item]) -> list[Change]:
@@ -227,7 +240,7 @@ def later_spans(view: View, place: Place, version: int) -> Script[list[tuple[int
     links = (yield from read_links(view, table, range(bucket, bucket + 1)))[bucket].links
     owner_hash = timeline_hash(table, owner)
     spans += [
-        (one.window_start, one.window_end - 1) for one in links if one.needed_version(owner_hash) > place.position
+        (link.window_start, link.window_end - 1) for link in links if link.needed_version(owner_hash) > place.position
     ]
     return _joined(spans)
 

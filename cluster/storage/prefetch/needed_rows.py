@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Protocol
 
-from ..messages import NO_BALLOT
-from ..replica.queries.reads import MAX_PROBED_VERSIONS, RECORDS_BY_KEY
-from ..replica.state.link_directory import decode_head, entries_in, head_key, owner_hash_of, shard_key_of, window_key
-from ..replica.state.needs import Need, Part
-from ..replica.state.request_ids import FEW_ENTRIES
-from ..replica.state.row_kinds import RECEIPT_INDEX
-from ..replica.state.rows import (
+from ...messages import NO_BALLOT
+from ...replica.queries.reads import MAX_PROBED_VERSIONS, RECORDS_BY_KEY
+from ...replica.state.link_directory import decode_head, entries_in, head_key, owner_hash_of, shard_key_of, window_key
+from ...replica.state.needs import Need, Part
+from ...replica.state.request_ids import FEW_ENTRIES
+from ...replica.state.row_kinds import RECEIPT_INDEX
+from ...replica.state.rows import (
     TimelineMeta,
     decode_record,
     end_of_rows,
@@ -27,8 +27,8 @@ from ..replica.state.rows import (
     row_key,
     rows_prefix,
 )
-from ..replica.state.sink_bounds import table_prefix_of
-from ..replica.upkeep.old_entries import SHORT_LOG
+from ...replica.state.sink_bounds import table_prefix_of
+from ...replica.upkeep.old_entries import SHORT_LOG
 
 MOST_BYTES = 1 << 20  # of the items of one need, as far as their size is known
 MOST_RECORDS = 64  # of one need

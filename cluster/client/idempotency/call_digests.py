@@ -18,13 +18,13 @@ from typing import Any
 
 import msgspec
 
-from ..errors import InvalidRequest
-from ..keys import check_id, check_value, decode_token, owner_bytes
-from ..support.iso_times import NS_PER_SECOND
-from .arguments import checked_if_version
-from .keyed_writes import IdempotencyKey, shortened
-from .times import timestamp_of
-from .types import in_put_order
+from ...errors import InvalidRequest
+from ...keys import check_id, check_value, decode_token, owner_bytes
+from ...support.iso_times import NS_PER_SECOND
+from ..arguments import checked_if_version
+from ..keyed_writes import IdempotencyKey, shortened
+from ..times import timestamp_of
+from ..types import in_put_order
 
 Row = tuple[str, Any, Any, Any, Any, Any]
 """What a call does to one place: the kind of `Operation`, owner, time, value, id, and the upper bound of a span.

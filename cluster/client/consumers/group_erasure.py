@@ -12,14 +12,14 @@ from contextlib import suppress
 from itertools import count
 from typing import NamedTuple
 
-from ..errors import VersionConflict
-from ..scripting.effects import Script, Sleep
-from ..scripting.view import View
-from ..timelines.partitions import CONSUMERS
-from .consumers.groups import Group, list_groups
-from .consumers.positions import OtherGeneration
+from ...errors import VersionConflict
+from ...scripting.effects import Script, Sleep
+from ...scripting.view import View
+from ...timelines.partitions import CONSUMERS
 from .erased_owners import ErasedOwner, record_erasure
 from .former_leases import read_leases, remove_leases
+from .groups import Group, list_groups
+from .positions import OtherGeneration
 
 _LEASE = 0.51  # of `takeover_s`: half, and a margin for the rates of clocks
 _POLL_S = 0.1
@@ -93,7 +93,11 @@ def await_recalls(view: View, recalls: Sequence[Recall]) -> Script[None]:
             beats = {member.worker: member.beat for member in membership.workers} if membership else {}
             if membership is not None and membership.generation == recall.generation:
                 waiting &= beats.keys()  # the others have left, or their leases have run out
-            waiting = {one for one in waiting if beats.get(one, 0) < recall.claim and view.now() < recall.ends_s[one]}
+            waiting = {
+                worker
+                for worker in waiting
+                if beats.get(worker, 0) < recall.claim and view.now() < recall.ends_s[worker]
+            }
             if not waiting:
                 break
             yield Sleep(_POLL_S)

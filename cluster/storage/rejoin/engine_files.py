@@ -16,15 +16,15 @@ from typing import Protocol
 
 import msgspec
 
-from ..errors import Corrupt
-from ..identity.folder_identity import Identity
-from ..messages import CheckpointFiles
-from ..support.durable_file import make_folder_durably, private_opener, sync_folder, write_durably
-from ..support.system_calls import sync_data
-from .data_folder import CHECKPOINT_FOLDER, INCOMING_FOLDER, remove_engine
-from .rocksdb.checkpoint import FILE_NAME, link_checkpoint
-from .rocksdb.engine import DurableEngine, RocksEngine, record_version
-from .rocksdb.garbage import GarbageLedger
+from ...errors import Corrupt
+from ...identity.folder_identity import Identity
+from ...messages import CheckpointFiles
+from ...support.durable_file import make_folder_durably, private_opener, sync_folder, write_durably
+from ...support.system_calls import sync_data
+from ..data_folder import CHECKPOINT_FOLDER, INCOMING_FOLDER, remove_engine
+from ..rocksdb.checkpoint import FILE_NAME, link_checkpoint
+from ..rocksdb.engine import DurableEngine, RocksEngine, record_version
+from ..rocksdb.garbage import GarbageLedger
 
 _LIST_FILE, _PART_FILE = "SOURCE", "part"
 

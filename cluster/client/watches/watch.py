@@ -25,30 +25,30 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
-from ..blocks.link import horizon_key
-from ..errors import Unavailable
-from ..keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
-from ..messages import DELETE, ERASE, WIPE, WatchedEntry
-from ..scripting.drive import drive
-from ..scripting.view import View
-from ..timelines.erasures import bound_position, span_of
-from ..timelines.fences import NO_ITEM_KEY
-from ..timelines.heads import is_head
-from .changes import BaseWatch
-from .changes import Change as Change
-from .changes import Kind as Kind
-from .changes import OwnersLike as OwnersLike
-from .changes import checked_timeout as checked_timeout
-from .changes import watched_timelines as watched_timelines
-from .current_versions import CurrentVersions, current_versions
-from .large.whole_values import WholeValues
+from ...blocks.link import horizon_key
+from ...errors import Unavailable
+from ...keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
+from ...messages import DELETE, ERASE, WIPE, WatchedEntry
+from ...scripting.drive import drive
+from ...scripting.view import View
+from ...timelines.deleted_spans import bound_position, span_of
+from ...timelines.fences import NO_ITEM_KEY
+from ...timelines.heads import is_head
+from ..changes import BaseWatch
+from ..changes import Change as Change
+from ..changes import Kind as Kind
+from ..changes import OwnersLike as OwnersLike
+from ..changes import checked_timeout as checked_timeout
+from ..changes import watched_timelines as watched_timelines
+from ..current_versions import CurrentVersions, current_versions
+from ..large.whole_values import WholeValues
+from ..store_interface import TableStore, check_loop
+from ..transport.batch import WORK_TIMEOUT_FACTOR
+from ..transport.read_requests import PageResults, ReadQueries
+from ..types import Item
+from ..watch_marks import WatchMark
 from .restore_record import marked_by_this_cluster
-from .store_interface import TableStore, check_loop
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
-from .transport.batch import WORK_TIMEOUT_FACTOR
-from .transport.read_requests import PageResults, ReadQueries
-from .types import Item
-from .watch_marks import WatchMark
 
 PAGE_ITEMS = 1_000
 STEPS_PER_TURN = 50  # after this many steps without a wait, the watch yields to other tasks

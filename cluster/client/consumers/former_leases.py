@@ -12,15 +12,15 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from ..gates import Gate
-from ..keys import decode_token, item_key, timeline_key
-from ..messages import DELETE, PUT
-from ..scripting.effects import Script
-from ..scripting.view import View
-from .group_calls import Heartbeat
-from .spans import TimelineSpan, read_span
-from .transport.single_calls import read_stored, write_one
-from .transport.write_requests import WriteRequest
+from ...gates import Gate
+from ...keys import decode_token, item_key, timeline_key
+from ...messages import DELETE, PUT
+from ...scripting.effects import Script
+from ...scripting.view import View
+from ..group_calls import Heartbeat
+from ..spans import TimelineSpan, read_span
+from ..transport.single_calls import read_stored, write_one
+from ..transport.write_requests import WriteRequest
 
 FORMER_LEASES = Gate(4)
 _OWNER: Annotated[bytes, FORMER_LEASES] = b"leases"
@@ -51,7 +51,7 @@ class LeaseRecorder:
 
     def record(self, generation: str, members: Sequence[Heartbeat]) -> Script[None]:
         """Call it before each attempt to end a membership. Only news take time, so renewals can't starve a retry."""
-        view, workers = self._view, {one.worker: one.takeover_s for one in members}
+        view, workers = self._view, {member.worker: member.takeover_s for member in members}
         leases = FormerLeases(self._table, self._group, generation, workers)
         if not workers or leases == self._recorded or not FORMER_LEASES.is_open(view.routing.topology.cluster_version):
             return
@@ -63,7 +63,9 @@ class LeaseRecorder:
         self._recorded = leases
         if own := (yield from read_stored(view, [timeline], [key], timeout_s)).items[0]:  # it has the store's time
             page = yield from read_span(view, TimelineSpan(timeline, b"", b"", oldest=True), _PAGE_ITEMS, timeout_s)
-            old = [item_key(one.timestamp, one.id) for one in page.items if one.written_us < own.written_us - _KEPT_US]
+            old = [
+                item_key(item.timestamp, item.id) for item in page.items if item.written_us < own.written_us - _KEPT_US
+            ]
             yield from remove_leases(view, old)
 
 
@@ -72,7 +74,7 @@ def read_leases(view: View) -> Script[dict[bytes, FormerLeases]]:
     found, span = dict[bytes, FormerLeases](), TimelineSpan(_timeline(view), b"", b"", oldest=True)
     while True:
         page = yield from read_span(view, span, _PAGE_ITEMS, view.settings.timeout_s)
-        found |= {item_key(one.timestamp, one.id): _decode(one.value) for one in page.items}
+        found |= {item_key(item.timestamp, item.id): _decode(item.value) for item in page.items}
         if page.next is None:
             return found
         span = span.beyond(decode_token(page.next) + b"\x00")

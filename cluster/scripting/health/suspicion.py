@@ -36,10 +36,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from zlib import crc32
 
-from ..messages import Failure, Message, Ping
-from ..placement.topology import Topology
-from ..support.backoff import doubled_s
-from .effects import CallFailed
+from ...messages import Failure, Message, Ping
+from ...placement.topology import Topology
+from ...support.backoff import doubled_s
+from ..effects import CallFailed
 from .slow_nodes import Delays, GroupSpeeds
 
 _RELAPSE_FACTOR = 4.0

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from ..errors import InvalidRequest
-from .changes import Change
-from .keyed_writes import OnceKey
+from ...errors import InvalidRequest
+from ..changes import Change
+from ..keyed_writes import OnceKey
 
 RESTORED = "."  # in the generation of a restored group, between that in the backup and the restore's mark
 _LONGEST_PART = 500  # characters: the origin has to fit in a header

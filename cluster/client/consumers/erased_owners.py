@@ -1,7 +1,7 @@
 """Which owners were erased, so that no consumer gets their values, and no later group their names. *Pure* (scripts).
 
 Consumers read the log of a single replica, which may have missed a deletion. So `timetier erase` records its version
-under a digest of the name, and every batch is compared with that.
+under a digest of the name, and every portion is compared with that.
 
 A group that existed at an erasure has to be told, even without a position for the owner: it may have done work that it
 has not recorded. An empty timeline does not show which groups these were, so the record names them.
@@ -17,17 +17,17 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from ..gates import Gate
-from ..keys import item_key, timeline_key
-from ..messages import PUT
-from ..scripting.effects import Script
-from ..scripting.view import View
-from .group_calls import Batch, digest_of
-from .spans import TimelineSpan, read_span
-from .transport.read_requests import ReadQueries
-from .transport.reads_and_writes import read_pages
-from .transport.single_calls import read_stored, write_one
-from .transport.write_requests import WriteRequest
+from ...gates import Gate
+from ...keys import item_key, timeline_key
+from ...messages import PUT
+from ...scripting.effects import Script
+from ...scripting.view import View
+from ..group_calls import OwnerChanges, digest_of
+from ..spans import TimelineSpan, read_span
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_pages
+from ..transport.single_calls import read_stored, write_one
+from ..transport.write_requests import WriteRequest
 
 ERASED_OWNERS = Gate(4)
 _OWNER: Annotated[bytes, ERASED_OWNERS] = b"erased"
@@ -59,25 +59,25 @@ def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) ->
         yield from write_one(view, request, view.settings.timeout_s)
 
 
-def without_erased(view: View, table: str, group: str, batches: list[Batch]) -> Script[list[Batch]]:
-    """Return the batches without erased values, and with no work for owners erased before the group was created."""
-    records = yield from _read_records(view, table, [one.owner for one in batches if one.is_work])
+def without_erased(view: View, table: str, group: str, portions: list[OwnerChanges]) -> Script[list[OwnerChanges]]:
+    """Return the portions without erased values, and with no work for owners erased before the group was created."""
+    records = yield from _read_records(view, table, [portion.owner for portion in portions if portion.is_work])
     if not records:
-        return batches
-    checked = list(batches)
-    for at, one in enumerate(batches):
-        if (record := records.get(one.owner)) is None:
+        return portions
+    checked = list(portions)
+    for at, portion in enumerate(portions):
+        if (record := records.get(portion.owner)) is None:
             continue
-        if one.version < record.version:
-            one = yield from _after_erasure(view, table, one, record.version)
-        is_empty = one.version == record.version and not (one.position or one.changes or one.is_long)
-        checked[at] = one._replace(missed_deletions=False) if is_empty and group not in record.groups else one
+        if portion.version < record.version:
+            portion = yield from _after_erasure(view, table, portion, record.version)
+        is_empty = portion.version == record.version and not (portion.position or portion.changes or portion.is_long)
+        checked[at] = portion._replace(missed_deletions=False) if is_empty and group not in record.groups else portion
     return checked
 
 
 def _read_records(view: View, table: str, owners: list[bytes]) -> Script[dict[bytes, ErasedOwner]]:
     """Return the records of those owners that have one. While a table has few, listing costs less than looking up."""
-    timeline, timeout_s, keys = erased_timeline(view), view.settings.timeout_s, [_key(table, one) for one in owners]
+    timeline, timeout_s, keys = erased_timeline(view), view.settings.timeout_s, [_key(table, owner) for owner in owners]
     if len(keys) >= _MANY_OWNERS:
         name = table.encode()
         span = TimelineSpan(timeline, item_key(0, name + b"/"), item_key(0, name + b"0"))  # "0" follows "/"
@@ -89,19 +89,19 @@ def _read_records(view: View, table: str, owners: list[bytes]) -> Script[dict[by
     return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
 
 
-def _after_erasure(view: View, table: str, batch: Batch, erased: int) -> Script[Batch]:
-    """Replace a batch from before the version `erased` by one whose items come from strong reads.
+def _after_erasure(view: View, table: str, portion: OwnerChanges, erased: int) -> Script[OwnerChanges]:
+    """Replace a portion from before the version `erased` by one whose items come from strong reads.
 
     The record alone must hide nothing: after a restore from survivors, its version may be given to another write.
     """
-    timeline = timeline_key(table.encode(), batch.owner, view.routing.topology.buckets)
+    timeline = timeline_key(table.encode(), portion.owner, view.routing.topology.buckets)
     pages = yield from read_pages(view, ReadQueries([timeline], [b""], [1]), view.settings.timeout_s, own=True)
     if pages.errors:
-        return Batch(batch.owner, batch.position, batch.position, [], problem=pages.errors[0].message)
+        return OwnerChanges(portion.owner, portion.position, portion.position, [], problem=pages.errors[0].message)
     if pages.versions[0] < erased:
-        return batch
+        return portion
     has_items = bool(pages.items[0] or pages.more[0])
-    return batch._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
+    return portion._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
 
 
 def record_id(table: str, owner: bytes) -> bytes:

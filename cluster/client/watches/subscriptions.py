@@ -18,10 +18,10 @@ from collections import deque
 from collections.abc import Iterable
 from weakref import WeakKeyDictionary
 
-from ..carriers.base import Carrier
-from ..errors import TimeTierError, TooLarge
-from ..keys import MIN_TIMESTAMP, split_timeline
-from ..messages import (
+from ...carriers.base import Carrier
+from ...errors import TimeTierError, TooLarge
+from ...keys import MIN_TIMESTAMP, split_timeline
+from ...messages import (
     MISPLACED,
     NOT_WATCHED,
     OK,
@@ -32,12 +32,12 @@ from ..messages import (
     WatchedEntry,
     pack_i64,
 )
-from ..scripting.drive import ScriptRun
-from ..scripting.effects import Call, CallFailed, Script, reason_of
-from ..scripting.suspicion import hint_s
-from ..scripting.view import View
-from ..support.backoff import doubled_s
-from .store_interface import TableStore
+from ...scripting.drive import ScriptRun
+from ...scripting.effects import Call, CallFailed, Script, reason_of
+from ...scripting.health.suspicion import hint_s
+from ...scripting.view import View
+from ...support.backoff import doubled_s
+from ..store_interface import TableStore
 
 _log = logging.getLogger(__name__)
 

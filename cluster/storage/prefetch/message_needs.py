@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from typing import Any
 
-from ..keys import bucket_of, system_timeline
-from ..messages import (
+from ...keys import bucket_of, system_timeline
+from ...messages import (
     APPEND,
     DELTA,
     FORWARD,
@@ -27,11 +27,11 @@ from ..messages import (
     unpack_i64,
     unpack_u32,
 )
-from ..replica.replica import Replica
-from ..replica.state.needs import BUCKET_LINKS, Need, Part
-from ..replica.state.rows import TimelineMeta
-from ..replica.state.sink_bounds import table_prefix_of
-from ..timelines.request_stamps import any_keyed, is_keyed
+from ...replica.replica import Replica
+from ...replica.state.needs import BUCKET_LINKS, Need, Part
+from ...replica.state.rows import TimelineMeta
+from ...replica.state.sink_bounds import table_prefix_of
+from ...timelines.request_stamps import any_keyed, is_keyed
 
 _WINDOWS = 16  # of a timeline
 

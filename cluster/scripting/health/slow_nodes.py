@@ -14,9 +14,9 @@ import math
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from ..messages import Pong
-from ..node_names import NodeName, in_tiers, tier_of
-from ..placement.topology import Topology
+from ...messages import Pong
+from ...node_names import NodeName, in_tiers, tier_of
+from ...placement.topology import Topology
 
 FACTOR = 4.0
 # By how much more a node must be slower: moving a timeline's writes is cheap, losing cached pages is not, and

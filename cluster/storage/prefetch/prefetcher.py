@@ -35,21 +35,21 @@ from itertools import islice
 from time import thread_time
 from typing import Protocol
 
-from ..carriers.base import Reply
-from ..errors import Unavailable
-from ..messages import Accept, Accepts, Entries, Message, PeerBatch, Promise, State, Write
-from ..replica.replica import Replica
-from ..replica.state.engine import EngineFailed
-from ..replica.state.needs import Need
-from ..replica.state.replica_state import value_bytes
-from ..support.admission import ITEM_BYTES
-from ..support.read_threads import ReadThreads
-from ..support.wait_times import WaitTimes
-from .context import NodeContext
-from .life_cycle import LifeCycle
+from ...carriers.base import Reply
+from ...errors import Unavailable
+from ...messages import Accept, Accepts, Entries, Message, PeerBatch, Promise, State, Write
+from ...replica.replica import Replica
+from ...replica.state.engine import EngineFailed
+from ...replica.state.needs import Need
+from ...replica.state.replica_state import value_bytes
+from ...support.admission import ITEM_BYTES
+from ...support.read_threads import ReadThreads
+from ...support.wait_times import WaitTimes
+from ..context import NodeContext
+from ..life_cycle import LifeCycle
+from ..pending_requests import weight
 from .message_needs import NEEDS
 from .needed_rows import Blocks, first_read, load
-from .pending_requests import weight
 from .slow_reads import SlowReads
 
 logger = logging.getLogger(__name__)

@@ -13,9 +13,9 @@ from functools import partial
 
 import msgspec
 
-from ..carriers.base import CallError, Carrier, Then, resolve, use_secret
-from ..carriers.layer import CarrierLayer
-from ..messages import (
+from ...carriers.base import CallError, Carrier, Then, resolve, use_secret
+from ...carriers.layer import CarrierLayer
+from ...messages import (
     NODE_DELAYS,
     AskChosen,
     AskItems,
@@ -39,7 +39,7 @@ from ..messages import (
     Settle,
     Write,
 )
-from ..placement.topology import Topology
+from ...placement.topology import Topology
 from .slow_nodes import MARGINS_S, Delays, delay_s, group_of
 from .suspicion import Suspicion
 

@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timestamp_floor
-from timetier.cluster.timelines.erasures import (
-    Erasure,
-    Erasures,
+from timetier.cluster.timelines.deleted_spans import (
+    DeletedSpan,
+    DeletedSpans,
     bound_position,
-    decode_erasures,
-    encode_erasures,
+    decode_spans,
+    encode_spans,
     erases_any,
     is_erased,
     is_span_key,
     joined,
     span_key,
     span_of,
-    with_erasure,
+    with_span,
     without_expired,
 )
 
@@ -29,30 +29,30 @@ SPANS = st.lists(st.tuples(BOUNDS, BOUNDS).filter(lambda span: not span[1] or sp
 KEYS = [item_key(timestamp, item_id) for timestamp in range(21) for item_id in (b"", b"a")]
 
 
-def after(spans: list[tuple[bytes, bytes]]) -> tuple[Erasures, list[Erasure]]:
-    """Return the erasures after these deletions, and all deletions one by one."""
-    erasures: Erasures = ()
-    deletions = [Erasure(*span, version) for version, span in enumerate(spans, 1)]
+def after(spans: list[tuple[bytes, bytes]]) -> tuple[DeletedSpans, list[DeletedSpan]]:
+    """Return the deleted spans after these deletions, and all deletions one by one."""
+    deleted_spans: DeletedSpans = ()
+    deletions = [DeletedSpan(*span, version) for version, span in enumerate(spans, 1)]
     for one in deletions:
-        erasures = with_erasure(erasures, one)
-    return erasures, deletions
+        deleted_spans = with_span(deleted_spans, one)
+    return deleted_spans, deletions
 
 
-def deleted_up_to(deletions: list[Erasure], key: bytes) -> int:
+def deleted_up_to(deletions: list[DeletedSpan], key: bytes) -> int:
     return max([one.version for one in deletions if one.covers(key)], default=0)
 
 
 @given(SPANS)
 def test_a_row_is_deleted_if_any_later_deletion_covers_it(spans: list[tuple[bytes, bytes]]) -> None:
-    erasures, deletions = after(spans)
-    assert len(erasures) <= 2 * len(spans)
-    assert all(one.high and one.high <= following.low for one, following in pairwise(erasures))
+    deleted_spans, deletions = after(spans)
+    assert len(deleted_spans) <= 2 * len(spans)
+    assert all(one.high and one.high <= following.low for one, following in pairwise(deleted_spans))
     for key in KEYS:
         last = deleted_up_to(deletions, key)
-        assert is_erased(erasures, key, last) or not last
-        assert not is_erased(erasures, key, last + 1)
-        assert erases_any(erasures, [key]) or not last
-    assert decode_erasures(encode_erasures(erasures)) == erasures
+        assert is_erased(deleted_spans, key, last) or not last
+        assert not is_erased(deleted_spans, key, last + 1)
+        assert erases_any(deleted_spans, [key]) or not last
+    assert decode_spans(encode_spans(deleted_spans)) == deleted_spans
 
 
 @given(SPANS, st.integers(0, 12))
@@ -67,8 +67,8 @@ def test_what_two_replicas_know_can_be_joined_in_any_order(spans: list[tuple[byt
 
 @given(SPANS, st.integers(0, 21))
 def test_spans_below_the_horizon_are_dropped(spans: list[tuple[bytes, bytes]], horizon: int) -> None:
-    (erasures, deletions), floor = after(spans), timestamp_floor(horizon)
-    left = without_expired(erasures, floor)
+    (deleted_spans, deletions), floor = after(spans), timestamp_floor(horizon)
+    left = without_expired(deleted_spans, floor)
     assert all(not one.high or one.high > floor for one in left)
     for key in KEYS:
         if key >= floor:
@@ -76,8 +76,8 @@ def test_spans_below_the_horizon_are_dropped(spans: list[tuple[bytes, bytes]], h
 
 
 def test_one_deletion_after_another_of_everything_older_leaves_one() -> None:
-    erasures, _ = after([(b"", timestamp_floor(at)) for at in range(1_000)])
-    assert erasures == (Erasure(b"", timestamp_floor(999), 1_000),)
+    deleted_spans, _ = after([(b"", timestamp_floor(at)) for at in range(1_000)])
+    assert deleted_spans == (DeletedSpan(b"", timestamp_floor(999), 1_000),)
 
 
 @given(SPANS)

@@ -18,9 +18,9 @@ from typing import TypeVar, cast
 
 import google_crc32c
 
-from ..carriers.base import CallError
-from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ..messages import (
+from ...carriers.base import CallError
+from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
+from ...messages import (
     FILE_REJOIN,
     AskCheckpoint,
     AskCheckpointPiece,
@@ -30,16 +30,16 @@ from ..messages import (
     ReleaseCheckpoint,
     raise_failure,
 )
-from ..replica.state.copy_record import CopyRecord
-from ..replica.upkeep.adoption import CopiedEngine, adopt_rows
-from ..scripting.drive import drive
-from ..support.background_work import LONGEST_DELAY_S
-from ..support.throttle import LEAST_SHARE
-from .context import NodeContext
-from .data_folder import DataFolder
-from .disk_space import DiskSpace
+from ...replica.state.copy_record import CopyRecord
+from ...replica.upkeep.adoption import CopiedEngine, adopt_rows
+from ...scripting.drive import drive
+from ...support.background_work import LONGEST_DELAY_S
+from ...support.throttle import LEAST_SHARE
+from ..context import NodeContext
+from ..data_folder import DataFolder
+from ..disk_space import DiskSpace
 from .engine_files import EngineFiles
-from .rejoin import RETRY_S, RejoinProgress, ask_lives
+from .script import RETRY_S, RejoinProgress, ask_lives
 
 logger = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)
