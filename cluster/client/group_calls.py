@@ -167,7 +167,7 @@ class Wanted(Struct, forbid_unknown_fields=True):
     version: Number
 
 
-SLOW = "its items could not be read at once"  # a `OwnerChanges.problem`. Workers compare it, so it must stay as it is
+SLOW = "its items could not be read at once"  # an `OwnerChanges.problem`. Workers compare it, so it must not change
 
 
 class OwnerChanges(NamedTuple):

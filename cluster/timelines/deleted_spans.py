@@ -21,7 +21,7 @@ from ..keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, split_i
 
 MAX_DELETED_SPANS = 1_000  # of a timeline
 MAX_BATCH_SPANS = 32  # per request, because each span is compared with all spans and all of the request's items
-MANY_DELETED_SPANS = 50  # once a timeline has this many spans, those of expired spans are dropped
+MANY_DELETED_SPANS = 50  # once a timeline has this many, the expired ones are dropped
 MAX_BOUND_BYTES = 8 + 2 * 255 + 3  # an item key of the greatest length, and one byte to sort above it
 _TIMESTAMP_BYTES = 8
 _LENGTH_BYTES = 2
