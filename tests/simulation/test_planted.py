@@ -208,7 +208,7 @@ def test_a_lost_seed_is_not_renewed_while_another_bug_shows_its_check(
 
 @pytest.mark.medium
 def test_a_bug_that_gets_a_directed_test_leaves_its_seed_as_a_control(records: Path) -> None:
-    bug = BY_NAME["accepts below its promise"]
+    bug = BY_NAME["value of the lowest ballot"]
     records.write_text(json.dumps({bug.name: {"check": "linearizable", "plans": "rivals", "seed": 9}}))
     assert run_planted([bug.name], record=True, any_check=True) == 0
     assert read_records()[bug.name] == Record(trials.SCRIPT, "rivals", 9, bug.schedule)

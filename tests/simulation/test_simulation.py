@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from timetier.cluster.replica.state.core import Core
 from timetier.cluster.replica.state.timeline import Timeline
 
 from .__main__ import main
@@ -30,10 +31,11 @@ FOUND_FAULTS += [("everything", 5905871), ("merges", 85348)]
 def forgets_fsync(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Plant a bug: promises and acceptances are answered before they are on disk."""
 
-    def touch(self: object, timeline: Timeline) -> int:
+    def touch(self: Core, timeline: Timeline) -> int:
+        self.versions.changed.append(timeline)  # else an assertion would find that bug first
         return 0
 
-    monkeypatch.setattr("timetier.cluster.replica.state.core.Core.touch", touch)
+    monkeypatch.setattr(Core, "touch", touch)
     yield
 
 
