@@ -152,8 +152,9 @@ def test_an_entry_whose_majority_is_completed_by_a_replica_that_dies_is_told(tmp
             forget(cluster, voter)
         told = await follower.news() | await follower.news()
         acceptor = replica(cluster, proposer).acceptor
-        if not acceptor.core.timeline(key).chosen:  # else the follower has had it settled
-            acceptor.accept(acceptor.core.timeline(key), (0, life), value)
+        timeline = acceptor.core.timeline(key)
+        if not timeline.chosen and timeline.record is None:  # else the follower has had it settled, or nearly
+            acceptor.accept(timeline, max((0, life), timeline.promised), value)  # never below a promise
         await cluster.stop_nodes(NODES[proposer])
         assert told | await follower.news() == {b"alice": 1}
         assert follower.restarts == 1

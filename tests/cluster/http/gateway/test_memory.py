@@ -155,6 +155,8 @@ class Crowd:
             await wait_for(lambda: self.statuses.total() == load.clients)
             await self._site.put([(load.owner, at, value) for at, value in enumerate(load.news)])
         await asyncio.wait_for(asyncio.gather(*clients[FAST::3]), TIMEOUT_S)
+        if not self.has_long_bodies:  # on a busy machine all fast ones may be refused before the first other is served
+            await wait_for(lambda: self.statuses[200] or self.statuses.total() == load.clients)
 
     async def _client(self, number: int, speed: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._site.port)
