@@ -118,6 +118,8 @@ def merge_parts(parts: Sequence[PartialFeed], query: FeedQuery) -> MergedItems:
         indices += map(part.indices.__getitem__, part.places)
         more |= part.more
     more |= len(items) > query.limit
+    if len(parts) == 1:  # it is in order
+        return MergedItems(list(zip(indices, items, strict=True))[: query.limit], more)
     # Each part may be a whole page. Times alone are far cheaper to sort, and do unless some on the page are equal.
     times = [item.timestamp for item in items]
     newest = sorted(range(len(items)), key=times.__getitem__, reverse=True)[: query.limit + 1]
