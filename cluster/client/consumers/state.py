@@ -190,7 +190,7 @@ class WorkerState:
         progress = delivery.progress(count)
         if delivery in self.open:
             delivery.owner.failures, delivery.owner.part = 0, progress.part or b""
-            progress.held_s = now - delivery.taken_at + 0.001
+            progress.held_s = now - delivery.taken_at + _LEAST_HELD_S
         return self._submit(delivery.behind, progress)
 
     def end(self, delivery: Delivery, outcome: Outcome, now: float) -> Save | None:

@@ -59,12 +59,12 @@ class ReceiptCopies:
         core, key, known = self._core, timeline.key, self.complete_to(timeline)
         has_gap = receipts.after > known  # it answers an earlier life, which had more
         new = [] if has_gap else [(version, row, popped) for version, row, popped in receipts.rows if version > known]
+        assert not new or receipts.after <= known, "A replica has all receipts up to its version"
         for version, row, popped in new:
             core.receipts.put_copy(receipt_key(key, version), row)
             if popped:
                 core.engine.put(popped_key(key, decode_receipt(row).request_ids[0], version), popped)
         if new:
-            assert receipts.after <= known, "A replica has all receipts up to its version"
             core.receipts.copied[key], _, _ = new[-1]
             core.counters.add("catch_up_bytes", receipts.nbytes())
         is_last = not (has_gap or receipts.more)

@@ -159,9 +159,7 @@ class ReplicaState:
         self.first_ballot: Ballot = (0, life)  # of entries for which this life has the right to round 0
         self.makes_offers = True  # its node may forbid them; see `paxos/round_zero.py`
         self.lives: dict[int, Life] = {}  # the latest that is known of each peer
-        self._incarnations = [
-            incarnation_of(life) if number == replica else 0 for number in range(replicas)
-        ]  # by replica
+        self._incarnations = [incarnation_of(life) if number == replica else 0 for number in range(replicas)]
 
         # What its node provides, so that the protocol itself has no I/O, clock or chance.
         self.engine = engine
