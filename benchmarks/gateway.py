@@ -78,16 +78,26 @@ end
 
 # The first read belongs to it: else a client could put its work off.
 _CONNECT = """
-import json, os, sys, time
+import ctypes, json, os, sys, time
+from pathlib import Path
+PR_SET_CHILD_SUBREAPER = 36
+ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # a helper process is an orphan: this makes it a child
 cpu, wall = time.process_time(), time.perf_counter()
 import timetier
 arguments, table = json.load(sys.stdin)
 with timetier.connect(*arguments.pop("address"), **arguments) as store:
     store.table(table).get("nobody", 0)
-    found = {"cpu_s": time.process_time() - cpu, "wall_s": time.perf_counter() - wall}
-    status = dict(line.split(":", 1) for line in open("/proc/self/status"))
-    found |= {"mb": int(status["VmRSS"].split()[0]) * 1024 / 1e6, "threads": int(status["Threads"])}
-    print(json.dumps(found | {"imports_ray": "ray" in sys.modules}))
+    found = {"cpu_s": time.process_time() - cpu, "wall_s": time.perf_counter() - wall, "mb": 0, "threads": 0}
+    helpers = [pid for file in Path("/proc/self/task").glob("*/children") for pid in file.read_text().split()]
+    found["cpu_s"] += os.times().children_user + os.times().children_system
+    for pid in helpers:
+        user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+        found["cpu_s"] += (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    for pid in ("self", *helpers):
+        status = dict(line.split(":", 1) for line in open(f"/proc/{pid}/status"))
+        found["mb"] += int(status["VmRSS"].split()[0]) * 1024 / 1e6
+        found["threads"] += int(status["Threads"])
+    print(json.dumps(found | {"imports_ray": "ray" in sys.modules, "helpers": len(helpers)}))
 """
 
 
@@ -226,7 +236,7 @@ def idle_streams(table: Table, port: int, token: str, parts: Mapping[str, list[i
 
 
 def connecting(url: str, token: str, rounds: int, folder: Path) -> dict[str, list[dict[str, float]]]:
-    """Return by client what new processes need to import `timetier`, connect and read once."""
+    """Return by client what new processes and their helpers need to import `timetier`, connect and read once."""
     ways = {"light": {"address": [url], "token": token}, "ray": {"address": [], "namespace": NAMESPACE}}
     found: dict[str, list[dict[str, float]]] = {name: [] for name in ways}
     for _ in range(rounds):

@@ -23,7 +23,10 @@ def test_a_small_run_measures_both_systems_streams_and_both_clients(ray_session:
         assert [name for name, (turn,) in report[workload].items() if turn["requests"]] == ["timetier", "etcd"]
         assert f"{workload} a second, TimeTier to etcd: " in text(report)
     assert report["streams"]["with_mb"]["gateway"] > 0
-    assert {name: one["imports_ray"] for name, (one,) in report["connecting"].items()} == {"light": False, "ray": True}
+    (light,), (through_ray,) = report["connecting"]["light"], report["connecting"]["ray"]
+    assert not light["imports_ray"] and not through_ray["imports_ray"]
+    assert (light["helpers"], through_ray["helpers"]) == (0, 1)
+    assert through_ray["mb"] > 3 * light["mb"], "the helper, which has Ray, is not counted"
 
 
 class Empty(socketserver.BaseRequestHandler):
