@@ -74,7 +74,8 @@ def _rare_polls() -> dict[str, str]:
         with contextlib.suppress(OSError):
             subprocess.run(["cc", "-shared", "-fPIC", "-o", new, source], capture_output=True, check=False)
             new.rename(library)
-    return {"LD_PRELOAD": str(library), "RAY_LD_PRELOAD_ON_WORKERS": "1"} if library.exists() else {}
+    preloaded = ":".join(filter(None, [os.environ.get("LD_PRELOAD"), str(library)]))  # a slow disk is another
+    return {"LD_PRELOAD": preloaded, "RAY_LD_PRELOAD_ON_WORKERS": "1"} if library.exists() else {}
 
 
 def _hide_dashboard_modules() -> None:
