@@ -25,6 +25,7 @@ from pathlib import Path
 
 from ..harness.command import Report, progress, temporary_folder
 from ..harness.processes import ROOT, WorkerError
+from ..systems.servers import Postgres
 from .years_calls import Figures
 from .years_model import Model
 
@@ -101,6 +102,9 @@ def _measure(windows: int, trees: dict[str, Path], *, quick: bool) -> dict[str, 
         for job_name, model in (("calls", reads), ("links", monthly)):
             for name, tree in trees.items():
                 found[name] |= _on_copy(templates[model], tree, job_name, model)
+    if reason := Postgres().why_missing():
+        progress(f"PostgreSQL is left out: {reason}")
+        return found
     with temporary_folder("years") as folder:
         return found | {POSTGRES: _job(ROOT, "postgres", folder, reads)}
 

@@ -12,6 +12,7 @@ import pytest
 from support.benchmark_run import ROOT, quick_report
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.benchmarks.lifetime.feed_report import summary
+from timetier.benchmarks.systems.servers import Postgres
 
 pytestmark = pytest.mark.long
 
@@ -72,8 +73,10 @@ def test_a_small_bucket_is_built_read_and_sunk() -> None:
 @pytest.mark.soak
 def test_a_small_model_of_years_is_read_and_erased() -> None:
     (systems,) = quick_report("lifetime", "--part", "years")["windows"].values()
-    assert systems["this release"]["links_a_bucket"] <= 3 and systems["this release"]["tiers_a_month_10"] > 0
-    assert systems["PostgreSQL"]["page_cpu_ms"] > 0
+    # Windows 630 to 643: the end of a year, two quarters, and two months.
+    assert systems["this release"]["links_a_bucket"] == 5 and systems["this release"]["tiers_a_month_10"] > 0
+    assert list(systems) == ["this release"] + ["PostgreSQL"] * (Postgres().why_missing() is None)
+    assert all(figures["page_cpu_ms"] > 0 for figures in systems.values())
 
 
 @pytest.mark.soak
