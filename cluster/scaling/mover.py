@@ -31,6 +31,7 @@ QUIET_S = 0.1
 SILENCE_S = 0.3
 HASTY_S = 0.075  # replaces both at first: calls to a sealed batch are waiting, and a majority is enough
 LONGEST_POLL_S = 0.2
+REPEAT_SEAL_S = 1.0  # while a batch stays sealed
 STALL_CHECK_S = 0.5  # between two reads of the log by `finish_steps`; a batch is normally sealed for a tenth of that
 LEAST_BATCHES = 64  # per rebalancing, so that fewer than one call in a hundred meets a sealed bucket
 
@@ -88,10 +89,7 @@ class Mover:
 
     def announce(self, rebalancing: Rebalancing) -> Script[None]:
         """Send a state to all storage nodes, until a majority of each group has applied it."""
-        present = min(
-            rebalancing.high, self._view.routing.topology.storage_groups
-        )  # at the end, empty groups are removed
-        groups = list(range(present))
+        groups = self._groups(rebalancing)
         if rebalancing.sealed:
             # The owners first: until they are sealed, the others' queries to them would fail, and be retried after a
             # pause.
@@ -190,6 +188,10 @@ class Mover:
 
     # ------------------------------------------------------------ waiting
 
+    def _groups(self, rebalancing: Rebalancing) -> list[int]:
+        """Return the groups that take part. At the end, empty ones are removed."""
+        return list(range(min(rebalancing.high, self._view.routing.topology.storage_groups)))
+
     def _targets(self, rebalancing: Rebalancing) -> list[int]:
         """Return the groups that the batch moves to."""
         static_map = self._view.routing.static_map
@@ -206,7 +208,16 @@ class Mover:
                 return False
             return answer.version > rebalancing.version or is_done(answer)  # the log has advanced without this mover
 
-        yield from self._query_groups(targets, AskArrived(), is_good)
+        yield from self._query_groups(targets, AskArrived(), is_good, seal=rebalancing if rebalancing.sealed else None)
+
+    def _repeat_seal(self, seal: Rebalancing) -> Script[None]:
+        """Send a sealed state to all storage nodes once more, also to those that have failed.
+
+        No topology carries it. And the majority that has applied it may not do for the copy: one of them may have lost
+        its data, or have stopped since. Then the batch waits for a replica that has missed the announcement.
+        """
+        nodes = [node for group in self._groups(seal) for node in self._view.routing.storage_nodes(group)]
+        yield [Call(node, ApplyRebalancing(seal), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
 
     def _wait_for_all(self, rebalancing: Rebalancing) -> Script[bool]:
         """Wait until no replica lacks anything, since the old groups delete it after that.
@@ -234,10 +245,17 @@ class Mover:
         self.reason = ""
         return True
 
-    def _query_groups(self, groups: Collection[int], query: Message, is_good: Callable[[object], bool]) -> Script[None]:
+    def _query_groups(
+        self,
+        groups: Collection[int],
+        query: Message,
+        is_good: Callable[[object], bool],
+        seal: Rebalancing | None = None,
+    ) -> Script[None]:
         """Ask the storage nodes of some groups until a majority of each has given a good answer.
 
         Nodes that failed are left out while there are enough others; the last one of a group gets a little more time.
+        `seal`: a state that is repeated while this lasts.
         """
         topology = self._view.routing.topology
         nodes = {group: [topology.storage_node(group, r) for r in range(topology.storage_replicas)] for group in groups}
@@ -245,6 +263,7 @@ class Mover:
         good: set[str] = set()
         enough_at: float | None = None
         began_s, quiet_s, silence_s = self._view.now(), HASTY_S, HASTY_S
+        repeat_at = began_s + REPEAT_SEAL_S
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
             waiting = [node for group in groups for node in nodes[group] if node not in good]
@@ -253,6 +272,9 @@ class Mover:
                 enough_at = enough_at or self._view.now()
                 if not healthy or self._view.now() >= enough_at + self._settings.late_s:
                     break
+            elif seal is not None and self._view.now() >= repeat_at:
+                yield from self._repeat_seal(seal)
+                repeat_at = self._view.now() + REPEAT_SEAL_S
             asked = (
                 healthy if not short or all(_are_enough(nodes[g], good, healthy, majority) for g in short) else waiting
             )

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from support.client_settings import client_settings
 from support.topologies import small_topology
-from timetier.cluster.messages import Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
+from timetier.cluster.messages import ApplyRebalancing, Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
 from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scaling.mover import LEAST_BATCHES, Mover
@@ -72,6 +72,25 @@ def test_nodes_that_copy_for_long_are_seldom_asked() -> None:
             rounds += 1
             step = script.send([Arrived(7, -1, False, 0) for _ in step])
     assert rounds < 100
+
+
+@pytest.mark.parametrize("deaf", ["storage-0-0", "storage-1-2"])
+def test_a_seal_reaches_a_replica_that_has_missed_it_when_the_copy_needs_that_one(deaf: str) -> None:
+    """The majority that has applied it includes a replica that has lost its data, or has stopped since."""
+    now_s, is_told = 0.0, False
+    view, seal = make_view(lambda: now_s), Rebalancing(7, 1, 2, batch=8, sealed=True)
+    view.suspicion.blame(deaf, CallFailed(deaf, "silent", sent=True))
+    script = Mover(view).advance(seal)
+    step = next(script)
+    while isinstance(step, Sleep) or not isinstance(step[0].message, Write):  # that of the next state
+        assert now_s < 5, "the batch stays sealed"
+        if isinstance(step, Sleep):
+            now_s += step.seconds
+            step = script.send(now_s)
+            continue
+        is_told |= now_s > 2 and (deaf, ApplyRebalancing(seal)) in [(call.node, call.message) for call in step]
+        step = script.send([Arrived(7, -1, is_told, 0) if call.message == AskArrived() else Pong() for call in step])
+    assert is_told
 
 
 def test_a_batch_is_not_sealed_while_much_is_missing() -> None:
