@@ -371,6 +371,7 @@ static PyMethodDef loops_methods[] = {
     {"meta_rows", (PyCFunction)loops_meta_rows, METH_O, "Return the rows that record how far timelines are chosen."},
     {"changes", (PyCFunction)loops_changes, METH_VARARGS, "Return what the version cache has to record."},
     {"plain_rows", (PyCFunction)loops_plain_rows, METH_VARARGS, "Append rows to the columns of an answer."},
+    {"framed_rows", (PyCFunction)loops_framed_rows, METH_VARARGS, "Return rows as the input of a digest."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -1,7 +1,7 @@
-/* Takes the rows of a page: `loops.py` does the same in Python, and says why. */
+/* Takes the rows of a page, and joins those of a digest: `loops.py` does the same in Python, and says why. */
 #include "_native_timelines.h"
 
-enum { KIND_AT = 8, ROW_HEAD = 9, VERSION_LENGTH = 8, ANSWER_ROW = 32, TOMBSTONE = 1 };
+enum { KIND_AT = 8, ROW_HEAD = 9, VERSION_LENGTH = 8, ANSWER_ROW = 32, TOMBSTONE = 1, FRAME_HEAD = 4 };
 enum { FAILED = -1, TAKEN, FULL, NOT_PLAIN };
 
 typedef struct {
@@ -73,4 +73,48 @@ PyObject *loops_plain_rows(Loops *self, PyObject *arguments) {
         found = Py_BuildValue("(On)", state == FULL ? range.last : Py_None, range.size);
     Py_XDECREF(range.last);
     return found;
+}
+
+/* Return the size of the frames of a list's cells, each without its first `skipped` bytes; -1 after an error. */
+static Py_ssize_t size_of_frames(PyObject *cells, Py_ssize_t skipped) {
+    Py_ssize_t size = 0;
+    for (Py_ssize_t at = 0; at < PyList_GET_SIZE(cells); at++) {
+        PyObject *cell = PyList_GET_ITEM(cells, at);
+        if (!PyBytes_Check(cell) || PyBytes_GET_SIZE(cell) < skipped || PyBytes_GET_SIZE(cell) > INT32_MAX) {
+            PyErr_SetString(PyExc_ValueError, "not the name and the row of an item");
+            return -1;
+        }
+        size += FRAME_HEAD + PyBytes_GET_SIZE(cell) - skipped;
+    }
+    return size;
+}
+
+/* Write the frame of a cell, and return where it ends. */
+static char *write_frame(char *to, PyObject *cell, Py_ssize_t skipped) {
+    uint32_t length = (uint32_t)(PyBytes_GET_SIZE(cell) - skipped);
+    memcpy(to, &length, FRAME_HEAD);
+    memcpy(to + FRAME_HEAD, PyBytes_AS_STRING(cell) + skipped, length);
+    return to + FRAME_HEAD + length;
+}
+
+PyObject *loops_framed_rows(Loops *self, PyObject *arguments) {
+    PyObject *names, *rows;
+    Py_ssize_t key_at, of_names, of_rows;
+    if (!PyArg_ParseTuple(arguments, "O!O!n", &PyList_Type, &names, &PyList_Type, &rows, &key_at))
+        return NULL;
+    if (key_at < 0 || PyList_GET_SIZE(names) != PyList_GET_SIZE(rows)) {
+        PyErr_SetString(PyExc_ValueError, "not the name and the row of an item");
+        return NULL;
+    }
+    if ((of_names = size_of_frames(names, key_at)) < 0 || (of_rows = size_of_frames(rows, 0)) < 0)
+        return NULL;
+    PyObject *framed = PyBytes_FromStringAndSize(NULL, of_names + of_rows);
+    if (framed == NULL)
+        return NULL;
+    char *to = PyBytes_AS_STRING(framed);
+    for (Py_ssize_t at = 0; at < PyList_GET_SIZE(rows); at++) {
+        to = write_frame(to, PyList_GET_ITEM(names, at), key_at);
+        to = write_frame(to, PyList_GET_ITEM(rows, at), 0);
+    }
+    return framed;
 }

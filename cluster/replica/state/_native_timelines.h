@@ -148,5 +148,6 @@ PyObject *loops_meta_rows(Loops *self, PyObject *timelines);
 
 /* Of `_native_rows.c`. */
 PyObject *loops_plain_rows(Loops *self, PyObject *arguments);
+PyObject *loops_framed_rows(Loops *self, PyObject *arguments);
 
 #endif

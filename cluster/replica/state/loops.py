@@ -6,7 +6,8 @@ the acceptor or the proposer: docs/internals/safety-rules.md lists the copies, w
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+import struct
+from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -35,6 +36,7 @@ from .version_cache import DIRTY
 
 _EMPTY = TimelineMeta()
 _NEW = _EMPTY.encode()  # meta row of a timeline that has no chosen entry
+frame_head: Callable[[int], bytes] = struct.Struct("<I").pack  # of a part of that length, in a digest
 
 
 class RowHeads(NamedTuple):
@@ -340,3 +342,14 @@ def plain_rows(
         size += len(key) + len(row) + ANSWER_ROW_BYTES - ROW_HEAD_BYTES
         limit -= 1
     return b"", size
+
+
+def framed_rows(names: list[bytes], rows: list[bytes], key_at: int) -> bytes:
+    """Return rows as the input of a digest: each name from `key_at` on, then its row, both after their lengths."""
+    keys = [name[key_at:] for name in names] if key_at else names
+    parts = [b""] * (4 * len(rows))
+    parts[0::4] = map(frame_head, map(len, keys))
+    parts[1::4] = keys
+    parts[2::4] = map(frame_head, map(len, rows))
+    parts[3::4] = rows
+    return b"".join(parts)

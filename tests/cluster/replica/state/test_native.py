@@ -430,6 +430,25 @@ def test_what_is_no_row_is_refused(row: object) -> None:
         module().Loops(Timeline, NO_BALLOT).plain_rows([row], 1, 0, 9, 5, 99, [], [], [], [])
 
 
+@pytest.mark.parametrize("key_at", [0, 3])
+def test_both_frame_rows_alike(key_at: int) -> None:
+    rng = random.Random(key_at)
+    for count in range(40):
+        names = [rng.randbytes(3 + rng.randrange(30)) for _ in range(count)]
+        rows = [rng.randbytes(rng.choice([0, 9, 300, 70_000])) for _ in range(count)]
+        in_c = module().Loops(Timeline, NO_BALLOT).framed_rows(names, rows, key_at)
+        assert in_c == loops.framed_rows(names, rows, key_at)
+
+
+@pytest.mark.parametrize(
+    ("names", "rows", "key_at"),
+    [([b"a"], [], 0), ([], [b"a"], 0), (["a"], [b""], 0), ([b"a"], [None], 0), ([b"a"], [b""], 2), ([b"a"], [b""], -1)],
+)
+def test_what_is_no_row_is_not_framed(names: Any, rows: Any, key_at: int) -> None:
+    with pytest.raises(ValueError, match="not the name and the row"):
+        module().Loops(Timeline, NO_BALLOT).framed_rows(names, rows, key_at)
+
+
 def test_an_error_of_the_scan_reaches_the_caller_of_plain_rows() -> None:
     with pytest.raises(ZeroDivisionError):
         module().Loops(Timeline, NO_BALLOT).plain_rows((1 // n for n in [0]), 1, 0, 9, 5, 99, [], [], [], [])
