@@ -9,6 +9,7 @@ from rocksdict import BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressi
 from ...support.open_files import LEAST_TABLES
 from .tree_shape import MEMTABLES, TreeShape
 
+_BASE_OPTIONS = Path(__file__).with_name("base_options")
 _SMALL_BLOCK_BYTES = 4 << 10  # partitions of indexes and filters; the block cache has enough slots for these
 _RECORD_FILE_BYTES = 1 << 20  # RocksDB's MANIFEST and LOG grow with each flush and compaction: then they roll over
 _MANIFEST_BYTES_PER_TABLE = 512  # about three times its entry
@@ -39,7 +40,7 @@ def block_cache(cache_mb: int) -> Cache:
 
 def database_options(shape: TreeShape, cache: Cache, open_files: int = LEAST_TABLES, tables: int = 0) -> Options:
     """Return the options of a replica's database. `tables`: how many files it has now."""
-    options = Options(raw_mode=True)
+    (options,) = Options.load_latest(str(_BASE_OPTIONS))[1].values()  # in raw mode, as no file says otherwise
     options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_paranoid_checks(True)
     options.set_write_buffer_size(shape.buffer_bytes // MEMTABLES)

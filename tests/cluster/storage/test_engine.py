@@ -15,6 +15,7 @@ from fakes.memory_engine import MemoryEngine
 from rocksdict import ReadOptions
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.storage.rocksdb.engine import EngineFailed, RocksEngine
+from timetier.cluster.storage.rocksdb.tree_shape import TreeShape
 
 
 def engine_in(folder: Path, *, create: bool = True) -> RocksEngine:
@@ -303,3 +304,26 @@ def test_scans_beside_a_large_value_do_not_read_it_again_and_again(tmp_path: Pat
         assert list(engine.scan(b"R1", b"R2")) == [(b"R1", b"small")]
     assert read_so_far() - before < 5 << 20
     engine.close()
+
+
+def test_items_that_come_in_order_as_in_a_restore_are_rewritten_only_once(tmp_path: Path) -> None:
+    """Their files are moved through the levels, although each batch also has rows of a lower and of a higher kind."""
+    engine = engine_in(tmp_path)
+    small = TreeShape(1 << 20, 4, 40, 64, top_bytes=1 << 20, file_bytes=1 << 19)
+    engine.space.set_options(small.options())
+    rng = random.Random(0)
+    for timeline in range(400):
+        for item in range(50):
+            engine.put(b"R%06d%02d" % (timeline, item), rng.randbytes(2_000))
+        engine.put(b"M%06d" % timeline, b"meta row")
+        engine.put(b"T%06d" % timeline, b"to visit")
+        engine.commit()
+        while engine._db.property_int_value("rocksdb.num-running-compactions"):
+            time.sleep(0.001)
+    statistics = engine._db.property_value("rocksdb.cfstats") or ""
+    merged = [file for file in engine._db.live_files() if file["level"]]
+    engine.close()
+    assert len({file["level"] for file in merged}) > 1
+    assert all(file["start_key"][:1] == file["end_key"][:1] for file in merged)
+    head, total = (next(line.split() for line in statistics.splitlines() if name in line) for name in ("W-Amp", "Sum"))
+    assert float(total[head.index("W-Amp") + 1]) < 2.3  # of which 1 is the flush; a size has two words
