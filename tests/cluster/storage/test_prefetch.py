@@ -536,18 +536,18 @@ def test_a_secondary_instance_that_has_lost_track_is_replaced(tmp_path: Path, mo
         engine.space.flush()
         return max(tmp_path.glob("*.sst"))
 
-    file_with(b"0")
-    engine.loader.seek_many([b"0"])
+    file_with(b"R0")
+    engine.loader.seek_many([b"R0"])
     # It misses one file, and so does not open the next until both have been replaced.
-    missed, _ = file_with(b"a"), file_with(b"b")
+    missed, _ = file_with(b"Ra"), file_with(b"Rb")
     aside = missed.rename(tmp_path / "aside")
     engine.loader.refresh()
     aside.rename(missed)
     monkeypatch.setattr(block_loader, "ASTRAY_FOR_S", math.inf)
-    for span in (KeyRange(b"a", b"az"), KeyRange(b"b", b"bz")):
+    for span in (KeyRange(b"Ra", b"Raz"), KeyRange(b"Rb", b"Rbz")):
         engine.space.compact(span)
     engine.loader.refresh()
-    file_with(b"c")
+    file_with(b"Rc")
     engine.space.compact(KeyRange(b"", END))
     engine.loader.refresh()
     assert removed_but_open(tmp_path)
@@ -556,7 +556,7 @@ def test_a_secondary_instance_that_has_lost_track_is_replaced(tmp_path: Path, mo
     engine.loader.refresh()
     assert not removed_but_open(tmp_path)
     before = cached_bytes(engine)
-    engine.loader.seek_many([b"ax"])
+    engine.loader.seek_many([b"Rax"])
     assert cached_bytes(engine) > before
     assert not engine.loader.is_outdated
     engine.close()
