@@ -21,7 +21,7 @@ class _Message:
 class StateSender:
     """Collects states in rounds of about `round_bytes` of memory. One round is under way while the next is collected.
 
-    Each replica gets its states in order. `send(node, states)` returns when they are durable there.
+    Each replica gets its states in order. `send(node, states)` returns when that replica has them.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class StateSender:
             await asyncio.sleep(0)
 
     async def finish(self) -> None:
-        """Return when all states are durable. Raises the errors of `send`."""
+        """Return when all replicas have all their states. Raises the errors of `send`."""
         await self._begin_round()
         await asyncio.gather(*self._under_way)
 

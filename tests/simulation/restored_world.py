@@ -146,7 +146,10 @@ class RestoredWorld(World):
             self.report("everything completes", otherwise + self.reasons())
 
     async def _restore(self, store: Any, random: Random, _: Callable[[], None]) -> None:
-        """Restore the backup. A first attempt may be stopped at any step, and a node crashes then."""
+        """Restore the backup. A first attempt may be stopped at any step, and a node crashes then.
+
+        In the last one, a replica crashes with what it has buffered.
+        """
         settings = RestoreSettings(
             message_bytes=random.choice([1, 1 << 20]),
             request_id_entries=self.plan.shape.request_id_entries,
@@ -164,11 +167,18 @@ class RestoredWorld(World):
             with suppress(_Interrupted):
                 await restore_backup(*arguments, settings=settings, progress=progress)
                 return
-            name = random.choice(sorted(self.nodes))
-            self.nodes[name].restart_s = 0.05
-            self.later(0.0, lambda: self.crash(name))
+            self._crash_briefly(random.choice(sorted(self.nodes)))
             await asyncio.sleep(0.01)
-        await restore_backup(*arguments, settings=settings)
+
+        def crash_unnoticed(what: str, done: int, total: int) -> None:
+            if (what, done) == ("replicas", 0):
+                self._crash_briefly(random.choice(sorted(name for name in self.nodes if name.startswith("storage"))))
+
+        await restore_backup(*arguments, settings=settings, progress=crash_unnoticed)
+
+    def _crash_briefly(self, name: str) -> None:
+        self.nodes[name].restart_s = 0.05
+        self.later(0.0, lambda: self.crash(name))
 
     async def _read(self, store: Any, _random: Random, _end: Callable[[], None]) -> None:
         """Check that each timeline reads as its last version."""

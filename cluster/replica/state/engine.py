@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 from ...errors import Unavailable
+from .settings import ReplicaSettings
 
 NAME, VALUE = 0, 1  # of a row, which is a plain pair as RocksDB returns it: scans pass millions of them
 
@@ -34,6 +35,24 @@ class RowsUnreadable(EngineDamaged):
     """A read has met the damage. Unlike after a write that was refused for it, the engine still works."""
 
 
+class TableFile(Protocol):
+    """Rows in ascending order that join an engine together, at a fraction of the cost of writes.
+
+    Until then no read finds them, and a crash loses them. `nbytes`: the size of the file so far.
+    """
+
+    nbytes: int
+
+    def add(self, keys: Iterable[bytes], values: list[bytes]) -> None:
+        """Add rows that are above all earlier ones."""
+
+    def ingest(self) -> None:
+        """Add the rows to the engine atomically, after all that was written so far. Commits what is pending first."""
+
+    def discard(self) -> None:
+        """Drop the rows."""
+
+
 class Engine(Protocol):
     """Ordered key-value rows. One thread calls all methods but `sync`."""
 
@@ -49,6 +68,9 @@ class Engine(Protocol):
 
     def put_all(self, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         """Add many writes to the pending batch."""
+
+    def begin_file(self) -> TableFile | None:
+        """Begin a file, when the last one is ingested or discarded. Return None if the rows have to be put instead."""
 
     def delete(self, key: bytes) -> None:
         """Add a deletion to the pending batch."""
@@ -79,3 +101,6 @@ class Engine(Protocol):
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Like `scan`, for rows that are not needed again soon: they displace nothing in a cache."""
+
+    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[tuple[bytes, bytes]]:
+        """Return the rows that `take_slice` takes of `scan_once`. Slices of thousands of rows cost a third less."""

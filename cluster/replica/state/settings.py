@@ -37,6 +37,7 @@ class ReplicaSettings:
     * `slice_rows`, `slice_bytes`: how much one slice of background work, or of a long answer, scans.
     * `count_items`: items that one read counts, for a request that keeps only the newest.
     * `expire_rest_s`: how long rows that are written below a retention horizon wait for others, to be freed together.
+    * `table_file_bytes`: size of the files that a restore writes for the engine (`upkeep/bulk_install.py`).
     """
 
     timelines_in_memory: int = defaults.STORAGE_TIMELINES_IN_MEMORY
@@ -71,3 +72,4 @@ class ReplicaSettings:
     slice_bytes: int = 1 << 20
     count_items: int = 10_000
     expire_rest_s: float = 60.0
+    table_file_bytes: int = 64 << 20

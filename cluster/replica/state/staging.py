@@ -22,10 +22,11 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
-from .engine import NAME, Engine, Seek
+from .engine import NAME, Engine, Seek, TableFile
 from .replica_state import ReplicaState
 from .row_kinds import REDIRECT, STAGED
 from .rows import prefix_end
+from .settings import ReplicaSettings
 from .slice_budget import SliceBudget, take_slice
 
 AREA_BYTES = 9  # an area is named by the prefix of its rows: `STAGED` and a number
@@ -69,6 +70,9 @@ class RedirectedEngine:
     def put_all(self, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         self._engine.put_all(map(self._place, keys), values)
 
+    def begin_file(self) -> TableFile | None:
+        return self._engine.begin_file()
+
     def delete(self, key: bytes) -> None:
         self._engine.delete(self._place(key))
 
@@ -94,6 +98,9 @@ class RedirectedEngine:
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[Row]:
         return chain.from_iterable(self._scans(self._engine.scan_once, low, high))
+
+    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[Row]:
+        return take_slice(self.scan_once(low, high), settings)[0]
 
     def _place(self, key: bytes) -> bytes:
         """Return the key under which a row is stored."""

@@ -22,6 +22,7 @@ from typing import Any, Protocol, cast
 
 from rocksdict import (
     AccessType,
+    IngestExternalFileOptions,
     Options,
     Rdict,
     ReadOptions,
@@ -32,10 +33,12 @@ from rocksdict import (
 from ...config.budget import open_tables
 from ...errors import Corrupt
 from ...identity.folder_identity import Refused
-from ...replica.state.engine import Engine, RowsUnreadable, Seek
+from ...replica.state.engine import NAME, Engine, RowsUnreadable, Seek, TableFile
 from ...replica.state.engine import EngineDamaged as EngineDamaged
 from ...replica.state.engine import EngineFailed as EngineFailed
 from ...replica.state.rows import prefix_end
+from ...replica.state.settings import ReplicaSettings
+from ...replica.state.slice_budget import take_slice
 from ...support.durable_file import make_folder_durably, sync_folder, write_durably
 from ...support.open_files import allowed_tables
 from ...support.own_folder import is_at
@@ -48,6 +51,7 @@ from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .options import PINNED_TABLES_PER_CACHE_MB, UNPINNED, block_cache, database_options, secondary_options
 from .spare_facts import SPARE_KINDS, SpareFacts
+from .table_file import RocksTableFile, remove_unfinished
 from .tree_shape import MEMTABLES, TreeShape
 from .wal_recovery import cut_log, require_flushed
 
@@ -137,6 +141,9 @@ class RocksEngine:
         except Exception as error:  # rocksdict raises plain Exception
             kind = Corrupt if indicates_damage(str(error)) else EngineFailed
             raise kind(f"can't open the database in {folder}: {error}") from None
+        remove_unfinished(folder)  # only now, when it is certain that no other process is writing it
+        self._options = options
+        self._file: RocksTableFile | None = None
         try:
             require_flushed(folder, self._db.latest_sequence_number(), flushed)
             with _as_transient(f"can't open the flush watermark in {folder}"):
@@ -198,6 +205,22 @@ class RocksEngine:
 
     def put_all(self, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         deque(map(self._batch.put, keys, values), maxlen=0)  # a loop that runs in C
+
+    def begin_file(self) -> TableFile | None:
+        if self.space.is_tight:  # its compactions have no room for large files
+            return None
+        self._file = RocksTableFile(self._own.anchor, self._options, self._ingest, self._refusal)
+        return self._file
+
+    def _ingest(self, paths: list[str], options: IngestExternalFileOptions) -> None:
+        self.commit()
+        # An ingestion may take the number of a write. In the middle of a log, that would look like a lost write.
+        self._db.flush(wait=True)
+        self._db.ingest_external_file(paths, options)
+
+    def _discard_file(self) -> None:
+        if self._file is not None:
+            self._file.discard()
 
     def delete(self, key: bytes) -> None:
         self._batch.delete(key)
@@ -313,10 +336,17 @@ class RocksEngine:
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.commit()
-        bounds = ReadOptions()
-        bounds.set_iterate_upper_bound(high)
-        bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+        bounds = _uncached_up_to(high)
         return rows_upwards(self._db.iter(bounds), low, high, bounds)
+
+    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[tuple[bytes, bytes]]:
+        self.commit()
+        bounds = _uncached_up_to(high)  # must outlive the scan: see `rows_upwards`
+        scan: Any = self._db.items(from_key=low, read_opt=bounds)
+        rows, is_full = take_slice(scan, settings)
+        if not is_full:  # `items` ends in the same way where it can't read
+            rows += take_slice(self.scan_once(_after(rows[-1][NAME]) if rows else low, high), settings)[0]
+        return rows
 
     def read_all(self) -> Generator[float, None, None]:
         """See `read_all_blocks`."""
@@ -390,6 +420,7 @@ class RocksEngine:
         lock; the contents of the log are recovered when the database is opened again.
         """
         self._batch = WriteBatch(raw_mode=True)
+        self._discard_file()
         self.loader.stop()
         self.space.stop()
         database: Any = self._db
@@ -407,6 +438,7 @@ class RocksEngine:
         """Flush and close; this releases the folder's lock."""
         self.commit()
         self.sync()
+        self._discard_file()
         self.loader.stop()
         was_interrupted = self.space.stop()
         try:
@@ -538,6 +570,13 @@ def _rdict(folder: Path, options: Options) -> Rdict:
 
 def _nothing() -> None:
     """Do nothing: the default for `before_commit`."""
+
+
+def _uncached_up_to(high: bytes) -> ReadOptions:
+    bounds = ReadOptions()
+    bounds.set_iterate_upper_bound(high)
+    bounds.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+    return bounds
 
 
 def rows_upwards(rows: Any, low: bytes, high: bytes, bounds: ReadOptions) -> Iterator[tuple[bytes, bytes]]:

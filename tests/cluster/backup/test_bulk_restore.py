@@ -181,7 +181,7 @@ def test_a_large_bucket_may_take_longer_to_read_back_than_other_calls(backup: An
 
 def test_the_digest_is_that_of_earlier_releases() -> None:
     """The command of one release may restore to the nodes of another."""
-    digest = BucketDigest()
+    digest = BucketDigest(by_xxh3=False)
     digest.begin(b"key", 7, 2, (), [(7, [b"id"])])
     digest.add([b"a"], [b"row"])
     digest.add([], [])

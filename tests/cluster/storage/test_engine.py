@@ -14,6 +14,7 @@ import pytest
 from fakes.memory_engine import MemoryEngine
 from rocksdict import ReadOptions
 from timetier.cluster.errors import Corrupt
+from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.storage.rocksdb.engine import EngineFailed, RocksEngine
 from timetier.cluster.storage.rocksdb.tree_shape import TreeShape
 
@@ -49,7 +50,7 @@ def test_scans_keep_to_their_bounds_when_memory_is_reused_meanwhile(tmp_path: Pa
 
 
 def test_it_agrees_with_the_engine_of_the_simulated_tests(tmp_path: Path) -> None:
-    """Random puts, deletions, scans and look-ups give the same rows in RocksDB and in memory."""
+    """Random puts, files, deletions, scans and look-ups give the same rows in RocksDB and in memory."""
     seed = 4711
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -58,7 +59,13 @@ def test_it_agrees_with_the_engine_of_the_simulated_tests(tmp_path: Path) -> Non
     for _ in range(3_000):
         name, other = rng.choice(names), rng.choice(names)
         act = rng.random()
-        if act < 0.4:
+        if act < 0.01:
+            keys = sorted({name, other})
+            for file in (rocks.begin_file(), memory.begin_file()):
+                assert file is not None
+                file.add(keys, keys)
+                file.ingest()
+        elif act < 0.4:
             value = rng.randbytes(5)
             rocks.put(name, value)
             memory.put(name, value)
@@ -72,6 +79,8 @@ def test_it_agrees_with_the_engine_of_the_simulated_tests(tmp_path: Path) -> Non
             low, high = sorted((name, other))
             reverse = rng.random() < 0.5
             assert list(rocks.scan(low, high, reverse=reverse)) == list(memory.scan(low, high, reverse=reverse))
+            settings = ReplicaSettings(slice_rows=rng.randint(1, 20), slice_bytes=rng.randint(1, 100))
+            assert rocks.slice_once(low, high, settings) == memory.slice_once(low, high, settings)
     rocks.close()
 
 
@@ -189,6 +198,8 @@ def test_a_block_that_cannot_be_read_fails_every_read_that_needs_it(tmp_path: Pa
         for reverse in (False, True):
             with pytest.raises(EngineFailed):
                 list(engine.scan(b"R%08d" % low, b"R%08d" % high, reverse=reverse))
+        with pytest.raises(EngineFailed):
+            engine.slice_once(b"R%08d" % low, b"R%08d" % high, ReplicaSettings(slice_rows=20_000, slice_bytes=1 << 30))
     with pytest.raises(EngineFailed):
         engine.get_many([b"R%08d" % lost])
     assert len(list(engine.scan(b"R%08d" % 0, b"R%08d" % 100))) == 100

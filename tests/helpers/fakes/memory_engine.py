@@ -5,8 +5,34 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from timetier.cluster.replica.state.settings import ReplicaSettings
+from timetier.cluster.replica.state.slice_budget import take_slice
+
 Batch = list[tuple[bytes, bytes | None]]
 """Rows to write; None deletes one."""
+
+
+class MemoryFile:
+    """Implements `TableFile`. Its rows are ingested as a batch of their own."""
+
+    def __init__(self, engine: BatchingEngine) -> None:
+        self.nbytes = 0
+        self._engine = engine
+        self._rows: dict[bytes, bytes] = {}
+
+    def add(self, keys: Iterable[bytes], values: list[bytes]) -> None:
+        for key, value in zip(keys, values, strict=True):
+            assert key > next(reversed(self._rows), b""), "the rows of a file ascend"
+            self._rows[key] = value
+            self.nbytes += len(key) + len(value)
+
+    def ingest(self) -> None:
+        self._engine.commit()
+        self._engine.put_all(self._rows, self._rows.values())
+        self._engine.commit()
+
+    def discard(self) -> None:
+        self._rows = {}
 
 
 class BatchingEngine:
@@ -21,6 +47,9 @@ class BatchingEngine:
 
     def put_all(self, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         self._pending.extend(zip(keys, values, strict=True))
+
+    def begin_file(self) -> MemoryFile:
+        return MemoryFile(self)
 
     def delete(self, key: bytes) -> None:
         self._pending.append((key, None))
@@ -42,6 +71,9 @@ class BatchingEngine:
 
     def scan_once(self, low: bytes, high: bytes) -> Iterator[tuple[bytes, bytes]]:
         return self.scan(low, high)
+
+    def slice_once(self, low: bytes, high: bytes, settings: ReplicaSettings) -> list[tuple[bytes, bytes]]:
+        return take_slice(self.scan_once(low, high), settings)[0]
 
     def _apply(self) -> None:
         rows, names = self._rows, self._names
