@@ -30,16 +30,26 @@ def _new_registry() -> weakref.WeakKeyDictionary[Any, Callable[[], object]]:
         import multiprocessing.util
 
         if multiprocessing.parent_process() is not None:
-            last = threading.Thread(target=_run_after_other_threads, name="timetier-exit", daemon=False)
-            multiprocessing.util.Finalize(None, last.start, exitpriority=0)
+            multiprocessing.util.Finalize(None, _run_at_exit, exitpriority=0)
     return weakref.WeakKeyDictionary()
 
 
+def _run_at_exit() -> None:
+    """Run the finalizers once the other threads have ended, since those may still use their stores."""
+    if threading.main_thread().is_alive():
+        threading.Thread(target=_run_after_other_threads, name="timetier-exit", daemon=False).start()
+    else:  # from Python 3.13 on, the threads have been joined by now, and nothing would wait for a further one
+        _run_all()
+
+
 def _run_after_other_threads() -> None:
-    """They may still use their stores."""
     for thread in threading.enumerate():
-        if not thread.daemon and thread.name != "timetier-exit":
+        if not thread.daemon and thread is not threading.current_thread():
             thread.join()
+    _run_all()
+
+
+def _run_all() -> None:
     for finalizer in reversed(list(_finalizers().values())):
         finalizer()
 

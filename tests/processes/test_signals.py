@@ -64,6 +64,11 @@ def job(store):
         next(consumer).done(wait=False)
     return consumer
 
+def late():  # its thread works after the process's own function has returned
+    store.tables()
+    kept = globals().setdefault("kept", [])
+    threading.Thread(target=lambda: (threading.main_thread().join(), kept.append(job(store)))).start()
+
 async def async_job():
     table = (await store._store._connect_in_child()).table("t")  # the same way in, on this loop
     await table.append_many([(str(owner), b"x") for owner in range(10)])
@@ -77,6 +82,8 @@ ENDS = {
     "under asyncio": "import asyncio; asyncio.run(async_job())",
     "in a child": "os.wait() if os.fork() else sys.exit(not job(store))",
     "in multiprocessing": "import multiprocessing as m; (p := m.get_context('fork').Process(target=job, args=[store]))"
+    "; p.start(); p.join()",
+    "in a thread of multiprocessing": "import multiprocessing as m; (p := m.get_context('fork').Process(target=late))"
     "; p.start(); p.join()",
 }
 
