@@ -30,6 +30,7 @@ from support.cpu_time import start_cpu_clock  # noqa: E402
 
 PASSED, FAILED, STOPPED, SKIPPED = "passed", "FAILED", "stopped", "skipped"
 _CLEAN_UP_S = 30  # for a step that is interrupted
+_COSTLIEST_TESTS = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _END_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
@@ -77,7 +78,23 @@ class _Running:
 
 
 def run_plan(plan: Plan, *, prelude: Path, variables: Mapping[str, str], keep_going: bool = False) -> int:
-    """Run each step after the script `prelude`, print a table of their times, and return the exit status."""
+    """Run each step after the script `prelude`, print the times of steps and tests, and return the exit status."""
+    with tempfile.NamedTemporaryFile("r", prefix="costs") as costs:
+        try:
+            return _run_steps(plan, prelude, {**variables, "TEST_COSTS_FILE": costs.name}, keep_going=keep_going)
+        finally:
+            _print_costliest_tests(costs.read())
+
+
+def _print_costliest_tests(costs: str) -> None:
+    """`costs`: lines of CPU seconds, a tab and a test, as `support/run_report.py` writes them."""
+    rows = (line.partition("\t") for line in costs.splitlines())
+    if tests := sorted(((float(cpu_s), test) for cpu_s, _, test in rows), reverse=True):
+        print("\n== costliest tests; the marker `full` takes one out of the gate\n  CPU s  test")
+        print(*(f"{cpu_s:7.1f}  {test}" for cpu_s, test in tests[:_COSTLIEST_TESTS]), sep="\n", flush=True)
+
+
+def _run_steps(plan: Plan, prelude: Path, variables: Mapping[str, str], *, keep_going: bool) -> int:
     began, waiting = time.monotonic(), [list(lane) for lane in plan]
     running: dict[int, _Running] = {}
     results: dict[str, str] = {}  # by step

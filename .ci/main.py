@@ -1,4 +1,4 @@
-"""The command line of `.ci/run` and `.ci/soak`."""
+"""The command line of `.ci/run`, `.ci/full` and `.ci/soak`."""
 
 from __future__ import annotations
 

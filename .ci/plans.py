@@ -1,4 +1,4 @@
-"""The steps of `.ci/run` and `.ci/soak`, in their lanes. The functions that they call are in `steps.sh`."""
+"""The steps of `.ci/run`, `.ci/full` and `.ci/soak`, in their lanes. The functions that they call are in `steps.sh`."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ _MKDOCS = Step("mkdocs", "install_into tests -r pyproject.toml --extra docs", _P
 _APPS = Step("apps", "add_the_apps", _PYTHON)
 INSTALLATION = [_PROGRAMS, _ENVIRONMENT, _MKDOCS, _APPS]
 
+_EXTRAS = (*_INSTALLED, "mkdocs", "apps")
+_GATE_ONLY, _FULL_ONLY = "not full and not soak", "full and not soak"
+_WITHOUT_RAY = "long and not (simulated or shared_ray or own_ray or chaos)"
+
 # A cluster on Ray uses CPU for as long as it runs, so it costs least if it never has to wait for a processor. Hence
 # only two lanes have full priority while one runs, and the steps with clusters come first.
 GATE: Plan = [
     [
         _PROGRAMS,
         # It would starve tests that run in real time.
-        Step("chaos", _pytest("chaos"), _INSTALLED, after=("quick",)),
-        Step("shared-ray", _pytest("shared_ray and not soak"), _INSTALLED),
-        Step("own-ray", _pytest("own_ray and not soak"), (*_INSTALLED, "apps")),
-        Step(
-            "without-c",
-            "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
-            _PYTHON,
-        ),
+        Step("chaos", _pytest(f"chaos and {_GATE_ONLY}"), _INSTALLED, after=("quick",)),
+        Step("shared-ray", _pytest(f"shared_ray and {_GATE_ONLY}"), _INSTALLED),
+        Step("own-ray", _pytest(f"own_ray and {_GATE_ONLY}"), (*_INSTALLED, "apps")),
+        Step("demo", "run_the_demo", _PYTHON),
     ],
     [
         _ENVIRONMENT,
@@ -46,27 +46,42 @@ GATE: Plan = [
         _MKDOCS,
         Step("manual", 'mkdocs build --strict -d "$work/site"', (*_PYTHON, "mkdocs")),
         _APPS,
-        Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
-        Step(
-            "long",
-            _pytest("long and not (simulated or shared_ray or own_ray or chaos or soak)", "-n 2"),
-            (*_INSTALLED, "mkdocs", "apps"),
-        ),
+        Step("long", _pytest(f"{_WITHOUT_RAY} and {_GATE_ONLY}", "-n 2"), _EXTRAS, after=("chaos",)),
     ],
     [  # what only computes takes the CPU time that the others leave
         Step("types", 'mypy --cache-dir "$work/mypy"', _PYTHON, niceness=_LOW),
-        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOWER),
         Step("seeds-without-c", f"TIMETIER_NATIVE=0 {_SIMULATION} --base-seed 1000 --seeds 5", _PYTHON, niceness=_LOW),
-        # Chaos and the machines often wait, so these two run beside them.
-        Step("simulated", _pytest("long and simulated and not soak"), _PYTHON, niceness=_LOWER),
-        Step("client", "bash .ci/client", _PYTHON, niceness=_LOW),
-        # Each machine has a full share, which would starve the directed tests among these.
-        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, after=("machines",), niceness=_LOWER),
+        Step("simulated", _pytest(f"long and simulated and {_GATE_ONLY}"), _PYTHON, niceness=_LOW),
+        Step("planted", f"{_SIMULATION} --planted --max-seeds 30", _PYTHON, niceness=_LOW),
     ],
-    [  # `long` ends last, and alone it would leave a processor idle
-        Step("lowest", "test_the_lowest_versions", _PYTHON, after=("own-ray",)),
-        Step("demo", "run_the_demo", _PYTHON),
-        Step("wheel", "test_the_wheel", (*_PYTHON, "demo")),
+]
+
+FULL: Plan = [
+    [
+        _PROGRAMS,
+        Step("chaos", _pytest(f"chaos and {_FULL_ONLY}"), _INSTALLED),
+        Step("own-ray", _pytest(f"own_ray and {_FULL_ONLY}"), (*_INSTALLED, "apps")),
+        Step("lowest", "test_the_lowest_versions", _PYTHON),
+        Step("python-3.14", "test_the_newest_python 3.14", _INSTALLED),
+    ],
+    [
+        *INSTALLATION[1:],
+        Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
+        Step("shared-ray", _pytest(f"shared_ray and {_FULL_ONLY}"), _INSTALLED),
+        Step("long", _pytest(f"{_WITHOUT_RAY} and {_FULL_ONLY}", "-n 2"), _EXTRAS),
+    ],
+    [
+        # Chaos and the machines often wait, so these run beside them.
+        Step("types-macos", f'mypy --cache-dir "$work/mypy-macos" {_FOR_MACOS}', _PYTHON, niceness=_LOWER),
+        Step("simulated", _pytest(f"simulated and {_FULL_ONLY}"), _PYTHON, niceness=_LOWER),
+        Step("wheel", "test_the_wheel", _PYTHON, niceness=_LOW),
+        Step("client", "bash .ci/client", _PYTHON, niceness=_LOW),
+        Step(
+            "without-c",
+            "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
+            _PYTHON,
+            after=("machines",),  # each has a full share, which would starve tests that run in real time
+        ),
     ],
 ]
 
@@ -85,4 +100,4 @@ SOAK: Plan = [
     ],
 ]
 
-PLANS = {"run": GATE, "soak": SOAK}
+PLANS = {"run": GATE, "full": FULL, "soak": SOAK}

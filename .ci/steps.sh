@@ -81,9 +81,9 @@ add_the_apps() {
 }
 
 # In a copy of the checkout, since a build writes into its folder.
-enter_new_environment() {  # NAME
+enter_new_environment() {  # NAME [PYTHON]
   rm -rf "${work:?}/$1" "$work/$1-source"
-  python -m venv --without-pip "$work/$1"
+  "${2:-python}" -m venv --without-pip "$work/$1"
   mkdir "$work/$1-source"
   git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - |
     tar -x -C "$work/$1-source"
@@ -105,16 +105,18 @@ assert report["events_loaded"] + report["events_rejected"] == 264_513, report
 PY
 }
 
-# The README's program from a wheel: outside the checkout, without a compiler, and with the demo's dependencies.
+# The README's program from a wheel: outside the checkout, without a compiler, and without any extra.
 test_the_wheel() {
-  cd "$work/demo-source"
+  enter_new_environment wheel
+  install_into wheel -r pyproject.toml
+  deactivate  # the build needs pip
   bash .ci/build
   sed -n '/^```python$/,/^```$/{/^```/d;p}' README.md >"$work/first_program.py"
   cd "$work"
-  local python=$work/demo/bin/python
+  local python=$work/wheel/bin/python
   CC=false pip --python "$python" install --quiet --no-index --no-deps --force-reinstall --only-binary :all: \
-    demo-source/dist/timetier-*manylinux*.whl
-  [[ $(PATH=$work/demo/bin "$python" -I first_program.py) == $'good morning\ncoffee?' ]]
+    wheel-source/dist/timetier-*manylinux*.whl
+  [[ $(PATH=$work/wheel/bin "$python" -I first_program.py) == $'good morning\ncoffee?' ]]
   "$python" -I - <<'PY'
 from timetier.cluster.cache.pages import native as pages
 from timetier.cluster.messages import native as messages
@@ -141,4 +143,17 @@ test_the_lowest_versions() {
     install_into lowest --upgrade-package pyarrow -r <(grep -o '"pyarrow[<>][^"]*' "$project" | tr -d '"')
     python -c 'import numpy, pyarrow; pyarrow.array(numpy.arange(3))'
   done
+}
+
+# Forks, signals and exits are what differs most between the versions of Python.
+test_the_newest_python() {  # VERSION
+  local python=python$1
+  if ! "$python" -V 2>/dev/null; then
+    python=$work/python-$1/bin/python
+    [[ -x $python ]] || from_conda_forge "python-$1" "python=$1"
+  fi
+  enter_new_environment newest "$python"
+  install_into newest -e ".[test,apps]"
+  python -VV
+  pytest -qx -p no:cacheprovider --file-durations=10 -m "not soak" tests/processes tests/local_store
 }

@@ -80,7 +80,7 @@ def test_keep_going_skips_only_what_needs_a_failed_step(tmp_path: Path) -> None:
     assert not (tmp_path / "wrong").exists()
 
 
-@pytest.mark.parametrize("script", ["run", "soak"])
+@pytest.mark.parametrize("script", ["run", "full", "soak"])
 @pytest.mark.parametrize("failing", ["", "simulated", "chaos manual lint without-c", "environment"])
 def test_in_the_real_plans_only_a_failed_installation_costs_other_steps(script: str, failing: str) -> None:
     program = f"""
@@ -123,3 +123,12 @@ def test_a_failure_is_named_before_the_next_test_runs_and_files_have_times(tmp_p
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert re.search(r"FAILED in call: test_two.py::test_bad\n.*assert 1 == 2\nthe next one", done.stdout), done
     assert re.search(r"CPU s\n( +[\d.]+){2}  test_two.py\n( +[\d.]+){2}  in all", done.stdout)
+    assert re.search(r"costliest tests.*\n.*CPU s\n( +[\d.]+){2}  test_two.py::test_(bad|next)\n=", done.stdout)
+
+
+def test_the_summary_of_a_run_names_the_costliest_tests_of_all_its_steps(tmp_path: Path) -> None:
+    def reporting(cpu_s: float, test: str) -> str:
+        return f"printf '%s\\t%s\\n' {cpu_s} {test} >>$TEST_COSTS_FILE"
+
+    steps = [("one", reporting(9.5, "cheaper")), ("two", reporting(12.0, "dearer"))]
+    assert re.search(r"costliest tests.*\n.*\n +12.0  dearer\n +9.5  cheaper\n", run_lanes(tmp_path, [*steps])[2])

@@ -1,11 +1,13 @@
-"""`.ci/run` has every proof that guarantees.md cites, and `.ci/soak` only more of the same."""
+"""Each test is in a tier. `.ci/run` keeps a test of each guarantee, and `.ci/full` has all other cited proofs."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -15,58 +17,114 @@ from .simulation.biased_plans import PLANS
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parent.parent
-CITED = " ".join(
-    re.findall(r"\*Checked by\*(.*?)(?:\n\n|\Z)", (ROOT / "docs/reference/guarantees.md").read_text(), re.S)
-)
+GUARANTEES = (ROOT / "docs/reference/guarantees.md").read_text().partition("\n## What is not guaranteed")[0]
+CITED = {  # by guarantee
+    section.partition("\n")[0]: " ".join(re.findall(r"\*Checked by\*(.*?)(?:\n\n|\Z)", section, re.DOTALL))
+    for section in GUARANTEES.split("\n### ")[1:]
+}
 BENCHMARKS = ("tests/benchmarks/", "tests/integrations/test_benchmark.py")
 
+LIST_COMMANDS = """
+import json, plans
+print(json.dumps({name: [step.command for lane in plan for step in lane] for name, plan in plans.PLANS.items()}))
+"""
+LIST_MARKERS = """
+import json, pathlib, pytest, sys
+
+class Lister:
+    def pytest_collection_finish(self, session):
+        markers = {test.nodeid: [marker.name for marker in test.iter_markers()] for test in session.items}
+        pathlib.Path(sys.argv[1]).write_text(json.dumps(markers))
+
+sys.exit(pytest.main(["--collect-only", "-qq", "-p", "no:cacheprovider", "tests"], plugins=[Lister()]))
+"""
+
 
 @pytest.fixture(scope="module")
-def commands() -> list[str]:
-    program = "from plans import GATE; print(*(step.command for lane in GATE for step in lane), sep='\\n')"
-    return subprocess.check_output([sys.executable, "-c", program], cwd=ROOT / ".ci", text=True).splitlines()
+def commands() -> dict[str, list[str]]:
+    """By script."""
+    return dict(json.loads(subprocess.check_output([sys.executable, "-c", LIST_COMMANDS], cwd=ROOT / ".ci")))
 
 
 @pytest.fixture(scope="module")
-def selection(commands: list[str]) -> str:
-    """The markers of what the gate runs. A step with a path or any other option of pytest does not count."""
+def markers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+    """By test."""
+    listed = tmp_path_factory.mktemp("gate") / "markers.json"
+    environment = os.environ | {"PYTEST_ADDOPTS": ""}
+    subprocess.run([sys.executable, "-c", LIST_MARKERS, listed], cwd=ROOT, env=environment, check=True)
+    return dict(json.loads(listed.read_text()))
+
+
+@pytest.fixture(scope="module")
+def tiers(commands: dict[str, list[str]], markers: dict[str, list[str]]) -> dict[str, set[str]]:
+    """The tests of each script. A step with a path or any other option of pytest does not count."""
     whole = r"(?:PYTHONHASHSEED=0 )?pytest(?: -qx| -n \d| -p no:cacheprovider| --file-durations=\d+| -m '([^']*)')*"
-    return " or ".join(f"({found[1] or 'not long'})" for command in commands if (found := re.fullmatch(whole, command)))
+    found = {}
+    for script, its in commands.items():
+        steps = [f"({step[1] or 'not long'})" for command in its if (step := re.fullmatch(whole, command))]
+        selection = compile(" or ".join(steps), script, "eval")
+        found[script] = {
+            test
+            for test, names in markers.items()
+            if eval(selection, {}, defaultdict(bool, dict.fromkeys(names, True)))
+        }
+    return found
 
 
-@pytest.fixture(scope="module")
-def left_out(selection: str) -> list[str]:
-    return collected(f"not ({selection})", "tests")
+def files_in(citation: str) -> list[str]:
+    files = re.findall(r"`(\S+\.py)`", citation)
+    return files + [f"benchmarks/test_{name}.py" for name in re.findall(r"-m benchmarks\.(\w+)", citation)]
 
 
-def collected(markers: str, *paths: str) -> list[str]:
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", "-m", markers, *paths]
-    listed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTEST_ADDOPTS": ""}, text=True)
-    return re.findall(r"^tests/\S+::.*", listed, re.MULTILINE)
+def those_in(files: list[str], tests: set[str]) -> set[str]:
+    ends = tuple(f"/{file}" for file in files)
+    return {test for test in tests if test.partition("::")[0].endswith(ends)}
 
 
-def test_every_cited_file_and_benchmark_runs_whole(left_out: list[str]) -> None:
-    files = re.findall(r"`(\S+\.py)`", CITED)
-    files += [f"benchmarks/test_{name}.py" for name in re.findall(r"-m benchmarks\.(\w+)", CITED)]
-    files += ["chaos/test_chaos.py", "test_tutorial.py"]
+def test_each_test_is_in_exactly_one_tier(markers: dict[str, list[str]], tiers: dict[str, set[str]]) -> None:
+    assert all(tiers.values())
+    assert [test for test in markers if sum(test in tests for tests in tiers.values()) != 1] == []
+
+
+def test_each_guarantee_keeps_a_test_in_the_gate(tiers: dict[str, set[str]]) -> None:
+    assert len(CITED) > 40
+    assert [name for name, citation in CITED.items() if not those_in(files_in(citation), tiers["run"])] == []
+
+
+def test_every_cited_file_and_benchmark_runs_whole(tiers: dict[str, set[str]]) -> None:
+    files = [*files_in(" ".join(CITED.values())), "chaos/test_chaos.py", "test_tutorial.py"]
     present = [str(path) for path in (ROOT / "tests").rglob("*.py")]
     assert len(files) > 80
     assert [file for file in files if not any(path.endswith(f"/{file}") for path in present)] == []
-    assert [test for test in left_out if any(f"/{file}::" in test for file in files)] == []
+    assert those_in(files, tiers["soak"]) == set()
 
 
 def test_every_cited_plan_exists() -> None:
     """Each plan runs as the control of a planted bug, or else in `simulation/test_planted.py`."""
-    named = {name for name in re.findall(r"`([^`]*)`", CITED) if "." not in name and not name.startswith("timetier ")}
+    names = re.findall(r"`([^`]*)`", " ".join(CITED.values()))
+    named = {name for name in names if "." not in name and not name.startswith("timetier ")}
     assert len(named) > 10 and named <= set(PLANS)
 
 
-def test_all_planted_bugs_all_events_of_machines_and_the_lowest_versions_run(commands: list[str]) -> None:
-    assert {"python -m tests.machines", "test_the_lowest_versions"} <= set(commands)
-    assert any(re.fullmatch(r"python -m tests.simulation --planted --max-seeds \d+", command) for command in commands)
+def test_the_gate_has_the_readme_all_planted_bugs_the_fixed_seeds_chaos_and_an_upgrade(
+    commands: dict[str, list[str]], markers: dict[str, list[str]], tiers: dict[str, set[str]]
+) -> None:
+    gate = commands["run"]
+    assert {"run_the_demo", "pytest -qx --file-durations=10"} <= set(gate)
+    assert any(re.fullmatch(r"python -m tests.simulation --planted --max-seeds \d+", command) for command in gate)
+    assert those_in(["simulation/test_simulation.py", "simulation/test_planted.py"], tiers["full"]) == set()
+    assert any("chaos" in markers[test] for test in tiers["run"])
+    assert any("test_previous_release.py::test_an_upgrade_" in test for test in tiers["run"])
 
 
-def test_only_further_seeds_and_benchmarks_are_left_out(left_out: list[str], selection: str) -> None:
-    others = {test.partition("[")[0] for test in left_out if not test.startswith(BENCHMARKS)}
-    in_gate = collected(selection, *{test.partition("::")[0] for test in others})
-    assert others - {test.partition("[")[0] for test in in_gate} == set()
+def test_the_second_tier_has_all_events_of_machines_and_both_ends_of_the_versions(
+    commands: dict[str, list[str]],
+) -> None:
+    newest = re.findall(r'requires-python = ".*<3\.(\d+)"', (ROOT / "pyproject.toml").read_text())
+    steps = {"python -m tests.machines", "test_the_lowest_versions", f"test_the_newest_python 3.{int(newest[0]) - 1}"}
+    assert steps <= set(commands["full"])
+
+
+def test_the_soak_has_only_further_seeds_and_benchmarks(tiers: dict[str, set[str]]) -> None:
+    others = {test.partition("[")[0] for test in tiers["soak"] if not test.startswith(BENCHMARKS)}
+    assert others - {test.partition("[")[0] for test in tiers["run"] | tiers["full"]} == set()

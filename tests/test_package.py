@@ -99,7 +99,7 @@ def test_the_client_has_the_version_and_the_requirements_of_the_package() -> Non
 
 
 def test_requests_does_not_warn_of_our_chardet() -> None:
-    """`.ci/run` also runs this with the lowest versions of both."""
+    """`.ci/full` also runs this with the lowest versions of both."""
     needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert any(each.startswith("requests>=") for each in needed), "else pip keeps an old one that is installed"
     subprocess.run([sys.executable, "-W", "error", "-c", "import chardet, requests"], check=True, timeout=600)

@@ -34,7 +34,8 @@ sys.path.pop()
 
 
 @pytest.mark.parametrize(
-    "prelude", [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=pytest.mark.own_ray)]
+    "prelude",
+    [pytest.param("", id="here"), pytest.param(LIKE_MACOS, id="macOS", marks=[pytest.mark.own_ray, pytest.mark.full])],
 )
 def test_a_cluster_writes_sinks_survives_a_node_calls_no_other_host_and_leaves_nothing(
     tmp_path: Path, prelude: str

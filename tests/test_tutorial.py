@@ -18,6 +18,7 @@ timeout --foreground 1200 "$@"
 
 
 @pytest.mark.own_ray
+@pytest.mark.full
 def test_a_reader_sees_what_the_tutorial_shows(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The reader has a home folder, a Ray and a network namespace of their own, so the default ports are free."""
     (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")  # Ray then looks for no cloud

@@ -1,16 +1,18 @@
-# Runs the same gate as everywhere else. This workflow has not been tried on GitHub.
+# Runs the gate for each change, and what it leaves out each night. This workflow has not been tried on GitHub.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
 
 jobs:
-  gate:
+  tests:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
@@ -21,4 +23,8 @@ jobs:
         with:
           fetch-depth: 0  # earlier releases are tested from the history
       - run: mamba install --yes python=3.11 micromamba c-compiler
-      - run: git config --global --add safe.directory "$PWD" && bash .ci/run
+      - run: git config --global --add safe.directory "$PWD"
+      - if: github.event_name != 'schedule'
+        run: bash .ci/run
+      - if: github.event_name == 'schedule'
+        run: bash .ci/full --keep-going

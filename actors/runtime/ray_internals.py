@@ -2,7 +2,7 @@
 
 Any release of Ray may change these parts. So each name is declared as a `PrivateName`, and `check` refuses a Ray that
 lacks one. `tests/actors/runtime/test_ray_internals.py` shows that each use still has its effect, and that no other file
-has such names. To allow a new release of Ray, raise the bound in `pyproject.toml` and run `.ci/run`.
+has such names. To allow a new release of Ray, raise the bound in `pyproject.toml` and run all of CI.
 
 This module must not import Ray at the top, see `local_ray.py`.
 """

@@ -1,4 +1,4 @@
-"""The chaos run itself: one on real processes, and that it would notice what it is there to notice."""
+"""Chaos on real processes, a short run and a whole one, and that it would notice what it is there to notice."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from programs import next_release
@@ -47,10 +48,9 @@ from .workload import ALL, Timing
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.chaos
-@pytest.mark.minio
-def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_buckets_move() -> None:
-    command = [sys.executable, "-m", "tests.chaos", "--each-once", "--object-store", "--seed=1"]
+def passed_run(*options: str) -> Any:
+    """Return the report of a run with each of its faults once, in which nothing was wrong."""
+    command = [sys.executable, "-m", "tests.chaos", "--each-once", "--seed=1", *options]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as run:
         try:
             report = json.loads(run.communicate()[0])
@@ -60,6 +60,30 @@ def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_bucke
     assert (report["told"], report["too_slow"], run.returncode) == ([], [], 0)
     assert (report["violations"], report["undecided"], report["acknowledged_missing"]) == (0, 0, 0)
     assert report["verify"]["ok"], report["verify"]
+    return report
+
+
+@pytest.mark.chaos
+def test_histories_are_linearizable_while_a_replica_is_killed_paused_cut_off_and_wiped() -> None:
+    faults = {"kill-storage", "pause-storage", "cut-zone", "wipe-storage", "kill-cache", "kill-gateway"}
+    report = passed_run("--shared-only", *(f"--only={fault}" for fault in sorted(faults)))
+    assert set(report["faults"]) == faults, report["left_out"]
+    assert report["alarms"] == {}
+    assert_calls_succeeded(report)
+
+
+def assert_calls_succeeded(report: Any) -> None:
+    for way in (report, report["over_http"]):
+        assert way["reads"] > 100
+        assert way["writes"] > 50
+        assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
+
+
+@pytest.mark.chaos
+@pytest.mark.full
+@pytest.mark.minio
+def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_buckets_move() -> None:
+    report = passed_run("--object-store")
     assert set(report["faults"]) == set(KINDS), report["left_out"]
     assert any(note.endswith("rejoined by files") for note in report["faults"]["wipe-storage"]["notes"])
     assert report["faults"]["flip-bit"]["notes"][0].endswith("was met, and is healed")
@@ -69,10 +93,7 @@ def test_every_call_is_right_through_each_kind_of_fault_while_jobs_run_and_bucke
     assert set(report["calls"]) == {"ray", "http"}, "a call that either has not made would be among the violations"
     for kind in ("sink", "backup", "purge"):
         assert any(outcome.startswith("succeeded") for outcome in report["jobs"][kind]), report["jobs"]
-    for way in (report, report["over_http"]):
-        assert way["reads"] > 100
-        assert way["writes"] > 50
-        assert sum(way["errors"].values()) < way["operations"] / 2, "a history of failures proves nothing"
+    assert_calls_succeeded(report)
     assert report["evicted_pages"] > 0, "the caches were never full"
     assert report["disk_hits"] > 0, "no page came from a disk cache"
     requests = report["over_http"]["requests"]

@@ -104,6 +104,7 @@ def is_gone(head: LocalRay) -> bool:
 
 
 @pytest.mark.own_ray
+@pytest.mark.full
 def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_after_ray_data(machine: Machine) -> None:
     machine.run("up", "--config", str(machine.config))
     first, supervisor = machine.head(), find_supervisor(machine.data)
@@ -144,6 +145,7 @@ def test_a_client_goes_on_after_a_crash_whose_logs_are_kept_and_down_ends_all_af
 
 
 @pytest.mark.own_ray
+@pytest.mark.full
 def test_in_the_foreground_it_tells_systemd_outlives_a_raylet_and_stops_on_sigterm(machine: Machine) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0timetier-test-{os.getpid()}")

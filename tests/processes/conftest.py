@@ -35,7 +35,7 @@ def cluster_folder(tmp_path_factory):
         command("down")
 
 
-@pytest.fixture(params=["local", "https", pytest.param("ray", marks=pytest.mark.own_ray)])
+@pytest.fixture(params=["local", "https", pytest.param("ray", marks=[pytest.mark.own_ray, pytest.mark.full])])
 def opening(request, tmp_path, monkeypatch):
     """The expression by which a program opens a store. Only tests on Ray share theirs."""
     monkeypatch.chdir(tmp_path)

@@ -165,6 +165,8 @@ print(table.count("a"))
 """
 
 
-@pytest.mark.parametrize("opening", ["https", pytest.param("ray", marks=pytest.mark.own_ray)], indirect=True)
+@pytest.mark.parametrize(
+    "opening", ["https", pytest.param("ray", marks=[pytest.mark.own_ray, pytest.mark.full])], indirect=True
+)
 def test_under_gevent_a_child_leaves_its_parents_loop_alone(program):
     assert program(IN_CHILD + GREENLETS, before="from gevent import monkey; monkey.patch_all()") == "6"

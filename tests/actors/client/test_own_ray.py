@@ -152,6 +152,7 @@ def kill_and_clean_up(head: LocalRay, data_dir: Path) -> None:
 
 
 @pytest.mark.own_ray
+@pytest.mark.full
 @pytest.mark.usefixtures("lean_ray")
 def test_a_program_outlives_its_killed_ray_of_which_nothing_is_left_and_finds_the_next_one(tmp_path: Path) -> None:
     """A new local Ray has other ports."""

@@ -34,7 +34,7 @@ from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 
-pytestmark = pytest.mark.own_ray
+pytestmark = [pytest.mark.own_ray, pytest.mark.full]
 
 NAMESPACE = "test-zones"
 MACHINES = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}

@@ -13,7 +13,7 @@ import pytest
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 
-pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
+pytestmark = [pytest.mark.own_ray, pytest.mark.full, pytest.mark.usefixtures("lean_ray")]
 
 CONFIG = """
 buckets: 64

@@ -106,6 +106,7 @@ def assert_is_shown_and_not_managed(new: Installation, version: str) -> None:
     assert told == {command: (1, [f"timetier: {advice}"]) for command in REFUSED}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("commit", "version", "keys"), RELEASES, ids=[str(one.values[0]) for one in RELEASES])
 def test_status_down_and_up_upgrade_a_running_cluster_with_its_data(
     commit: str, version: str, keys: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -149,6 +149,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
     assert [(one["version"], one["failed"]) for one in reports] == [(old.version, []), (new.version, [])]
 
 
+@pytest.mark.full
 def test_a_deleted_environment_is_named_and_no_command_hangs(tmp_path: Path) -> None:
     new = Release(tmp_path / "new", __version__, tmp_path / "data")
     new.install(ROOT)

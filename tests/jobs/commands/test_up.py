@@ -8,7 +8,7 @@ from programs.releases import this_release
 from servers.minio_server import ENVIRONMENT, Minio
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 
-pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
+pytestmark = [pytest.mark.own_ray, pytest.mark.full, pytest.mark.usefixtures("lean_ray")]
 
 
 def test_the_right_key_of_the_object_store_works_after_a_wrong_one(minio: Minio, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.cluster.backup.reader import complete_backups
 from timetier.cluster.backup.target import Target
 
-pytestmark = pytest.mark.own_ray
+pytestmark = [pytest.mark.own_ray, pytest.mark.full]
 
 COMMAND_S = 900
 NODES = {"cache-0-0", *(f"{tier}-0-{number}" for tier in ("cold", "storage") for number in range(3))}
