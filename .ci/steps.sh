@@ -147,12 +147,14 @@ test_the_lowest_versions() {
 
 # Forks, signals and exits are what differs most between the versions of Python.
 test_the_newest_python() {  # VERSION
-  local python=python$1
+  local python=python$1 history
+  history=$(git rev-parse --absolute-git-dir)
   if ! "$python" -V 2>/dev/null; then
     python=$work/python-$1/bin/python
     [[ -x $python ]] || from_conda_forge "python-$1" "python=$1"
   fi
   enter_new_environment newest "$python"
+  echo "gitdir: $history" >.git  # some tests unpack earlier releases
   install_into newest -e ".[test,apps]"
   python -VV
   pytest -qx -p no:cacheprovider --file-durations=10 -m "not soak" tests/processes tests/local_store
