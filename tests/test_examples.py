@@ -98,6 +98,7 @@ def test_the_examples_of_the_page_give_what_it_says() -> None:
         run_examples(code, **names)
 
 
+@pytest.mark.full
 def test_a_temporary_cluster_issues_links_at_its_gateway(ray_store: timetier.Store) -> None:
     assert "/v1/links/" in ray_store.issue_link("posts", "bob", 0).url
 
@@ -106,6 +107,7 @@ def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store)
     run_examples(examples(page=ROOT / "docs" / "reference" / "calls.md"), store=store)
 
 
+@pytest.mark.full
 def test_data_go_in_and_out_as_their_page_says(
     default_store: None, typed: Callable[[str, Path], str], tmp_path: Path
 ) -> None:
@@ -213,6 +215,7 @@ def test_an_agent_goes_on_from_its_last_checkpoint(capsys: pytest.CaptureFixture
     assert "assistant: step 5 is done" in capsys.readouterr().out
 
 
+@pytest.mark.full
 def test_actors_answer_every_question_once_although_one_is_killed(
     ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -234,6 +237,7 @@ def test_the_examples_of_consumers_give_what_their_page_says(default_store: None
     run_examples(examples(page=ROOT / "docs" / "guide" / "consumers.md"))
 
 
+@pytest.mark.full
 def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
     ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -277,6 +281,7 @@ def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -
         assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
+@pytest.mark.full
 def test_liked_answers_become_a_training_set(ray_store: timetier.Store, tmp_path: Path) -> None:
     example("training_set").main(ray_store, tmp_path)
     found = [json.loads(line) for path in tmp_path.iterdir() for line in path.read_text().splitlines() if line]
@@ -285,6 +290,7 @@ def test_liked_answers_become_a_training_set(ray_store: timetier.Store, tmp_path
     )
 
 
+@pytest.mark.full
 def test_a_sink_whose_task_dies_midway_writes_each_row_once(ray_store: timetier.Store, tmp_path: Path) -> None:
     """Here for the cluster's sake. The task is killed between two of its batches, when some rows are in the table."""
     import ray.data  # slow, and only long tests need it
@@ -320,6 +326,7 @@ def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path)
     assert typed("python readme.py", tmp_path).splitlines() == promised
 
 
+@pytest.mark.full
 def test_under_uv_run_programs_and_commands_connect_and_upload_nothing(
     typed, ray_store, tmp_path, local_ray, ray_folder
 ):
@@ -366,6 +373,7 @@ def test_the_curl_lines_of_the_readme_write_and_read(typed: Callable[[str, Path]
     assert (newest["owner"], newest["value"], newest["timestamp"]) == ("alice", "good morning", written["timestamp"])
 
 
+@pytest.mark.full
 def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, Path], str], tmp_path: Path) -> None:
     made = shutil.ignore_patterns("node_modules", "dist", "api.d.ts")
     folder = shutil.copytree(ROOT / "examples" / "typescript", tmp_path / "example", ignore=made)
@@ -383,5 +391,6 @@ def test_a_typescript_client_is_generated_checked_and_run(typed: Callable[[str, 
     ]
 
 
+@pytest.mark.full
 def test_an_example_runs_by_itself(typed: Callable[[str, Path], str]) -> None:
     assert "assistant: step 5 is done" in typed("python examples/agent_history.py", ROOT)

@@ -56,6 +56,7 @@ def test_other_words_than_those_of_a_sample_are_noticed(last: str) -> None:
         assert_sample("added: cache", f"3 cache nodes per storage group\n{last}")
 
 
+@pytest.mark.full
 @pytest.mark.medium
 def test_backups_restores_and_an_erasure(run: Run, tmp_path: Path) -> None:
     with timetier.local(tmp_path / "data") as store:

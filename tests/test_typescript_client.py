@@ -86,7 +86,7 @@ def test_its_imports_form_no_circle_not_even_those_of_types() -> None:
     assert set(order) == set(imports) and order[-1].name == "index.ts"
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_example_of_the_page_runs_with_no_other_package(folder: Path, gateway: ServedGateway) -> None:
     app = folder / "app"
     assert [path.name for path in (app / "node_modules").glob("[!.]*")] == ["timetier"]
@@ -98,7 +98,7 @@ def test_the_example_of_the_page_runs_with_no_other_package(folder: Path, gatewa
     assert output.splitlines() == ["good morning", "ann says good morning"]
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_its_own_tests_pass_and_python_reads_what_they_wrote(folder: Path, gateway: ServedGateway) -> None:
     token = gateway.new_token(verbs=(*VERBS, "issue"))
     print(shell("npm test", folder / CLIENT, TIMETIER_URL=gateway.url, TIMETIER_TOKEN=token))
@@ -107,7 +107,7 @@ def test_its_own_tests_pass_and_python_reads_what_they_wrote(folder: Path, gatew
     ]
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_its_tests_pass_in_another_runtime(runtimes: Path, gateway: ServedGateway, runtime: str) -> None:
     variables = {"TIMETIER_URL": gateway.url, "TIMETIER_TOKEN": gateway.new_token(verbs=(*VERBS, "issue"))}
@@ -116,6 +116,7 @@ def test_its_tests_pass_in_another_runtime(runtimes: Path, gateway: ServedGatewa
     assert re.search(r"[1-9]\d* (tests )?passed", output), output
 
 
+@pytest.mark.full
 @pytest.mark.browser
 def test_its_tests_pass_in_chromium(runtimes: Path, gateway: ServedGateway) -> None:
     variables = {"TIMETIER_URL": gateway.url, "TIMETIER_TOKEN": gateway.new_token(verbs=(*VERBS, "issue"))}
@@ -138,7 +139,7 @@ def test_its_tests_pass_in_chromium(runtimes: Path, gateway: ServedGateway) -> N
     assert gateway.tiers.table().count("exact") == 5
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_example_for_vitest_starts_its_own_store(folder: Path, tmp_path: Path) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     output = shell(

@@ -31,6 +31,8 @@ from timetier.cluster.status.nodes import NodeStatus
 from timetier.cluster.status.sink_runs import SinkResult
 from timetier.jobs.commands.sink import follow_sink
 
+pytestmark = pytest.mark.full  # its tests share a cluster
+
 NAMESPACE = "test-tiers"
 TABLE = "commits"
 OWNERS = [f"owner-{number}" for number in range(40)]

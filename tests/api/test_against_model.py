@@ -80,7 +80,7 @@ def test_short_sequences(over_http: bool) -> None:
     search(0, 30, over_http=over_http)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("salt", "over_http"),
     [(1, False), *(pytest.param(salt, False, marks=pytest.mark.soak) for salt in (2, 3, 4)), (6, True)],
@@ -89,7 +89,7 @@ def test_long_sequences(salt: int, over_http: bool) -> None:
     search(salt, 70, over_http=over_http, sequences=3 if over_http else _SEQUENCES)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_sequences_with_an_object_store() -> None:
     search(5, 50, object_store=True, sequences=4)
 

@@ -9,7 +9,7 @@ from support.benchmark_run import quick_report
 from timetier.benchmarks.large_values import text
 from timetier.cluster.keys import MAX_LARGE_VALUE_BYTES
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full
 
 VALUE_MB = MAX_LARGE_VALUE_BYTES / 1e6
 

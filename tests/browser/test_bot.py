@@ -19,6 +19,7 @@ pytestmark = pytest.mark.browser
 BOT = Path(__file__).parents[2] / "examples" / "bot.py"
 
 
+@pytest.mark.full
 def test_an_answer_goes_on_after_a_reload_and_after_its_worker_has_failed() -> None:
     example: dict[str, Any] = {"__name__": "bot", "__file__": str(BOT)}
     exec(compile(BOT.read_text(), BOT, "exec"), example)

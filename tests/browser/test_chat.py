@@ -26,7 +26,7 @@ from timetier.actors.runtime.local_ray import LocalRay
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import GatewayConfig, load_config
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.full]
 
 NAMESPACE = "test-chat"
 SERVER = ["node", "dist/server.js"]

@@ -31,7 +31,7 @@ from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.commands.common import ClusterOptions
 from timetier.jobs.commands.dashboard import dashboard, dashboard_place
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.full]  # its tests share a cluster
 
 NAMESPACE = "test-browser"
 WIDTHS = (1_280, 390)

@@ -66,6 +66,7 @@ def killed_at_the_end(folder: Path, origin: str, token_name: str) -> Iterator[Pr
             child.kill()
 
 
+@pytest.mark.full
 def test_an_event_source_goes_on_after_its_gateway_was_killed(tmp_path: Path, origin: str) -> None:
     written: list[list[str]] = []
 

@@ -16,7 +16,7 @@ from playwright.sync_api import Page, Route, sync_playwright
 from support.chromium import launch_chromium
 from support.waiting import TIMEOUT_S
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.full]
 
 ROOT = Path(__file__).parents[2]
 

@@ -36,6 +36,7 @@ def test_each_alert_says_what_to_do() -> None:
         assert rule["for"]
 
 
+@pytest.mark.full
 @pytest.mark.prometheus
 def test_alerts_are_raised_when_they_should_be() -> None:
     examples = Path(__file__).parent / "alerts_test.yaml"

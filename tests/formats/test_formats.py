@@ -24,7 +24,7 @@ def test_formats_are_as_recorded():
     assert status == 0, f"{output}See docs/internals/changing-formats.md."
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_changes_behind_gates_belong_to_the_next_cluster_version(tmp_path):
     package = next_release.write(tmp_path, with_tests=True)
     status, output = compare(package, "--record")

@@ -44,6 +44,7 @@ def ways(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         stop_cluster(NAMESPACE)
 
 
+@pytest.mark.full
 def test_a_compiled_graph_and_a_session_go_on_in_a_ray_task(ways: Ways) -> None:
     builder = StateGraph(MessagesState).add_node("reply", lambda state: {"messages": ["x" * 5_000]})
     builder.add_edge(START, "reply")

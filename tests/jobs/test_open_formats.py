@@ -15,7 +15,7 @@ from timetier.jobs.sample import SAMPLE_COLUMNS, SAMPLE_TABLE
 ROWS = 30_000
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_real_events_that_have_sunk_are_read_in_place_as_they_were_loaded(tmp_path: Path) -> None:
     path = sample_of(tmp_path, ROWS)
     with tiers_in_thread(tmp_path, tables={SAMPLE_TABLE: POLICY}) as tiers:

@@ -35,6 +35,7 @@ def command(*words, before=()):
     return subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT_S)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["d", "long" * 30])
 def test_a_command_that_does_not_see_the_temporary_folder_of_the_service_takes_a_backup(tmp_path_factory, name):
     top, hidden = tmp_path_factory.mktemp("s"), tmp_path_factory.mktemp("t")
@@ -150,6 +151,7 @@ def test_the_helper_serves_beside_a_suspended_application_outlasts_sigterm_and_e
     until(lambda: process_state(host) == "ended")
 
 
+@pytest.mark.full
 def test_stores_share_a_helper_which_ends_when_it_is_idle(tmp_path):
     with python_prompt(FOLDER=tmp_path) as service:
         service.run(f"{OPEN}; other = timetier.local()")

@@ -73,6 +73,7 @@ def shell(tmp_path: Path) -> Shell:
     return Shell(tmp_path)
 
 
+@pytest.mark.full
 def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp_path: Path) -> None:
     (tmp_path / "in.csv").write_text("who,when,what\na,2020-01-01,old\na,2021-01-01,newer\n")
     with shell.dev() as dev:
@@ -105,6 +106,7 @@ def test_programs_and_commands_find_it_and_nothing_imports_ray(shell: Shell, tmp
     assert not Path(dev["data_dir"]).exists() and not list(shell.default.iterdir())
 
 
+@pytest.mark.full
 def test_a_folder_and_a_client_outlive_a_kill(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIMETIER_DATA", str(shell.default))
     monkeypatch.setattr("timetier.actors.runtime.store_choice.is_connected", lambda: False)
@@ -122,6 +124,7 @@ def test_a_folder_and_a_client_outlive_a_kill(shell: Shell, monkeypatch: pytest.
     assert status == 1 and "has the data of a local store" in text
 
 
+@pytest.mark.full
 def test_it_never_stands_in_for_the_data_of_the_default_folder(shell: Shell) -> None:
     with shell.dev() as first, shell.dev() as second:
         assert (first["is_default"], second["is_default"]) == (True, False)
@@ -151,6 +154,7 @@ def test_the_tests_of_the_guide_pass_with_the_fixtures(shell: Shell, tmp_path: P
     assert "3 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.full
 def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: None, tmp_path: Path) -> None:
     from timetier.jobs.commands.backup import _run_restore
 

@@ -84,6 +84,7 @@ finally:
 """
 
 
+@pytest.mark.full
 def test_a_cell_of_a_jupyter_kernel_runs_again():
     cell = OPEN + "print(table.append('a', b'x').version)"
     awaited = "store = await timetier.local_async('data'); print((await store.table('t').append('a', b'x')).version)"
@@ -110,6 +111,7 @@ streamlit.text(table.count("a"))
 """
 
 
+@pytest.mark.full
 def test_streamlit_reruns_its_script(tmp_path):
     (tmp_path / "app.py").write_text(OPEN + PAGE)
     assert python(STREAMLIT).stdout.split() == ["1", "2", "3"]
@@ -124,6 +126,7 @@ app.run("127.0.0.1", 0, use_reloader=True, reloader_type="stat")
 """
 
 
+@pytest.mark.full
 def test_flask_reloads_its_application(tmp_path):
     (tmp_path / "app.py").write_text(OPEN + FLASK)
     with serving(tmp_path, "app.py") as (port, log):
@@ -142,6 +145,7 @@ async def app(scope, receive, send):
 """
 
 
+@pytest.mark.full
 def test_two_workers_of_uvicorn_share_a_folder_and_outlive_a_kill(tmp_path):
     (tmp_path / "app.py").write_text(OPEN + ASGI)
     options = "--workers=2", "--host=127.0.0.1", "--port=0", "--lifespan=off", "--timeout-worker-healthcheck=300"
@@ -194,6 +198,7 @@ with later, store:
 """
 
 
+@pytest.mark.full
 def test_it_keeps_the_real_time_under_freezegun():
     done = python(FROZEN)
     assert (done.stdout.split(), done.stderr) == (["1", "freezegun", "succeeded", "2"], "")

@@ -23,7 +23,7 @@ def events_of(log):
     return [json.loads(line) for line in log.read_text().split("\n")[:-1]] if log.exists() else []
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("kills", [5, pytest.param(100, marks=pytest.mark.soak)])
 def test_no_write_is_lost_or_doubled(tmp_path, kills):
     folder, random = tmp_path / "data", Random(kills)

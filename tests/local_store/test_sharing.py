@@ -72,6 +72,7 @@ def test_dropped_handles_leave_the_store_running_but_keep_neither_threads_nor_th
     assert not host_of(tmp_path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("end", ["close", "kill", "kill with its helper"])
 def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory, caplog):
     with python_prompt(TMPDIR=tmp_path_factory.mktemp("t")) as first:
@@ -181,6 +182,7 @@ print(worker.exitcode, store.folder.exists())
 """
 
 
+@pytest.mark.full
 def test_a_forked_child_joins_takes_over_and_closes():
     command = [sys.executable, "-u", "-W", "ignore:This process", "-c", FORKS]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)

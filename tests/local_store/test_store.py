@@ -247,7 +247,7 @@ for number in itertools.count(table.count("a")):
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_kill_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
     for lines in (1, 30, 300):
         with subprocess.Popen([sys.executable, "-c", WRITES, tmp_path], stdout=subprocess.PIPE, text=True) as writer:
@@ -297,7 +297,7 @@ def allocated_mb() -> int:
     return int(mapped + in_use) >> 20
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("open_store", [timetier.local, local_in_this_process])
 def test_a_hundred_stores_leave_no_thread_file_or_memory(open_store):
     def use(times: int) -> tuple[int, int, int]:

@@ -127,6 +127,7 @@ os.wait()
 """
 
 
+@pytest.mark.full
 @LOCAL_ONLY
 def test_a_child_does_not_create_anew_a_temporary_store_that_has_ended(program):
     assert program(TEMPORARY) == "True False"
@@ -151,6 +152,7 @@ print(len(list(saver.list(thread))))
 """
 
 
+@pytest.mark.full
 @LOCAL_ONLY
 def test_an_adapter_works_in_a_child_and_a_dataset_has_to_be_made_there(program):
     assert program(IN_CHILD + ADAPTERS) == "True True\n2"

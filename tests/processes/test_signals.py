@@ -50,6 +50,7 @@ at_each_step(watching)
 """
 
 
+@pytest.mark.full
 @WITHOUT_RAY
 def test_a_handler_may_raise_call_or_close_at_each_step_of_a_call(program):
     assert program(AT_EACH_STEP).split() == ["True"] * 6

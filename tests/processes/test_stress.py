@@ -33,6 +33,7 @@ print(table.count("children"))
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("forks", [15, pytest.param(1_000, marks=pytest.mark.soak)])
 def test_forks_beside_threads_that_call_connect_and_close(program, forks):
     assert program(f"FORKS = {forks}{IN_CHILD}{STRESS}", timeout_s=300 + 2 * forks) == str(forks)
@@ -65,6 +66,7 @@ print([int(item.value) for item in table.iterate("a", oldest_first=True)] == lis
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("interrupts", [100, pytest.param(5_000, marks=pytest.mark.soak)])
 def test_random_interrupts_beside_busy_threads_lose_and_double_nothing(program, interrupts):
     assert program(f"INTERRUPTS = {interrupts}{RANDOM}", timeout_s=300 + interrupts / 5) == "True"

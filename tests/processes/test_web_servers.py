@@ -82,6 +82,7 @@ def check_history(program, name, responses):
     assert sorted(stored) == sorted([path, version] for path, (version, _) in responses.items())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["gunicorn", "uwsgi"])
 def test_the_workers_of_a_web_server_share_a_preloaded_store(name, opening, program, monkeypatch):
     monkeypatch.setenv("HOME", str(Path.cwd()))
@@ -121,6 +122,7 @@ def test_the_workers_of_a_web_server_share_a_preloaded_store(name, opening, prog
     assert all(responses[first][0] < responses[then][0] for first, then in in_order)
 
 
+@pytest.mark.full
 def test_the_workers_of_celery_share_a_store(opening, program):
     Path("tasks.py").write_text(TASKS)
     Path("queue").mkdir()

@@ -70,6 +70,7 @@ def run(
 # ---------------------------------------------------------------- event loops
 
 
+@pytest.mark.full
 def test_no_public_coroutine_holds_up_the_event_loop_of_its_caller(store: Store, local_ray: LocalRay) -> None:
     public = {
         name
@@ -153,12 +154,14 @@ print(asyncio.run(follow("outside")))
 """
 
 
+@pytest.mark.full
 def test_a_program_over_ray_client_reads_writes_and_watches_and_prints_nothing_else(
     store: Store, local_ray: LocalRay
 ) -> None:
     assert run_over_ray_client(WATCHES, local_ray, NAMESPACE) == "b'x'\nb'z'\nb'y'\n"
 
 
+@pytest.mark.full
 def test_a_submitted_job_reads_writes_and_watches_and_ends(store: Store, local_ray: LocalRay) -> None:
     jobs = JobSubmissionClient(f"http://127.0.0.1:{local_ray.dashboard_port}")
     job = jobs.submit_job(entrypoint=shlex.join([sys.executable, "-c", WATCHES, NAMESPACE]))
@@ -188,6 +191,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 def test_no_call_over_ray_spends_its_time_on_rays_imports_of_the_nodes(store: Store, local_ray: LocalRay) -> None:
     assert run(IMPORTS, local_ray.address, NAMESPACE).split() == ["storage", "cache", "connected", "b'x'"]
 
@@ -233,11 +237,13 @@ print(use(store, "parent"), in_child(lambda: child(1)), use(store, "parent"))
 WITH_AND_WITHOUT_RAY = pytest.mark.parametrize("imports", ["", "import ray"])
 
 
+@pytest.mark.full
 @WITH_AND_WITHOUT_RAY
 def test_a_forked_process_connects_again_and_so_does_its_child(imports: str, store: Store, local_ray: LocalRay) -> None:
     assert run(imports + FORKS, local_ray.address, NAMESPACE, "2") == "True True True\n"
 
 
+@pytest.mark.full
 @WITH_AND_WITHOUT_RAY
 def test_a_forked_process_connects_again_over_ray_client(imports: str, store: Store, local_ray: LocalRay) -> None:
     # gRPC remarks on the fork.
@@ -288,6 +294,7 @@ except timetier.Unavailable:
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("imports", "over_ray_client"), [("", False), ("import ray", False), ("import ray", True)])
 def test_connecting_leaves_the_program_as_it_is_and_the_last_close_leaves_ray(
     imports: str, over_ray_client: bool, store: Store, local_ray: LocalRay, bare: dict[str, str | None]
@@ -327,6 +334,7 @@ print(ray.is_initialized())
 """
 
 
+@pytest.mark.full
 def test_a_program_that_uses_ray_itself_stays_in_it(store: Store, local_ray: LocalRay, ray_folder: Path) -> None:
     settings = {"TIMETIER_DATA": str(ray_folder)}
     assert run(USES_RAY, NAMESPACE, local_ray.address, settings=settings) == "b'x'\nTrue\n"
@@ -344,6 +352,7 @@ with timetier.connect(sys.argv[1] or None, namespace=sys.argv[2]) as store:
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("over_ray_client", [False, True])
 def test_a_program_that_imports_ray_after_connecting_has_joined_it(over_ray_client, store, local_ray, bare):
     address = local_ray.client_address if over_ray_client else ""
@@ -368,6 +377,7 @@ with timetier.connect(namespace=sys.argv[1]) as store:
 """
 
 
+@pytest.mark.full
 def test_a_killed_helper_is_replaced_and_a_stuck_one_does_not_hang_connect(store, bare):
     assert run(HELPER_ENDS, NAMESPACE, settings=bare).startswith("can't connect to Ray: no response within")
 
@@ -379,6 +389,7 @@ with timetier.connect(namespace=sys.argv[1]) as store:
 """
 
 
+@pytest.mark.full
 def test_nothing_prints_the_warnings_of_rays_cluster(store: Store, bare: dict[str, str | None]) -> None:
     assert run(WARNED, NAMESPACE, settings=bare) == "[]\n"
 
@@ -398,6 +409,7 @@ print(during, child_works())
 """
 
 
+@pytest.mark.full
 def test_a_forked_process_finds_the_token_also_after_its_parent_has_left_ray(
     store: Store, bare: dict[str, str | None]
 ) -> None:
@@ -425,6 +437,7 @@ class Worker:
         return {**found, "connections": clients}
 
 
+@pytest.mark.full
 def test_tables_and_stores_connect_by_themselves_in_ray_once_a_process(store: Store, table: Table) -> None:
     table.put("pickled", 1, b"x")
     worker: Any = ray.remote(num_cpus=0)(Worker).remote()
@@ -445,6 +458,7 @@ def test_tables_and_stores_connect_by_themselves_in_ray_once_a_process(store: St
     assert ray.get([newest.remote() for _ in range(3)], timeout=PROGRAM_S) == [b"x"] * 3
 
 
+@pytest.mark.full
 def test_another_process_finds_the_cluster_of_a_pickled_table_without_being_told_where(
     store: Store, table: Table, tmp_path: Path
 ) -> None:

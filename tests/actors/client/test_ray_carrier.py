@@ -193,6 +193,7 @@ print("done")
 """
 
 
+@pytest.mark.full
 def test_the_same_holds_behind_a_ray_client(ray_session: None, local_ray: LocalRay, namespace: str) -> None:
     actor = start_node(namespace, "cache-0-0")
     ray.get(actor.call.remote(encode(Ping())))

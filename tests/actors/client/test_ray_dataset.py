@@ -65,6 +65,7 @@ def sink_all(table: str, rows: int, namespace: str = NAMESPACE) -> None:
         sunk, runs = sunk + found["rows"], runs + 1
 
 
+@pytest.mark.full
 def test_ray_data_reads_what_was_loaded_less_what_was_deleted_since(store: Store, tmp_path: Path) -> None:
     path = sample_of(tmp_path, ROWS)
     table = store.table(SAMPLE_TABLE)
@@ -85,6 +86,7 @@ def test_ray_data_reads_what_was_loaded_less_what_was_deleted_since(store: Store
         table.cold_ray_dataset(parallelism=0)
 
 
+@pytest.mark.full
 def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, ray_folder: Path) -> None:
     table = store.table("whole")
     assert 0 < whole_table.fill(table, NAMESPACE, tmp_path, 500, 2) < 1_000
@@ -119,6 +121,7 @@ def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
     assert renamed.filter(expr=col("who") == b"bob").select_columns(["who"]).take_all() == [{"who": b"bob"}] * 2
 
 
+@pytest.mark.full
 def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None:
     table, values = store.table("large"), [b"x" * (2 << 20) + b"end", b"small"]
     table.write(Put("a", datetime.now(UTC), value, value[:1]) for value in values)
@@ -136,6 +139,7 @@ def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None
         assert items.count() == 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("accident", ["error", "death"])
 def test_a_repeated_task_gives_the_same_rows_though_the_table_has_changed(
     store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accident: str
@@ -187,6 +191,7 @@ def journals() -> dict[str, str]:
     return {key: one["State"] for key, one in state.actors().items() if one["ActorClassName"] == "ReadJournal"}
 
 
+@pytest.mark.full
 def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
     moments = store.table("moments")
     sink_all("moments", fill(moments))
@@ -194,6 +199,7 @@ def test_the_examples_with_ray_give_what_the_page_says(store: Store) -> None:
     run_examples(examples(ray=True), moments=moments)
 
 
+@pytest.mark.full
 def test_tasks_read_ranges_of_objects_themselves(
     ray_session: None, namespace: str, minio: Minio, minio_proxy: Proxy, tmp_path: Path
 ) -> None:

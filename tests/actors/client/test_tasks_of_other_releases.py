@@ -20,6 +20,8 @@ from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import load_config
 
+pytestmark = pytest.mark.full
+
 NAMESPACE = "test-other-releases"
 PREVIOUS_COMMIT, PREVIOUS_VERSION = "65ad5b34", "0.6.0"
 MOVED = ("connection", "pickled_tables", "ray_session", "sync_store", "topology", "typed_table")

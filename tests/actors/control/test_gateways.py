@@ -148,6 +148,7 @@ def test_ray_restarts_it_on_its_port_and_it_follows_a_new_secret(cluster: Cluste
     assert_serves(before["url"], cluster.token)
 
 
+@pytest.mark.full
 def test_the_hook_of_a_pod_waits_while_sigterm_drains_and_ray_starts_it_again(cluster: Cluster) -> None:
     manifest = next(yaml.safe_load_all((Path(__file__).parents[3] / "configs/kuberay.yaml").read_text()))
     (container,) = manifest["spec"]["workerGroupSpecs"][0]["template"]["spec"]["containers"]

@@ -195,6 +195,7 @@ def test_what_is_written_is_read_back_over_each_carrier(cluster: None, carrier: 
     in_store(work, carrier=carrier)
 
 
+@pytest.mark.full
 def test_a_ray_client_needs_no_open_ports(cluster: None, local_ray: LocalRay) -> None:
     code = (
         "import sys, timetier\n"
@@ -263,6 +264,7 @@ def test_reads_and_writes_go_on_and_nodes_restart_while_the_router_is_dead(clust
     assert epoch > 1
 
 
+@pytest.mark.full
 def test_a_replica_without_its_data_and_one_with_an_old_folder_copy_it_from_their_peers(
     cluster: None, config: Config
 ) -> None:
@@ -315,6 +317,7 @@ def test_nodes_do_not_follow_a_router_that_has_lost_its_state(cluster: None, con
     assert found.value == b"value"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["job", "task"])
 def test_the_sink_runs_and_reports_under_its_id(cluster: None, kind: str) -> None:
     owner = f"ages-{kind}"
@@ -342,6 +345,7 @@ def test_the_sink_runs_and_reports_under_its_id(cluster: None, kind: str) -> Non
     assert [item.value for item in items] == [b"v%d" % at for at in reversed(range(200))]
 
 
+@pytest.mark.full
 def test_a_sink_that_fails_says_why(ray_session: None, namespace: str) -> None:
     run = start_sink(namespace, SinkOptions(), run_name(time.time()))
     state, reason = until(lambda: (found := run.state())[0] in ENDED and found, "the sink ends")
@@ -390,6 +394,7 @@ def test_figures_are_exported_as_metrics_with_few_tags(cluster: None) -> None:
     assert not any("metric" in line.partition("{")[2] and 'owner="' in line for line in lines)
 
 
+@pytest.mark.full
 def test_a_restart_of_the_whole_cluster_keeps_everything_ends_no_other_actor_and_sinks_on_the_new_schedule(
     cluster: None, config: Config
 ) -> None:

@@ -30,6 +30,8 @@ from timetier.cluster.scripting.drive import drive
 
 from ...helpers.on_ray.background_load import BackgroundLoad
 
+pytestmark = pytest.mark.full  # its tests share a cluster
+
 NAMESPACE = "test-growth"
 BUCKETS = 1_024
 QUICK, CRAWL = 100.0, 1e-9  # MiB per second

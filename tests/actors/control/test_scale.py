@@ -76,6 +76,7 @@ def test_an_added_cache_node_is_read_at_once_and_a_removed_one_costs_no_read(clu
     assert cache_names() == ["cache-0-0"]
 
 
+@pytest.mark.full
 def test_the_number_stays_over_a_restart_of_the_router_and_of_the_cluster(cluster: None, config: Config) -> None:
     scale_cluster(NAMESPACE, cache_nodes=2)
     router = cluster_status(NAMESPACE)["router"]["pid"]

@@ -105,7 +105,7 @@ async def until_alarms(status: Callable[[], ClusterStatus], expected: set[str]) 
             await asyncio.sleep(0.5)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_every_runner_in_every_actor_reaches_the_status(ray_session: None, namespace: str, tmp_path: Path) -> None:
     def break_tasks(_actor: object) -> list[str]:
         """Replace the work of each task of this process by a bug. Return their names."""

@@ -116,6 +116,7 @@ def foreign_attributes(*trees: ast.Module) -> set[str]:
     return {name for name in used - defined if re.match("_[a-z]|__ray", name)}
 
 
+@pytest.mark.full
 @pytest.mark.medium
 def test_no_other_file_uses_private_names_of_ray() -> None:
     """The import contracts keep Ray out of `cluster/` and `integrations/`."""
@@ -268,7 +269,7 @@ ray_head.main()
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_real_head_is_patient_bare_and_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usual = local._command
     monkeypatch.setattr(local, "_command", lambda *given: [sys.executable, "-uc", LATE_RAYLET, *usual(*given)[3:]])
@@ -364,6 +365,7 @@ assert ray_internals.has_lost_client()
 """
 
 
+@pytest.mark.full
 def test_ray_client_is_recognised_and_calls_without_a_task(
     actor: Any, local_ray: local.LocalRay, namespace: str
 ) -> None:

@@ -65,6 +65,7 @@ def alarming() -> list[str]:
 until = partial(waiting.until, state=state)
 
 
+@pytest.mark.full
 def test_a_node_is_added_under_load_and_removed_afterwards_also_when_the_autoscaler_is_killed(cluster: Config) -> None:
     follow(QUICK)
     with ReadLoad(NAMESPACE) as load:
@@ -81,6 +82,7 @@ def test_a_node_is_added_under_load_and_removed_afterwards_also_when_the_autosca
     assert "autoscaler" not in alarming()
 
 
+@pytest.mark.full
 def test_without_room_in_ray_the_number_stays_and_an_alarm_says_so(cluster: Config) -> None:
     class Tenant:
         def ping(self) -> None:

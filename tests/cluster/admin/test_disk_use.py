@@ -65,7 +65,7 @@ async def fill(tiers: ThreeTiers, table: str, owners: int, age_days: int) -> int
     return 3 * 1_000 * len(items)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_totals_are_those_of_du_before_and_after_a_sink_and_a_deletion(tmp_path: Path) -> None:
     async def main() -> None:
         async with ThreeTiers(tmp_path, topology(tables={"t": POLICY, "u": POLICY}, buckets=8)) as tiers:

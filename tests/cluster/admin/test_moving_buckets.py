@@ -37,7 +37,7 @@ def moving_before(cluster: RebalancingCluster, kind: type[Message], every: int, 
     return HookedCarrier(cluster, before)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path, batch=12) as cluster:

@@ -190,6 +190,7 @@ def test_the_reads_of_the_store_itself_are_not_counted(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
+@pytest.mark.full
 def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         await fill(tiers)
@@ -211,6 +212,7 @@ def test_deleted_items_are_not_counted_and_late_writes_count_in_both_tiers(tmp_p
     run(tmp_path, body)
 
 
+@pytest.mark.full
 def test_a_sample_is_right_within_the_error_that_it_states(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         random = Random(7)

@@ -119,6 +119,7 @@ async def expect_prefixes(
         assert {key: value for key, value, _, _ in rows} == memory.states[timeline][version], named(timeline)
 
 
+@pytest.mark.full
 def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_version(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))
@@ -233,6 +234,7 @@ def test_a_timeline_larger_than_an_answer_is_backed_up_and_restored_in_pieces_wh
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
+@pytest.mark.full
 def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_path: Path) -> None:
     async def body() -> None:
         target = Target.of(str(tmp_path / "backups"))

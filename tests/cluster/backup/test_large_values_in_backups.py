@@ -268,6 +268,7 @@ class LittleMemory(ScriptedCluster):
         await super().set_restoring(restore, phase)
 
 
+@pytest.mark.full
 def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
     target = Target.of(str(tmp_path / "backups"))
     values = {("a", 1): large(1), ("a", 2): b"small", ("a", 50_000): large(2, 14 * MIB), ("b", 3): in_parts(3)}

@@ -29,7 +29,7 @@ async def load(cluster: RebalancingCluster) -> list[bytes]:
     return timelines
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "every"), [(Dump, 7), (AskChosen, 3), (AskVersions, 10)])
 def test_a_backup_has_every_timeline_once_whenever_its_bucket_moves(
     tmp_path: Path, kind: type[Message], every: int

@@ -124,7 +124,7 @@ class Lingering(MarkedCluster):
         assert run_program(self.folder, [self.folder / "cold-0-0", *more]) == (0, "", live)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("file_bytes", [4_000, 1 << 20], ids=["windows in several files", "in one"])
 def test_the_reader_in_the_page_returns_no_deleted_item_of_replaced_files(tmp_path: Path, file_bytes: int) -> None:
     async def body() -> None:

@@ -405,7 +405,7 @@ def test_equal_blocks_that_are_asked_for_at_once_are_read_once(tmp_path: Path) -
     run(tmp_path, body)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_cold_reads_are_spread_evenly_and_a_dead_nodes_share_falls_evenly_on_the_others(tmp_path: Path) -> None:
     async def body(tiers: Tiers) -> None:
         tiers.open_cache()

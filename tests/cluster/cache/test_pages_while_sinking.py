@@ -84,7 +84,7 @@ async def walk(writers: Writers, owner: str, limit: int) -> None:
         assert found.get(at) in possible, f"{owner}: {found.get(at)!r} at {at} is none of {possible}"
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_walk_of_any_page_size_finds_every_item_once_while_rows_sink_and_others_come_and_go(
     tmp_path: Path, seed: int

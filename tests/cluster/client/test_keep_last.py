@@ -143,7 +143,7 @@ def test_two_hundred_appenders_keep_a_timeline_short(tmp_path: Path, keep_last: 
     run(tmp_path, body)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("hold_s", [0.001, 0.1])
 def test_shortening_is_exact_beside_two_hundred_appenders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hold_s: float

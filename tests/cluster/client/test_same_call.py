@@ -170,6 +170,7 @@ def test_every_public_call_with_a_key_is_tested_here() -> None:
     assert found == {name.split()[0] for name in CALLS}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", WAYS)
 @settings(max_examples=4, deadline=None, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
 @example(values=Struct, orders=[MEMBERS, MEMBERS[::-1]], times="integers", units=(1_000_000, 1_000))

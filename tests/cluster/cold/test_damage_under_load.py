@@ -257,7 +257,7 @@ def test_reads_stay_right_while_files_of_one_and_two_nodes_are_damaged(tmp_path:
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_reads_stay_right_while_files_are_damaged_with_a_node_down_and_while_the_sink_runs(tmp_path: Path) -> None:
     seed = 815
     print(f"seed={seed}")

@@ -86,7 +86,7 @@ def test_a_dataset_has_what_has_sunk_and_nothing_that_was_replaced_deleted_or_wi
         assert rows_of(table.cold_dataset()) == live
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_dataset_shows_what_reads_of_the_table_show(tmp_path: Path) -> None:
     """Random writes, deletes, wipes and sinks: where nothing is in the storage tier, both show the same."""
     seed = 20
@@ -434,7 +434,7 @@ def test_datasets_are_whole_and_right_while_sinks_and_writes_go_on(tmp_path: Pat
         assert rows_of(table.cold_dataset()) == {place: values[-1] for place, values in history.items()}
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_what_a_dataset_decodes_is_let_go_of_as_it_is_read(tmp_path: Path) -> None:
     """A scan holds a few fragments at a time, however many there are."""
     with tiers_in_thread(tmp_path) as tiers:

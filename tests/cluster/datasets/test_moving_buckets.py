@@ -21,7 +21,7 @@ Facts = tuple[int, str, int, list[tuple[bytes, bytes, int]]]
 OWNERS = [b"owner-%d" % number for number in range(60)]
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_dataset_has_all_blocks_and_what_hides_their_rows_whenever_buckets_move(tmp_path: Path) -> None:
     async def body() -> None:
         async with RebalancingCluster(tmp_path, batch=8) as cluster:

@@ -176,7 +176,7 @@ def test_a_sink_before_each_request(tiers: TiersInThread, monkeypatch: pytest.Mo
     assert tiers.table().cold_dataset().count_rows() > 15
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(whole_table, "ASKED", 4)
     monkeypatch.setattr(whole_table, "LISTED", 25)

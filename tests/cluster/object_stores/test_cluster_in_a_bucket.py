@@ -67,6 +67,7 @@ def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     hurry(monkeypatch)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("purge", [True, False], ids=["by a purge", "by daily runs"])
 def test_no_object_keeps_an_erased_value(tmp_path: Path, minio: Minio, purge: bool) -> None:
     async def body() -> None:
@@ -86,6 +87,7 @@ def test_no_object_keeps_an_erased_value(tmp_path: Path, minio: Minio, purge: bo
     asyncio.run(body())
 
 
+@pytest.mark.full
 def test_a_cluster_that_is_lost_with_its_objects_is_restored_under_a_new_prefix(tmp_path: Path, minio: Minio) -> None:
     async def body() -> None:
         target = Target.of(minio.address(minio.new_url()))
@@ -108,6 +110,7 @@ def test_a_cluster_that_is_lost_with_its_objects_is_restored_under_a_new_prefix(
     asyncio.run(body())
 
 
+@pytest.mark.full
 def test_no_call_fails_when_the_key_is_replaced_and_revoked(tmp_path: Path, minio: Minio, key_id: str) -> None:
     def change_key() -> None:
         with_old_key = S3Server(minio.port)

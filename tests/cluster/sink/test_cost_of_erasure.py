@@ -186,7 +186,7 @@ def test_files_of_an_earlier_release_are_read_by_one_round_only(
     crowded(tmp_path, test, cluster_version=4)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_run_that_replaces_more_files_than_its_record_holds_removes_them_itself(tmp_path: Path) -> None:
     """The record is almost full of files within their grace, which the loop's clock skips."""
     now_s, settings = START_S + 4 * DAY_S, replace(SMALL, orphan_grace_s=60)

@@ -8,7 +8,7 @@ from crash_matrix.steps import ACCIDENTS, ENDED, crash_matrix
 from servers.minio_server import Minio, S3Server
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_after_a_crash_at_any_step_everything_is_readable_and_the_next_run_leaves_no_garbage() -> None:
     rows = list(crash_matrix(every=8))
     assert [row for row in rows if row.wrong] == []
@@ -25,7 +25,7 @@ def test_after_a_crash_at_any_step_everything_is_readable_and_the_next_run_leave
     assert all(row.fenced for row in rows if row.accident == "paused" and row.step > 2)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_cleans_up() -> None:
     rows = list(kill_matrix())
     assert [row for row in rows if row.wrong] == []
@@ -34,6 +34,7 @@ def test_a_sink_that_is_killed_at_any_named_step_loses_nothing_and_the_next_one_
     assert all(row.rows for row in rows if row.what in ("check the epoch", "copy to cold-0-0"))
 
 
+@pytest.mark.full
 def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_leaves_anything(
     s3_server: S3Server,
 ) -> None:
@@ -44,6 +45,7 @@ def test_on_a_real_object_store_no_accident_at_a_step_that_changes_it_loses_or_l
     assert ({row.what for row in rows}, {row.accident for row in rows}) == (set(steps), set(ACCIDENTS))
 
 
+@pytest.mark.full
 def test_on_a_real_object_store_a_sink_that_is_killed_loses_nothing_and_the_next_one_cleans_up(minio: Minio) -> None:
     rows = list(kill_matrix(STORE_KILLS, minio))
     assert [row for row in rows if row.wrong] == []

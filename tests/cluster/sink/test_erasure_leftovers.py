@@ -29,6 +29,7 @@ def change(cluster: MarkedCluster, growth: ColdRebalancing, groups: int) -> None
         node.update(cluster.topology)
 
 
+@pytest.mark.full
 def test_the_cold_tier_may_shrink_right_after_a_drop(tmp_path: Path) -> None:
     async def body() -> None:
         async with MarkedCluster(tmp_path, cold_groups=2) as cluster:

@@ -232,6 +232,7 @@ def bench(local_ray: LocalRay, tmp_path: Path, *arguments: str) -> tuple[int, st
     return status, out.getvalue(), errors.getvalue()
 
 
+@pytest.mark.full
 def test_a_cluster_is_measured_and_nothing_stays_in_its_table(
     cluster: str, local_ray: LocalRay, tmp_path: Path
 ) -> None:

@@ -93,6 +93,7 @@ def change(table: Table) -> None:
     table.put(OWNERS[1], 3, b"begins anew")
 
 
+@pytest.mark.full
 def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> None:
     shell = Commands(local_ray.address, tmp_path)
     with cluster(config_of(tmp_path, OLD, 1)) as store:
@@ -167,6 +168,7 @@ def lose_two_replicas(shell: Commands) -> None:
     assert shell.run(NEW, "backup", "backups", "--verify")["warnings"] == rest["warnings"]
 
 
+@pytest.mark.full
 def test_scheduled_backups_are_pruned_and_a_deleted_timeline_comes_back(
     ray_session: None, local_ray: LocalRay, tmp_path: Path
 ) -> None:

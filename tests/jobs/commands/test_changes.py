@@ -34,7 +34,7 @@ from timetier.jobs.commands.common import run_command
 
 from ...helpers.on_ray.background_load import BackgroundLoad
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.full  # its tests share a cluster
 
 NAMESPACE = "test-changes"
 

@@ -130,6 +130,7 @@ def assert_one_error_line(done: subprocess.CompletedProcess[bytes], status: int,
         assert word in told[0]
 
 
+@pytest.mark.full
 def test_an_item_comes_back_as_it_was_put(shell: Shell) -> None:
     version = shell.json("put", "alice", "1700000000000000", "good morning", "--id", "a")["version"]
     found = shell.json("get", "alice", "1700000000000000", "--id", "a")
@@ -139,6 +140,7 @@ def test_an_item_comes_back_as_it_was_put(shell: Shell) -> None:
     assert done.stdout == b"good morning\n"
 
 
+@pytest.mark.full
 def test_bytes_that_are_no_text_come_back_as_base64_or_raw(shell: Shell) -> None:
     value = bytes(range(256))
     shell.json("put", "binary", "7", "--file", "-", data=value)
@@ -312,6 +314,7 @@ def test_a_file_of_which_nothing_can_be_loaded_is_no_success(shell: Shell) -> No
     assert (report["rows"], report["rejected"]) == (2, 2)
 
 
+@pytest.mark.full
 def test_status_shows_every_actor(shell: Shell) -> None:
     found = shell.json("status")
     assert found["state"] == "serving"
@@ -329,6 +332,7 @@ def test_clocks_are_shown_and_confirmed_and_a_sound_horizon_is_left_alone(shell:
     assert b"did you mean 'moments'" in shell.run("clocks", "--reset-horizon", "momentz").stderr
 
 
+@pytest.mark.full
 def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell) -> None:
     for at in range(1, 4):
         shell.quick("put", "--table", "commits", "old", str(at), f"v{at}")
@@ -368,6 +372,7 @@ def told_here(shell: Shell, *arguments: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.full
 def test_explain_and_tiers_say_what_is_where(shell: Shell) -> None:
     for at in range(1, 4):
         shell.quick("put", "looked-at", str(at), f"v{at}")
@@ -397,6 +402,7 @@ def change_a_row(folder: Path) -> None:
     engine.close()
 
 
+@pytest.mark.full
 def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs(shell: Shell) -> None:
     for owner in ("list-a", "list-b", "other"):
         shell.quick("put", "--table", "listed", owner, "1000000", "x")  # long ago
@@ -488,6 +494,7 @@ def test_a_table_is_dropped_only_after_a_confirmation(shell: Shell) -> None:
     assert again == {"table": "dropped", "timelines": 0, "expired_before": None, "has_policy": False}
 
 
+@pytest.mark.full
 def test_a_replica_that_was_changed_is_named_by_verify_and_mended_by_repair(shell: Shell) -> None:
     for at in range(3):
         shell.quick("put", "verified", str(at), f"v{at}")
@@ -521,6 +528,7 @@ def test_a_table_that_is_not_configured_can_not_be_verified(shell: Shell) -> Non
     assert_one_error_line(shell.run("verify", "--table", "_none"), 1, "_none", "table")
 
 
+@pytest.mark.full
 def test_a_cache_node_is_added_and_removed_by_one_command_each(shell: Shell) -> None:
     done = shell.run("scale", "--cache-nodes", "2")
     assert done.returncode == 0
@@ -617,6 +625,7 @@ def test_a_map_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert replace(in_this_process(tmp_path), options=[]).json("map") == small.measure()
 
 
+@pytest.mark.full
 def test_a_local_cluster_outlives_its_commands_and_has_the_data_of_before(shell: Shell) -> None:
     """The data are those of the cluster of the other tests, which ends for it: it ran in another Ray."""
     shell.quick("put", "alice", "1", "kept")
@@ -655,7 +664,7 @@ def test_an_interrupted_command_ends_with_130(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.long
+@pytest.mark.full
 def test_an_interrupted_demonstration_leaves_nothing_behind(number: signal.Signals) -> None:
     # A socket's path is short, so pytest's folder can't be the one for temporary files.
     with tempfile.TemporaryDirectory(prefix="tt", dir="/tmp") as scratch:

@@ -129,6 +129,7 @@ def test_calls_that_make_no_sense_are_told_so(config: Config) -> None:
     assert "not a cold node" in command(config, "replace", "storage-0-0", "--all", status=1)["error"]
 
 
+@pytest.mark.full
 def test_a_node_that_lost_everything_is_refused_until_it_is_told_to_begin_again(config: Config) -> None:
     assert config.cold.disk_dirs is not None
     for place in (Path(config.data_dir), *config.cold.disk_dirs):

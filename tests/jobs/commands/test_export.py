@@ -143,6 +143,7 @@ def test_a_value_in_chunks_comes_back_and_a_torn_one_is_reported(shell: Shell) -
     assert "large values of 1 owner, such as b'a', changed" in shell.errors
 
 
+@pytest.mark.full
 def test_large_values_are_put_exported_loaded_and_printed_as_one_item(shell: Shell) -> None:
     values = [b"\xff" * (9 << 20), b'="' * (1 << 20), b"small"]
     for timestamp, value in enumerate(values):

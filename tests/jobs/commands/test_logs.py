@@ -88,6 +88,7 @@ def test_following_waits_for_a_log_and_survives_its_rotation(
     assert "waiting" in notes
 
 
+@pytest.mark.full
 def test_the_logs_tell_the_life_of_a_cluster(
     tmp_path: Path,
     timetier: Run,

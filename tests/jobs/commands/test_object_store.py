@@ -176,6 +176,7 @@ def assert_only_old_items_fail(shell: Shell, table: Table, owner: str, words: st
     table.delete(owner, ITEMS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "words", "owner"), [("hang", "slow", OWNERS[4]), ("throttle", "throttling", OWNERS[5])]
 )
@@ -189,6 +190,7 @@ def test_trouble_of_the_store_concerns_only_old_items(
     assert_whole(store.table(TABLE), owner)
 
 
+@pytest.mark.full
 def test_the_sink_waits_for_a_store_that_is_away_and_nothing_shows_a_credential(shell: Shell, store: Store) -> None:
     shell.proxy.fail("away")
     assert_only_old_items_fail(shell, store.table(TABLE), OWNERS[6], "can't be reached")
@@ -208,6 +210,7 @@ def test_the_sink_waits_for_a_store_that_is_away_and_nothing_shows_a_credential(
         assert_whole(store.table(TABLE), owner)
 
 
+@pytest.mark.full
 def test_the_objects_of_a_dropped_table_are_removed(shell: Shell, store: Store, minio: Minio) -> None:
     before = set(files_in(minio, shell))
     assert shell.json("tables", "drop", TABLE, "--yes")["timelines"] == len(OWNERS)

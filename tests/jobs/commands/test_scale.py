@@ -157,7 +157,7 @@ def folders_with_files(minio: Minio, url: str) -> set[str]:
     return {key.partition("/")[0] for key in minio.objects(url) if key.endswith(".arrow")}
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(
     folder: Path, minio: Minio, minio_proxy: Proxy
 ) -> None:

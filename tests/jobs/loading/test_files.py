@@ -313,7 +313,7 @@ def test_overlong_first_lines_are_rejected_and_the_rest_is_read(tmp_path: Path, 
     ]
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_list_is_looked_for_only_so_far_in_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "rows.json", json.dumps({"picture": "z" * (8 << 20), "messages": ROWS}))
     assert Read(path).rows == ROWS

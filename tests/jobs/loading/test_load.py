@@ -338,7 +338,7 @@ def test_calls_stay_below_the_limits_of_a_batch(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the sample
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_whole_sample_is_loaded_once_and_its_keys_are_unique() -> None:
     table = MemoryTable()
     steps: list[tuple[int, int | None]] = []

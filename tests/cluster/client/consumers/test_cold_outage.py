@@ -92,7 +92,7 @@ async def check_new_items_come(cluster, consumer, first_within_s):
 
 @WAYS
 @pytest.mark.parametrize("fault", ["refuses", "hangs"])
-@pytest.mark.parametrize("count", [1, 200, pytest.param(4_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [1, 200, pytest.param(4_000, marks=pytest.mark.full)])
 def test_owners_that_have_sunk_hold_up_no_new_item_and_come_after_the_outage(tmp_path, way, fault, count):
     async def main(cluster):
         owners = await sunk_owners(cluster, count)
@@ -106,6 +106,7 @@ def test_owners_that_have_sunk_hold_up_no_new_item_and_come_after_the_outage(tmp
     play(tmp_path, main)
 
 
+@pytest.mark.full
 @WAYS
 def test_an_owner_beyond_its_log_that_has_not_sunk_is_found_among_those_that_have(tmp_path, way):
     async def main(cluster):
@@ -120,6 +121,7 @@ def test_an_owner_beyond_its_log_that_has_not_sunk_is_found_among_those_that_hav
     play(tmp_path, main)
 
 
+@pytest.mark.full
 @WAYS
 def test_long_timelines_whose_beginning_has_sunk_hold_up_no_new_item(tmp_path, way, monkeypatch):
     monkeypatch.setattr(portions, "_SHORT_ITEMS", 1)
@@ -138,6 +140,7 @@ def test_long_timelines_whose_beginning_has_sunk_hold_up_no_new_item(tmp_path, w
     play(tmp_path, main)
 
 
+@pytest.mark.full
 def test_many_workers_that_wait_for_the_cold_tier_do_not_use_up_their_token(tmp_path):
     async def main(cluster):
         await sunk_owners(cluster, 5)

@@ -218,7 +218,7 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize(("commit", "release"), [("1a7beb9d", "0.5.0"), ("65ad5b34", "0.6.0")])
 def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_one(local, tmp_path, commit, release):
     unpack(commit, tmp_path / "timetier", "local_store")

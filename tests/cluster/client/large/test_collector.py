@@ -210,7 +210,7 @@ def test_an_upload_takes_pieces_of_any_size(tmp_path):
     play(tmp_path, steps)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("is_sunk", [False, True])
 def test_a_purge_erases_a_large_value_however_it_was_removed(tmp_path, is_sunk):
     async def steps(cluster):

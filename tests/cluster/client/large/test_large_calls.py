@@ -110,7 +110,7 @@ def test_a_value_that_looks_like_a_head_is_a_value_at_any_key(tmp_path):
     play(tmp_path, steps)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("count", [4, 10_000])
 def test_a_batch_takes_256_mib_however_it_is_divided(tmp_path, count):
     async def steps(cluster):

@@ -180,7 +180,7 @@ class Client:
         return dict(json.loads(answer.body))
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_ten_times_what_nodes_can_hold_is_refused_with_a_hint_and_does_no_harm() -> None:
     async def body(folder: Path) -> None:
         topology = topology_in(folder, CONFIG)

@@ -89,6 +89,7 @@ def test_an_instant_that_is_larger_than_a_scan_sinks(
         assert table.cold_dataset().count_rows() == 44
 
 
+@pytest.mark.full
 def test_random_batches_agree_with_a_model(store: timetier.Store, owner: str) -> None:
     table, rng = store.table("t"), random.Random(2)
     view, model = LargeValues(table), dict[tuple[int, bytes], bytes]()

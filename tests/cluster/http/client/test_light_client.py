@@ -146,6 +146,7 @@ def test_threads_share_a_store_and_watch(table: timetier.Table) -> None:
         assert waiting.result(TIMEOUT_S) == []
 
 
+@pytest.mark.full
 def test_calls_at_the_limits(table: timetier.Table) -> None:
     items = [(b"\xff%d" % (number % 4), number, bytes(1_660)) for number in range(10_000)]
     with pytest.raises(TooLarge):

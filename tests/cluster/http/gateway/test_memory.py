@@ -191,6 +191,7 @@ class Crowd:
             await asyncio.sleep(0.05 * (speed == SLOW))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", LOADS)
 def test_memory_stays_within_the_bound(site: Site, name: str) -> None:
     load = LOADS[name]
@@ -203,6 +204,7 @@ def test_memory_stays_within_the_bound(site: Site, name: str) -> None:
     assert not load.news or crowd.complete == load.clients // 3, "no fast viewer pays for the others"
 
 
+@pytest.mark.full
 def test_long_headers_and_unread_bodies_of_all_other_routes_are_bounded(site: Site) -> None:
     padding, count = f"Padding: {'x' * 15_000}\r\n" * 4, 2_400
 

@@ -85,7 +85,7 @@ def test_every_route_is_an_operation_with_its_errors() -> None:
     assert document(ROUTES) == found
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_schemathesis_finds_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with serve_gateway(tmp_path / "cluster", tables=dict.fromkeys("tuv", POLICY)) as gateway:
         gateway.tiers.table("v").put("o", 1, b"\xff", id="i")

@@ -217,7 +217,7 @@ def test_a_token_reaches_its_tables_owners_and_verbs_and_nothing_else(gateway: S
             assert f'"{OWNER if kind.reach == "table" else TABLE}"'.encode() not in reply.body, call
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_no_route_takes_a_token_that_is_not_valid(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(token_cache, "MIN_READ_INTERVAL_S", 0.0)
     derived = [

@@ -71,7 +71,7 @@ def check_every_step(static: StaticMap) -> None:
         before = owners
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_shipped_shares_differ_by_one_bucket_and_steps_move_buckets_to_the_added_group_only() -> None:
     check_every_step(load_map(SHIPPED_BUCKETS))
 
@@ -82,7 +82,7 @@ def test_smaller_maps_keep_the_same_promises_at_every_step(buckets: int) -> None
     check_every_step(load_map(buckets))
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_growth_from_any_number_of_groups_to_any_other_moves_only_the_share_of_the_added_groups() -> None:
     static = load_map(SHIPPED_BUCKETS)
     seed = 20260101
@@ -96,7 +96,7 @@ def test_growth_from_any_number_of_groups_to_any_other_moves_only_the_share_of_t
         assert abs(moved.sum() - static.buckets * (many - few) / many) <= many - few
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_measure_reports_the_worst_of_all_steps_of_the_shipped_file() -> None:
     figures = load_map(SHIPPED_BUCKETS).measure()
     assert figures["buckets"] == SHIPPED_BUCKETS
@@ -150,7 +150,7 @@ def test_neighbouring_buckets_do_not_move_together_more_often_than_by_chance() -
     assert abs(excess) < 6 * expected**0.5
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_the_generator_makes_the_shipped_file() -> None:
     assert build(SHIPPED_BUCKETS).to_bytes() == SHIPPED_FILE.read_bytes()
 

@@ -290,7 +290,7 @@ def busy_writer(seed: int) -> Writer:
     return writer
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 def test_a_scan_is_of_one_version_a_timeline_whatever_happens_between_its_slices(seed: int) -> None:
     writer = busy_writer(seed)

@@ -14,7 +14,7 @@ from timetier.cluster.messages import AskOverlay, Dump, Message, pack_u32
 from timetier.cluster.replica.query_dispatch import slices
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("kind", [Dump, AskOverlay])
 def test_an_answer_fails_if_what_it_is_about_was_deleted_meanwhile(tmp_path: Path, kind: type[Message]) -> None:
     async def body() -> None:
