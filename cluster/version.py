@@ -12,7 +12,7 @@ from .status.actors import ReleaseFacts
 
 __version__ = "0.7.0"
 
-CLUSTER_VERSION = 5
+CLUSTER_VERSION = 6
 """The newest cluster version that this release knows. Releases with the same one differ in no format."""
 
 FIRST_CLUSTER_VERSION = 1

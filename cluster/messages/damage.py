@@ -10,6 +10,7 @@ from ..gates import Gate
 from .base import Message
 
 DAMAGED_BLOCKS = Gate(5)
+ACCEPTED_LOSSES = Gate(6)
 ABOVE_ALL: Annotated[bytes, DAMAGED_BLOCKS] = b"\xff"  # timeline keys
 
 
