@@ -10,7 +10,7 @@ from __future__ import annotations
 from .errors import ConfigError
 from .status.actors import ReleaseFacts
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 CLUSTER_VERSION = 6
 """The newest cluster version that this release knows. Releases with the same one differ in no format."""

@@ -21,7 +21,7 @@ from timetier.actors.runtime.local_ray import LocalRay
 from timetier.cluster.config.model import load_config
 
 NAMESPACE = "test-other-releases"
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "65ad5b34", "0.6.0"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "08676320", "0.7.0"
 MOVED = ("connection", "pickled_tables", "ray_session", "sync_store", "topology", "typed_table")
 TABLES = {"store": 1, "bytes": "b'1'", "typed": "[2]", "async bytes": "b'3'", "async typed": "[4]", "returned": "[2]"}
 

@@ -25,7 +25,7 @@ from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_fo
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
 
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "65ad5b34", "0.6.0"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "08676320", "0.7.0"
 CONFIG = "{buckets: 64, default_table: {}, cache: {nodes: {min: 1, max: 2}}, sink: {every: null}, gateway: {port: 0}}"
 ENOUGH_FOR_FILES = """
 import os, time, timetier
@@ -88,7 +88,7 @@ def has_secret(data: Path) -> bool:
 
 
 def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_path: Path) -> None:
-    """The windows that the previous release has sunk are merged only after the finish, and read as before."""
+    """The windows that the previous release has sunk are merged by this one, and both read them as before."""
     old, new = both_releases(tmp_path)
     config = tmp_path / "config.yaml"
     config.write_text(CONFIG)
@@ -117,7 +117,10 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert {last, "gateway-0"} <= rest
         assert not rest & {"router", "cold-0-0", first}
         assert new.runs() >= ACTORS
-        assert new.run("sink", "--before", "2", "--by-event-time")["rows"]  # the old Router will read its record
+        assert window_lengths(new.data) == {1}
+        sunk = new.run("sink", "--before", "2", "--by-event-time")  # the old Router will read its record
+        assert sunk["rows"]
+        merged = sunk["merged_windows"]
 
         assert new.run("upgrade", "--undo")["python"] == old.python
         assert {node["version"] for node in old.run("status")["nodes"]} == {old.version}
@@ -130,9 +133,8 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert {"router", "storage-0-2", "gateway-0"} <= set(json.loads(printed)["restarted"])
         assert "restarting storage-0-2" in told and "starting: starting" not in told
         readers = [stack.enter_context(one.process(old_items.__file__, "read", stderr=None)) for one in (old, new)]
-        assert new.run("sink")["merged_windows"] == 0 and window_lengths(new.data) == {1}
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
-        assert new.run("sink")["merged_windows"] >= windows and has_secret(new.data)
+        assert merged + new.run("sink")["merged_windows"] >= windows and has_secret(new.data)
         run_old_items(old, "delete")
         assert new.run("sink", "--purge")["purged"]
         assert not has_secret(new.data) and window_lengths(new.data) == {old_items.WINDOWS}

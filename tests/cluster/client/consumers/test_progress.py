@@ -208,7 +208,7 @@ def serve(name, store):
         work.done()
 
 over_http = lambda: timetier.connect(os.environ["URL"], token=os.environ["TOKEN"])
-is_previous = timetier.__version__ == "0.6.0"  # earlier releases need a gateway
+is_previous = timetier.__version__ == "0.7.0"  # earlier releases need a gateway
 stores = {b"direct": timetier.connect() if is_previous else over_http(), b"http": over_http()}
 for pair in stores.items():
     threading.Thread(target=serve, args=pair, daemon=True).start()
@@ -219,7 +219,7 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("commit", "release"), [("1a7beb9d", "0.5.0"), ("65ad5b34", "0.6.0")])
+@pytest.mark.parametrize(("commit", "release"), [("1a7beb9d", "0.5.0"), ("65ad5b34", "0.6.0"), ("08676320", "0.7.0")])
 def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_one(local, tmp_path, commit, release):
     unpack(commit, tmp_path / "timetier", "local_store")
     table, log, owners = local.table("t", values="text"), local.table("log", values="text"), list(map(str, range(20)))
