@@ -1,4 +1,4 @@
-"""The helper process of `server_process.py`. Each store has a thread and an event loop of its own."""
+"""The helper process of `server_client.py`. Each store has a thread and an event loop of its own."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import msgspec
-
 from ..cluster.config.model import Config
 from ..cluster.messages import failure
 from ..cluster.support.event_loop import new_event_loop
+from ..cluster.support.helper_frames import frame, read_frame
 from ..cluster.support.helper_process import serve_channels
 from ..cluster.support.own_folder import FolderLost, OwnFolder, is_at
 from .config import explained_errors
 from .server import LocalServer
-from .server_process import Logged, Start, Started
+from .server_client import Logged, Start, Started
 
 _IDLE_S = 10.0  # long enough for the next test's store
 _START_BYTES = 64 << 20
@@ -48,11 +47,11 @@ class _ToApplication(logging.Handler):
 
 def _send(writer: asyncio.StreamWriter, message: Started | Logged) -> None:
     if not writer.is_closing():
-        writer.write(msgspec.json.encode(message) + b"\n")
+        writer.write(frame(message))
 
 
 async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication) -> None:
-    reader, writer = await asyncio.open_unix_connection(sock=channel, limit=_START_BYTES)
+    reader, writer = await asyncio.open_unix_connection(sock=channel)
     loop = asyncio.get_running_loop()
 
     def run(start: Start) -> None:
@@ -64,13 +63,12 @@ async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication)
     logs.writers.append(writer)
     channel = channel.dup()  # the transport closes its own when the application dies
     try:
-        if (line := await reader.readline()).endswith(b"\n"):
-            start = msgspec.json.decode(line, type=Start)
-            logging.getLogger("timetier").setLevel(start.log_level)
-            with ThreadPoolExecutor(1, "timetier-local-store") as thread:
-                await loop.run_in_executor(thread, run, start)
-    except ConnectionError:
-        pass  # the application has died
+        start: Start = await read_frame(reader.read, limit_bytes=_START_BYTES)
+        logging.getLogger("timetier").setLevel(start.log_level)
+        with ThreadPoolExecutor(1, "timetier-local-store") as thread:
+            await loop.run_in_executor(thread, run, start)
+    except (ConnectionError, EOFError):
+        pass  # the application has died, or has given up the start
     except Exception:
         logging.getLogger(__package__).exception("the local store has failed")
         await asyncio.sleep(0)  # for that record

@@ -44,7 +44,7 @@ from ..cluster.support.per_process import PerProcess
 from ..cluster.support.unshared_files import close_unshared
 from ..cluster.version import CLUSTER_VERSION
 from .config import ConfigLike, explained_errors, local_config
-from .server_process import HelperEnded, ServerProcess
+from .server_client import HelperEnded, ServerProcess
 
 if TYPE_CHECKING:
     from .server import LocalServer

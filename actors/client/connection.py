@@ -32,7 +32,7 @@ from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
 from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
-from ..runtime.relay import JOIN_S
+from ..runtime.relay_client import JOIN_S
 from ..runtime.store_choice import await_local_store, local_store_for
 from .cluster_search import find_cluster
 from .ray_carrier import RayCarrier, load_node_classes

@@ -27,7 +27,7 @@ from .local_ray import apply_settings, find_local_ray, remark_on_copy, settings_
 from .proxies import proxy_exceptions
 from .ray_guest import RayUseDetector, preserve_process_state, quiet_start
 from .ray_refcount import RayRefCount
-from .relay import Relay
+from .relay_client import Relay
 
 DATA_DIR_VARIABLE = "TIMETIER_DATA"
 

@@ -4,6 +4,9 @@ A helper has a control socket, over which it is sent *channels*: sockets for one
 and no lock, so forked children can use their parent's helper. It ends when the last of them has closed the socket. It
 is nobody's child, since servers wait for all of theirs, and it ignores the signals that ask a whole service to stop,
 since the application may still have to write.
+
+Each helper has two modules: `*_client.py` runs in the application, and `*_main.py` is the helper's program. They
+exchange the frames of `helper_frames.py`.
 """
 
 from __future__ import annotations

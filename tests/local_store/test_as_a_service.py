@@ -17,7 +17,7 @@ from support.local_stores import host_of
 from support.waiting import TIMEOUT_S, until
 from timetier.cluster.connection.local_claims import Claim, has_own_locks
 from timetier.cluster.connection.local_stores import process_state
-from timetier.local_store import server_process
+from timetier.local_store import server_client
 
 pytestmark = pytest.mark.long
 
@@ -117,7 +117,7 @@ def test_mounts_with_their_own_locks_are_known_by_type_or_option():
 
 
 def test_errors_name_a_suspended_helper_and_close_does_not_wait_for_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(server_process, "_LOOK_S", 0.1)
+    monkeypatch.setattr(server_client, "_LOOK_S", 0.1)
     store = timetier.local(tmp_path, config=SMALL | {"client": {"timeout_s": 1}})
     table, host = store.table("t"), host_of(tmp_path)
     with contextlib.suppress(timetier.TimeTierError):  # on a busy machine

@@ -352,13 +352,13 @@ def test_a_program_that_imports_ray_after_connecting_has_joined_it(over_ray_clie
 
 HELPER_ENDS = """
 import os, signal, sys, timetier
-from timetier.actors.runtime import ray_session, relay
+from timetier.actors.runtime import ray_session, relay_client
 with timetier.connect(namespace=sys.argv[1]) as store:
     os.kill(ray_session._state().stand_in.relay()._helper.pid, signal.SIGKILL)
     while store.sink_outlook().reason:
         pass
     os.kill(helper := ray_session._state().stand_in.relay()._helper.pid, signal.SIGSTOP)
-    relay._LOOK_UP_S = 0.1
+    relay_client._LOOK_UP_S = 0.1
     try:
         timetier.connect(namespace=sys.argv[1])
     except timetier.Unavailable as error:

@@ -8,7 +8,7 @@ from typing import Any
 
 from timetier import AsyncLocalStore, LocalStore
 from timetier.cluster.connection.local_stores import find_local_store
-from timetier.local_store import server_process
+from timetier.local_store import server_client
 
 
 def local_in_this_process(folder: Path | str | None = None, config: dict[str, Any] | None = None) -> LocalStore:
@@ -24,5 +24,5 @@ def host_of(folder: Path) -> int:
 
 def is_hosted_here(folder: Path) -> bool:
     """Return whether the helper of this process runs a store."""
-    helper = server_process._helpers().get((os.geteuid(), os.getegid()))
+    helper = server_client._helpers().get((os.geteuid(), os.getegid()))
     return helper is not None and helper.pid == host_of(folder)

@@ -1,4 +1,4 @@
-"""The helper process of `relay.py`, which makes Ray calls for other processes. Its argument is Ray's address."""
+"""The helper process of `relay_client.py`. It makes Ray calls for other processes. Its argument is Ray's address."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ...cluster.errors import TimeTierError
 from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.helper_frames import frame, read_frame
 from ...cluster.support.helper_process import serve_channels
 from .blocking_calls import in_thread, ray_future
 from .ray_session import address_of_ray, connect_ray, has_lost_ray, is_ray_client, own_actor
-from .relay import frame, read_frame
 
 _POLL_S = 1.0
 _LEAVE_S = 10.0  # Ray's exit handlers may wait for a head that does not respond
@@ -52,7 +53,8 @@ class _Requests:
         loop = asyncio.get_running_loop()
         with channel, suppress(OSError, EOFError):
             channel.setblocking(False)
-            responding = loop.create_task(self._response(*await read_frame(channel)))
+            request = await read_frame(partial(loop.sock_recv, channel))
+            responding = loop.create_task(self._response(*request))
             loop.add_reader(channel, responding.cancel)
             try:
                 response = await responding

@@ -1,10 +1,10 @@
-"""Access to a Ray through a helper process (`relay_process.py`), which makes this one's actor calls.
+"""Access to a Ray through a helper process (`relay_main.py`), which makes this one's actor calls.
 
 That keeps Ray out of an application that has no use for it. It also serves where Ray can't be used: a process can join
 one Ray at a time, and none after a fork. The calls are few: items are sent over this process's own sockets, unless the
 cluster is accessed through `ray://`.
 
-A call has a channel of its own, with one frame each way: a length and a pickle, which has no class of Ray.
+A call has a channel of its own, with one frame each way. No frame has a class of Ray.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from __future__ import annotations
 import os
 import pickle
 import socket
-import struct
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from ...cluster.support import formatting
+from ...cluster.support.helper_frames import frame, read_frame, read_frame_blocking
 from ...cluster.support.helper_process import HelperProcess
 
 JOIN_S = 120.0  # how long Ray may take to admit a process
 
 _LOOK_UP_S = 60.0
-_LENGTH = struct.Struct("<Q")
 _OF_ONE_RAY = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 
 
@@ -38,7 +38,7 @@ class Relay:
         environment = None
         if settings is not None:
             environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_RAY} | {**settings}
-        self._helper = HelperProcess(f"{__package__}.relay_process", address, environment=environment)
+        self._helper = HelperProcess(f"{__package__}.relay_main", address, environment=environment)
         try:
             self.address: str = self._ask(JOIN_S, "address")  # as Ray has it, also for "auto"
         except BaseException:
@@ -67,10 +67,11 @@ class Relay:
         """Call a method of an actor that was looked up before. The caller limits the time."""
         import asyncio  # commands that need no store should start sooner
 
+        loop = asyncio.get_running_loop()
         with self._channel() as channel:
             channel.setblocking(False)
-            await asyncio.get_running_loop().sock_sendall(channel, frame(("call", name, namespace, method, arguments)))
-            response = await read_frame(channel)
+            await loop.sock_sendall(channel, frame(("call", name, namespace, method, arguments)))
+            response = await read_frame(partial(loop.sock_recv, channel))
         return _result(*response)
 
     def _ask(self, timeout_s: float, *request: str) -> Any:
@@ -78,8 +79,7 @@ class Relay:
             channel.settimeout(timeout_s)
             channel.sendall(frame(request))
             try:
-                responses.read(_LENGTH.size)
-                response = pickle.load(responses)
+                response = read_frame_blocking(responses)
             except TimeoutError:
                 response = None, ConnectionError(f"no response within {formatting.seconds(timeout_s)}")
         return _result(*response)
@@ -127,23 +127,3 @@ class _Method:
     def remote(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
         name, namespace, method = self._names
         return self._relay.call(name, namespace, method, arguments)
-
-
-# ---------------------------------------------------------------- frames
-
-
-def frame(content: object) -> bytes:
-    data = pickle.dumps(content)
-    return _LENGTH.pack(len(data)) + data
-
-
-async def read_frame(channel: socket.socket) -> Any:
-    """Return the content of a channel's only frame. Raises EOFError, OSError."""
-    import asyncio
-
-    data = bytearray()
-    while len(data) < _LENGTH.size or len(data) < _LENGTH.size + _LENGTH.unpack_from(data)[0]:
-        if not (piece := await asyncio.get_running_loop().sock_recv(channel, 1 << 18)):
-            raise EOFError("it has closed the channel")
-        data += piece
-    return pickle.loads(memoryview(data)[_LENGTH.size :])

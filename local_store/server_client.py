@@ -3,7 +3,7 @@
 RocksDB has one pool of threads for each process. A forked child inherits the pool without its threads: its first flush
 would never end, and its exit crashes. One helper runs all stores of a process, so only the first waits for its start.
 
-Each store has a channel, with lines of JSON: a `Start` one way; `Logged` and one `Started` the other way. The store
+Each store has a channel, whose frames are a `Start` one way; `Logged` and one `Started` the other way. The store
 stops when the application closes the channel or dies.
 """
 
@@ -14,6 +14,7 @@ import contextlib
 import logging
 import os
 import socket
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from ..cluster.config.model import Config
 from ..cluster.connection.local_stores import process_state, remark_on_process
 from ..cluster.errors import Unavailable
 from ..cluster.messages import Failure, raise_failure
+from ..cluster.support.helper_frames import frame, read_frame
 from ..cluster.support.helper_process import HelperProcess
 from ..cluster.support.own_folder import FolderLock, OwnFolder
 from ..cluster.support.per_process import PerProcess
@@ -43,12 +45,12 @@ class Start(msgspec.Struct):
     log_level: int
 
 
-class Started(msgspec.Struct, tag=True):
+class Started(msgspec.Struct):
     socket: str = ""  # "" if it has to be tried again
     error: Failure | None = None
 
 
-class Logged(msgspec.Struct, tag=True):
+class Logged(msgspec.Struct):
     logger: str
     level: int
     text: str
@@ -74,9 +76,9 @@ class ServerProcess:
     async def start(self, config: Config | None, *, upgrades: bool) -> bool:
         given = None if config is None else config.to_json(as_given=True)
         log_level = min(logging.INFO, logging.getLogger("timetier").getEffectiveLevel())
-        request = msgspec.json.encode(Start(bytes(self._folder), given, upgrades, log_level))
+        request = frame(Start(bytes(self._folder), given, upgrades, log_level))
         with contextlib.suppress(ConnectionError):  # it has ended
-            await asyncio.get_running_loop().sock_sendall(self._channel, request + b"\n")
+            await asyncio.get_running_loop().sock_sendall(self._channel, request)
         if not await self._unless_suspended(self._started, self._listening):
             raise Unavailable(f"the local store in {self._folder} does not start{remark_on_process(self._pid)}")
         if not self._started.done():
@@ -103,16 +105,14 @@ class ServerProcess:
                 return bool(done)
 
     async def _listen(self) -> None:
-        rest = b""
-        with contextlib.suppress(ConnectionError):
-            while piece := await asyncio.get_running_loop().sock_recv(self._channel, 1 << 16):
-                *lines, rest = (rest + piece).split(b"\n")
-                for line in lines:
-                    message = msgspec.json.decode(line, type=Started | Logged)
-                    if isinstance(message, Started):
-                        self._started.set_result(message)
-                    else:
-                        logging.getLogger(message.logger).log(message.level, "%s", message.text)
+        receive = partial(asyncio.get_running_loop().sock_recv, self._channel)
+        with contextlib.suppress(ConnectionError, EOFError):
+            while True:
+                message: Started | Logged = await read_frame(receive)
+                if isinstance(message, Started):
+                    self._started.set_result(message)
+                else:
+                    logging.getLogger(message.logger).log(message.level, "%s", message.text)
         self.is_over.set()
 
 
