@@ -14,9 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from operator import itemgetter
 from typing import NamedTuple
 
+from ...keys import is_system
 from ...messages import DELETE, TimelineState
 from ..paxos.whole_states import put_state
 from ..state.core import Core
@@ -25,13 +27,28 @@ from ..state.native import loops
 from ..state.rows import ROW_HEAD_BYTES, TimelineMeta, meta_key, rows_prefix
 from ..state.timeline import IncomingState, Timeline
 
-MOST_HEAD_ROWS = 32_000  # of one file: they wait in memory, and are written in one step
+MOST_SUMMARY_ROWS = 32_000  # of one file: they wait in memory, and are written in one step
 _SMALL_SHARE = 1 / 4  # of a full file. The engine never merges ingested files for their size, so few may be smaller.
 _UNUSED = TimelineMeta()
 _kind_of = itemgetter(ROW_HEAD_BYTES - 1)
 
 
-class _Head(NamedTuple):
+class Route(Enum):
+    """The ways in which a state is installed."""
+
+    SINGLY = auto()  # through the timeline in memory, where it is compared with what the replica has
+    IN_BATCH = auto()  # `BulkInstall.put`
+    IN_FILE = auto()  # `BulkInstall.try_buffer`, and in a batch if that declines
+
+
+def route(state: TimelineState, *, is_known: bool, in_bulk: bool, may_buffer: bool) -> Route:
+    """Return the way for a state. `is_known`: see `are_known`. `in_bulk`: whether `BULK_RESTORE` is open."""
+    if is_known or not in_bulk or not _is_whole_and_of_items(state):
+        return Route.SINGLY
+    return Route.IN_FILE if may_buffer else Route.IN_BATCH
+
+
+class _StateSummary(NamedTuple):
     """A state without its items. `needs_visit`: maintenance may find something to remove."""
 
     timeline: bytes
@@ -41,11 +58,11 @@ class _Head(NamedTuple):
 
 @dataclass(slots=True)
 class _Buffer:
-    """A file with the items of `heads`, which ascend. `head_rows`: see `_head_rows`."""
+    """A file with the items of `summaries`, which ascend. `summary_rows`: see `_summary_rows`."""
 
     file: TableFile
-    heads: list[_Head] = field(default_factory=list)
-    head_rows: int = 0
+    summaries: list[_StateSummary] = field(default_factory=list)
+    summary_rows: int = 0
 
 
 class BulkInstall:
@@ -55,7 +72,9 @@ class BulkInstall:
         self._core = core
         self._watched = watched
         self._buffer: _Buffer | None = None
-        self._put_bytes = self._put_head_rows = 0  # since the last small file: they show whether files would fill up
+        # What `put` has written since the last small file. It shows whether files would fill up.
+        self._unbuffered_bytes = 0
+        self._unbuffered_summary_rows = 0
 
     def are_known(self, keys: list[bytes]) -> list[bool]:
         """Return for each timeline whether the replica may have heard of it."""
@@ -68,61 +87,66 @@ class BulkInstall:
 
     def put(self, states: list[TimelineState]) -> int:
         """Install states in one write. Return its engine batch."""
+        assert all(map(_is_whole_and_of_items, states)), "only whole states of items are installed in bulk"
         for state in states:  # first, since it may read, and each read commits
             self._put_receipts(state)
         self._core.is_half_written = True
         for state in states:
             self._core.engine.put_all(_row_names(state), state.rows)
-            self._put_bytes += sum(map(len, state.rows))
-            self._put_head_rows += _head_rows(state)
-        return self._put_heads(list(map(_head_of, states)))
+            self._unbuffered_bytes += sum(map(len, state.rows))
+            self._unbuffered_summary_rows += _summary_rows(state)
+        return self._give_versions(list(map(_summary_of, states)))
 
     def try_buffer(self, state: TimelineState) -> bool:
         """Add a state to the file, or begin one. Return False if it has to be `put` instead."""
-        self.end_file_from(state.timeline)
+        assert _is_whole_and_of_items(state), "only whole states of items are installed in bulk"
+        self.ingest_or_discard_from(state.timeline)
         buffer = self._buffer or self._new_buffer()
         if buffer is None:
             return False
+        assert not buffer.summaries or buffer.summaries[-1].timeline < state.timeline, "the rows of a file ascend"
         self._put_receipts(state)
-        buffer.heads.append(_head_of(state))
-        self._buffer = buffer  # only now: it is never without a head
+        buffer.summaries.append(_summary_of(state))
+        self._buffer = buffer  # only now: it is never without a summary
         buffer.file.add(_row_names(state), state.rows)
-        buffer.head_rows += _head_rows(state)
-        if buffer.file.nbytes >= self._core.settings.table_file_bytes or buffer.head_rows >= MOST_HEAD_ROWS:
-            self.end_file()
+        buffer.summary_rows += _summary_rows(state)
+        if buffer.file.nbytes >= self._core.settings.table_file_bytes or buffer.summary_rows >= MOST_SUMMARY_ROWS:
+            self.ingest_or_discard()
         return True
 
     def make_way(self) -> None:
         """Called before rows are written in another way: a file that reaches across them would be rewritten."""
         if self._buffer is not None and not self._is_small(self._buffer.file.nbytes):
-            self.end_file()
+            self.ingest_or_discard()
 
-    def end_file_from(self, key: bytes) -> None:
-        """End the file if it has this timeline or a greater one."""
-        if self._buffer is not None and key <= self._buffer.heads[-1].timeline:
-            self.end_file()
+    def ingest_or_discard_from(self, key: bytes) -> None:
+        """Do `ingest_or_discard` if the file has this timeline or a greater one."""
+        if self._buffer is not None and key <= self._buffer.summaries[-1].timeline:
+            self.ingest_or_discard()
 
-    def end_file(self) -> None:
+    def ingest_or_discard(self) -> None:
         """Install the buffered states; drop them all if the replica has heard of one meanwhile, as from a peer."""
         if self._buffer is None:
             return
-        buffer, self._buffer = self._buffer, None
+        buffer = self._buffer
+        self._buffer = None
         if self._is_small(buffer.file.nbytes):
-            self._put_bytes = self._put_head_rows = 0
-        if any(self.are_known([head.timeline for head in buffer.heads])):
+            self._unbuffered_bytes = 0
+            self._unbuffered_summary_rows = 0
+        if any(self.are_known([summary.timeline for summary in buffer.summaries])):
             buffer.file.discard()
             return
         buffer.file.ingest()
         self._core.is_half_written = True
-        self._put_heads(buffer.heads)
+        self._give_versions(buffer.summaries)
 
     def _is_small(self, nbytes: int) -> bool:
         return nbytes < _SMALL_SHARE * self._core.settings.table_file_bytes
 
     def _new_buffer(self) -> _Buffer | None:
         """Begin a file, if the states so far suggest that it will fill up, and the engine takes one."""
-        of_most_heads = self._put_bytes * MOST_HEAD_ROWS // max(self._put_head_rows, 1)
-        if self._is_small(self._put_bytes) or of_most_heads < self._core.settings.table_file_bytes:
+        of_most_summaries = self._unbuffered_bytes * MOST_SUMMARY_ROWS // max(self._unbuffered_summary_rows, 1)
+        if self._is_small(self._unbuffered_bytes) or of_most_summaries < self._core.settings.table_file_bytes:
             return None
         file = self._core.engine.begin_file()
         return None if file is None else _Buffer(file)
@@ -132,23 +156,25 @@ class BulkInstall:
             rows = zip(state.row_keys, state.rows, strict=True)
             self._core.receipts.restore(state.timeline, state.request_ids, rows)
 
-    def _put_heads(self, heads: list[_Head]) -> int:
+    def _give_versions(self, summaries: list[_StateSummary]) -> int:
         """Give timelines their versions, which ends a half-written batch. Return that batch."""
         core = self._core
-        core.versions.forget(head.timeline for head in heads)  # the cache may know them as empty
-        timelines = [Timeline(head.timeline, _UNUSED) for head in heads]
+        assert core.is_half_written, "rows without their versions are a half-written batch"
+        assert not any(core.holds(summary.timeline) for summary in summaries), "a state in bulk replaces nothing"
+        core.versions.forget(summary.timeline for summary in summaries)  # the cache may know them as empty
+        timelines = [Timeline(summary.timeline, _UNUSED) for summary in summaries]
         now_us = core.wall_us()
-        for timeline, head in zip(timelines, heads, strict=True):
-            assert head.state.version > 0, "a state has a version"
-            put_state(core, timeline, head.state, now_us)
-            if head.needs_visit:
+        for timeline, summary in zip(timelines, summaries, strict=True):
+            assert summary.state.version > 0, "a state has a version"
+            put_state(core, timeline, summary.state, now_us)
+            if summary.needs_visit:
                 core.trim_queue.note(timeline.key)
             else:
-                timeline.checked = head.state.version
+                timeline.checked = summary.state.version
         core.engine.put_all(*loops.meta_rows(timelines))
         core.journal.skip()
         core.is_half_written = False
-        core.counters.add("states_installed", len(heads))
+        core.counters.add("states_installed", len(summaries))
         core.copied_batch = core.engine.sequence  # whoever loads one of them waits for it
         return core.copied_batch
 
@@ -163,14 +189,19 @@ def first_state(piece: TimelineState) -> IncomingState:
     return state
 
 
-def _head_of(state: TimelineState) -> _Head:
+def _is_whole_and_of_items(state: TimelineState) -> bool:
+    """Return whether a state is in one piece, and not of links, which the replica has to apply."""
+    return not (state.before or state.more or is_system(state.timeline))
+
+
+def _summary_of(state: TimelineState) -> _StateSummary:
     incoming = first_state(state)
     incoming.first_row = state.row_keys[0] if state.rows else b""
     has_deletions = state.wiped or state.deleted_spans or DELETE in map(_kind_of, state.rows)
-    return _Head(state.timeline, incoming, bool(state.request_ids or has_deletions))
+    return _StateSummary(state.timeline, incoming, bool(state.request_ids or has_deletions))
 
 
-def _head_rows(state: TimelineState) -> int:
+def _summary_rows(state: TimelineState) -> int:
     """Return the number of rows that a state has beside its items: its meta row, and its log."""
     return 1 + len(state.request_ids)
 

@@ -98,7 +98,7 @@ class Watched(ScriptedCluster):
         return life.replica
 
     def buffered(self, name: str) -> list[bytes]:
-        return [head.timeline for head in self.replica(name).restores._bulk._buffer.heads]
+        return [summary.timeline for summary in self.replica(name).restores._bulk._buffer.summaries]
 
     async def restart(self, *names: str) -> None:
         await self.stop_nodes(*names)
@@ -138,7 +138,7 @@ def test_files_give_a_replica_the_same_rows_as_writes(backup: Backup, tmp_path: 
 
             async def look() -> None:
                 for name in (A, C):
-                    new.replica(name).restores._bulk.end_file()
+                    new.replica(name).restores._bulk.ingest_or_discard()
                     engine = new.replica(name).core.engine
                     items, metas, log = (
                         {key: row for key, row in engine.scan(kind, prefix_end(kind)) if key[1:].startswith(keys)}
@@ -258,7 +258,7 @@ def test_a_replica_that_loses_them_a_second_time_keeps_the_cluster_closed(
 def test_timelines_too_small_to_fill_a_file_get_none(
     backup: Backup, tmp_path: Path, ingested: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk_install, "MOST_HEAD_ROWS", 5)
+    monkeypatch.setattr(bulk_install, "MOST_SUMMARY_ROWS", 5)
 
     async def body() -> None:
         async with Watched(tmp_path) as new:
