@@ -3,7 +3,7 @@
 Start with `script.py`, which lists the steps of a run, then `plan.py`, which says why evicting rows is safe.
 
 - Moving rows: `turns.py`, `bucket_scan.py`, `plan.py`, `merge.py`, `file_writer.py` with `file_batch.py`.
-- Merging old windows: `window_merger.py` with `long_windows.py`.
+- Merging old windows: `window_merger.py` with `merge_policy.py`.
 - Policies of tables: `horizons.py` (`retention`), `auto_delete.py` (`idle_after`, `keep_last`).
 - Large values: `large_values.py`; for those of earlier releases `chunk_migration.py` with `chunk_search.py`.
 - Removing data: `garbage.py` with `file_state.py`; `erasure.py` with `hidden_rows.py`.

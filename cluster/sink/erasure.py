@@ -55,8 +55,8 @@ from .file_state import LinkedFile, files_on_disks, linked_files, read_footers, 
 from .file_writer import FileWriter, LinkChange, PendingLinks
 from .garbage import GarbageCollector
 from .hidden_rows import Suspect, as_cleaned, suspect_links, without_hidden
-from .long_windows import split_at_horizon
 from .merge import OldBlock, old_blocks, to_rewrite
+from .merge_policy import split_at_horizon
 from .plan import CutOffs, WindowPlan, expired_links, rewrite_step
 from .run import SinkRun, TableSink
 from .storage_calls import strong_links

@@ -107,6 +107,22 @@ class MergeSearch(msgspec.Struct, frozen=True):
     low: int = 0
     high: int = 0
 
+    def next(self, now_us: int, *, every_s: float, buckets: int, has_no_blocks: bool) -> MergeSearch:
+        """Return what a run has to search. `every_s`: how often all `buckets` are searched."""
+        if self.began_us and 0 <= now_us - self.began_us < every_s * 1e6:
+            return self
+        if has_no_blocks:
+            return MergeSearch(now_us, buckets, buckets)
+        if 0 < self.low < self.high == buckets:
+            return self  # if it began anew, it might never get to the last buckets
+        return MergeSearch(now_us, 0, buckets)
+
+    def including(self, bucket: int) -> MergeSearch:
+        """Return the search with a further bucket, and all between."""
+        if self.low >= self.high:
+            return MergeSearch(self.began_us, bucket, bucket + 1)
+        return MergeSearch(self.began_us, min(self.low, bucket), max(self.high, bucket + 1))
+
 
 class RunRecord(msgspec.Struct, frozen=True):
     """What the last run did, and what it left to the next. Times: microseconds since 1970, by the run's clock."""

@@ -33,7 +33,8 @@ class SinkSettings:
     `min_live_share`: a file with a smaller live share is rewritten, at most `rewrite_bytes` of live blocks per run.
     `merge_files`: number of files of one table and group, similar in size and less than a quarter full, that are merged
     into one. `merge_windows`: the numbers of old windows that become one, the least first, each a multiple of the one
-    before. `merge_every_s`: how often all buckets are searched for such windows.
+    before. `merge_every_s`: how often all buckets are searched for such windows; after a backfill, they wait twice
+    as long.
     `used_buckets`: the only buckets that will ever have items, if that is known, as in a simulation.
     `keys_for_s`: the setting `storage.keys_for`, for the parts of large values that were popped.
     `has_disk_caches`: a purge needs the cache nodes too. `expects_long_stops`: as a local store does, so that a clock

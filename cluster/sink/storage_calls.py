@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..errors import InvalidRequest, ProtocolError, Unavailable
@@ -36,6 +36,13 @@ _BUCKETS_AT_ONCE = 16
 _ALL = slice(None)
 _OWNERS_AT_ONCE = 1_000
 _NO_ITEM = item_key(MIN_TIMESTAMP)
+
+
+class StoredLink(NamedTuple):
+    """A link, and when it was written: microseconds since 1970, by a storage node's clock."""
+
+    link: Link
+    written_us: int
 
 
 def ask_first(
@@ -179,6 +186,13 @@ def strong_links(
     return (yield from links_since(view, floors, settings, owners=owners))
 
 
+def strong_stored_links(view: View, bucket: int, settings: SinkSettings) -> Script[list[StoredLink]]:
+    """Return the `strong_links` of one bucket with their times. Raises Unavailable, ProtocolError."""
+    timeline = system_timeline(bucket)
+    versions = yield from current_versions(view, [timeline], settings)
+    return (yield from _read_stored_links(view, bucket, versions[timeline], settings))
+
+
 def links_since(
     view: View, floors: Mapping[int, int], settings: SinkSettings, *, owners: bool = True
 ) -> Script[dict[int, list[Link]]]:
@@ -201,9 +215,9 @@ def links_since(
                 found, more = _links_in(node, answer, floors[bucket])
             except (Unavailable, ProtocolError):
                 found, more = [], b"another replica may do better"
-            links[bucket] = found if not more else (yield from read_links(view, bucket, floors[bucket], settings))
-            if not owners:
-                links[bucket] = [link.without_owners() for link in links[bucket]]
+            if more:
+                found = yield from _read_stored_links(view, bucket, floors[bucket], settings)
+            links[bucket] = [one.link if owners else one.link.without_owners() for one in found]
     return {bucket: links.get(bucket, []) for bucket in floors}
 
 
@@ -213,6 +227,11 @@ def read_links(view: View, bucket: int, version: int, settings: SinkSettings) ->
     One replica that has applied that version is enough, because only the state at that version is needed. Raises
     Unavailable, ProtocolError.
     """
+    stored = yield from _read_stored_links(view, bucket, version, settings)
+    return [one.link for one in stored]
+
+
+def _read_stored_links(view: View, bucket: int, version: int, settings: SinkSettings) -> Script[list[StoredLink]]:
     timeline = system_timeline(bucket)
     reason = ""
     for attempt in range(MOVE_ATTEMPTS):
@@ -236,8 +255,8 @@ class _NotServed(Unavailable):
     """A replica does not serve the bucket."""
 
 
-def _read_links_of(node: str, timeline: bytes, version: int, settings: SinkSettings) -> Script[list[Link]]:
-    links: list[Link] = []
+def _read_links_of(node: str, timeline: bytes, version: int, settings: SinkSettings) -> Script[list[StoredLink]]:
+    links: list[StoredLink] = []
     before, first_version = b"", 0
     while True:
         (answer,) = yield [Call(node, _links_query(timeline, before), settings.call_timeout_s)]
@@ -265,7 +284,7 @@ def _links_query(timeline: bytes, before: bytes) -> Check:
     return Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
 
 
-def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[list[Link], bytes]:
+def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[list[StoredLink], bytes]:
     """Return the links of a page of a system timeline, and where the next page begins (b"" at the end)."""
     if not isinstance(answer, Checked):
         raise Unavailable(f"{node}: {reason_of(answer)}")
@@ -274,6 +293,7 @@ def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[li
         or len(answer.floors) != 1
         or len(answer.chosen) != 8
         or len(answer.keys) != len(answer.values)
+        or len(answer.written) != 8 * len(answer.keys)
     ):
         raise ProtocolError(f"{node}: malformed response to Check")
     chosen = unpack_i64(answer.chosen)[0]
@@ -281,8 +301,13 @@ def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[li
         raise _NotServed(f"{node} does not serve this bucket")
     if chosen < version:
         raise Unavailable(f"{node} has not applied version {version} yet")
-    rows = zip(answer.keys, answer.kinds, answer.values, strict=True)
-    return [decode_link(value) for key, kind, value in rows if kind == PUT and not is_record(key)], answer.floors[0]
+    rows = zip(answer.keys, answer.kinds, answer.values, unpack_i64(answer.written), strict=True)
+    links = [
+        StoredLink(decode_link(value), written_us)
+        for key, kind, value, written_us in rows
+        if kind == PUT and not is_record(key)
+    ]
+    return links, answer.floors[0]
 
 
 def is_record(key: bytes) -> bool:

@@ -32,7 +32,15 @@ TESTS = Path(__file__).parent
 ROOT = TESTS.parents[2]
 CODE = ROOT / "cluster" / "replica"
 PAGE = ROOT / "docs" / "internals" / "safety-rules.md"
-NAME = re.compile(r"`(\w+\.(?:py|c)):([\w.]+)`")
+NAME = re.compile(r"`([\w/]+\.(?:py|c)):([\w.]+)`")
+
+
+def path_of(file: str, within: Path) -> Path:
+    """Return a file of the replica by its name alone, and any other by its path below `cluster/`."""
+    if "/" in file:
+        return within.parent / file
+    (path,) = within.rglob(file)
+    return path
 
 
 def functions_in(path: Path) -> set[str]:
@@ -67,14 +75,14 @@ def test_every_rule_names_a_home_copies_and_tests_that_exist() -> None:
             names = NAME.findall(listed)
             assert len(names) == listed.count("`") // 2 >= 1, title
             for file, name in names:
-                (path,) = (TESTS if label == "Tests" else CODE).rglob(file)
+                path = path_of(file, TESTS if label == "Tests" else CODE)
                 assert name in functions(path), f"{PAGE.name} names {name}, which {file} does not define"
 
 
 def test_every_rule_is_asserted_where_the_page_says() -> None:
     for title, lists in rules().items():
         for file, name in NAME.findall(lists["Asserted in"]):
-            (path,) = CODE.rglob(file)
+            path = path_of(file, CODE)
             module = import_module(".".join(("timetier", *path.relative_to(ROOT).with_suffix("").parts)))
             function = ast.parse(dedent(getsource(attrgetter(name)(module))))
             asserts = [node for node in ast.walk(function) if isinstance(node, ast.Assert)]

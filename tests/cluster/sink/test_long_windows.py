@@ -26,9 +26,10 @@ from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink import window_merger
-from timetier.cluster.sink.long_windows import spans_to_merge, split_at_horizon
+from timetier.cluster.sink.merge_policy import due_merges, split_at_horizon
 from timetier.cluster.sink.plan import CutOffs, standing_cut_offs
 from timetier.cluster.sink.report import SinkReport
+from timetier.cluster.sink.run_record import MergeSearch
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.storage_calls import read_links, strong_links
 from timetier.jobs.commands.sink import report_text
@@ -44,11 +45,11 @@ def link(start: int, end: int = 0, raw_bytes: int = 1) -> Link:
 
 
 def merged(links: list[Link], old_before: int, horizon: int = MIN_TIMESTAMP) -> list[tuple[int, int]]:
-    spans = spans_to_merge(links, POLICY, SinkSettings(), old_before=old_before, horizon=horizon)
-    return [(span[0].window_start, span[-1].window_end) for span in spans]
+    merges = due_merges(links, POLICY, SinkSettings(), old_before=old_before, horizon=horizon)
+    return [(merge[0].window_start, merge[-1].window_end) for merge in merges]
 
 
-def test_the_longest_span_that_is_old_and_fits_into_memory_is_merged() -> None:
+def test_the_longest_window_that_is_old_and_fits_into_memory_is_merged() -> None:
     links = [link(start) for start in range(0, 6_700, 100)]
     assert merged(links, 6_650) == [(0, 4_800), (4_800, 6_000), (6_000, 6_300), (6_300, 6_600)]
     large = [link(start, raw_bytes=20 << 20) for start in range(0, 1_200, 100)]
@@ -63,6 +64,22 @@ def test_what_is_split_for_expiry_is_not_merged_again(horizon: int) -> None:
     assert parts[0] == (0, horizon // 100 * 100 + 100) and parts[-1][1] == 4_800 and len(parts) <= 9
     assert all(one[1] == other[0] for one, other in pairwise(parts))
     assert merged([link(*part) for part in parts], 10_000, horizon) == []
+
+
+def test_a_search_of_all_buckets_begins_when_it_is_due_and_the_last_has_ended() -> None:
+    def following(search: MergeSearch, now_us: int, *, has_no_blocks: bool = False) -> MergeSearch:
+        return search.next(now_us, every_s=1e-4, buckets=16, has_no_blocks=has_no_blocks)
+
+    ended = MergeSearch(50, 16, 16)
+    noted = ended.including(7).including(3)
+    unfinished = MergeSearch(50, 8, 16)
+    assert noted == MergeSearch(50, 3, 8)
+    assert [following(search, 149) for search in (ended, noted, unfinished)] == [ended, noted, unfinished]
+    assert following(ended, 150) == following(noted, 150) == MergeSearch(150, 0, 16)
+    assert following(unfinished, 150) == unfinished
+    assert following(ended, 49) == MergeSearch(49, 0, 16), "the clock has gone back"
+    assert following(MergeSearch(), 1) == MergeSearch(1, 0, 16)
+    assert following(MergeSearch(), 1, has_no_blocks=True) == MergeSearch(1, 16, 16)
 
 
 class Aged(MarkedCluster):
@@ -179,6 +196,22 @@ def test_nothing_is_merged_by_the_scan_of_a_replica_that_omits_timelines(tmp_pat
 
     async def test(cluster: Aged) -> None:
         with mock.patch.object(window_merger, "scan_bucket", as_an_earlier_release):
+            await cluster.merge()
+        assert await cluster.windows() == APART
+
+    aged(tmp_path, test)
+
+
+@pytest.mark.long
+def test_a_merged_link_that_would_overlap_another_is_never_written(tmp_path: Path) -> None:
+    def without_the_middle(links: list[Link], *_: Any, **__: Any) -> list[list[Link]]:
+        return [[links[0], links[2]]]
+
+    async def test(cluster: Aged) -> None:
+        with (
+            mock.patch.object(window_merger, "due_merges", without_the_middle),
+            pytest.raises(AssertionError, match="A merged link replaces all that it overlaps"),
+        ):
             await cluster.merge()
         assert await cluster.windows() == APART
 
