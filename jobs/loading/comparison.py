@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from ...cluster.client.catalog.owner_pages import OwnersPage
 from ...cluster.client.types import AddressLike, Item, Page
@@ -34,6 +34,13 @@ class ComparedTable(Protocol):
     def owners(self, *, after: str | None, limit: int) -> OwnersPage: ...
 
 
+class Difference(NamedTuple):
+    """`missing`: indices of the items that the table lacks, or has with another value. `stored`: such values."""
+
+    missing: list[int]
+    stored: dict[int, bytes]
+
+
 def is_surely_empty(table: ComparedTable, items: int) -> bool:
     """Return whether the table has no items in any tier; False if finding out costs more than to compare `items`."""
     after = None
@@ -56,16 +63,17 @@ class Comparison:
         self._is_empty = is_empty
         self._new_owners: set[bytes] = set()  # their later batches would find the version of the first
 
-    def missing(self, batch: ItemBatch) -> list[int]:
-        """Return the indices of items that the table lacks, or has with another value."""
+    def compare(self, batch: ItemBatch) -> Difference:
+        """Return how the table differs from a batch."""
         if self._is_empty:
-            return list(range(len(batch)))
+            return Difference(list(range(len(batch))), {})
         self._find_new_owners(batch)
         doubtful = [at for at, owner in enumerate(batch.owners) if owner not in self._new_owners]
         keys = [(batch.owners[at], batch.timestamps[at], batch.ids[at]) for at in doubtful]
         found = zip(doubtful, self._table.get_many(keys) if keys else [], strict=True)
-        present = {at for at, item in found if item is not None and item.value == batch.values[at]}
-        return [at for at in range(len(batch)) if at not in present]
+        stored = {at: item.value for at, item in found if item is not None}
+        missing = [at for at, value in enumerate(batch.values) if stored.get(at) != value]
+        return Difference(missing, {at: stored[at] for at in missing if at in stored})
 
     def _find_new_owners(self, batch: ItemBatch) -> None:
         if len(self._new_owners) >= MAX_NEW_OWNERS:

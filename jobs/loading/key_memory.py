@@ -128,6 +128,10 @@ class KeyMemory:
         chosen[first_rows] = True
         return chosen
 
+    def rewind(self) -> None:
+        """Let `take_final` begin again. No row may be noted afterwards."""
+        self._flags[:] = 0
+
     def _allocate(self, slots: int) -> None:
         self._mask = slots - 1
         self._digests = _zeros((slots, 2), np.uint64)

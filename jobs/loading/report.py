@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,7 +14,7 @@ import numpy.typing as npt
 from .options import Repeats
 from .rows import ItemBatch
 
-MAX_EXAMPLES = 20  # conflicting rows listed in the report
+MAX_EXAMPLES = 20  # conflicting rows, and replaced items, listed in the report
 MAX_SAMPLE = 3  # items shown by a dry run
 MAX_NOTES = 20
 MAX_FIELDS = 5  # differing fields named for a conflicting row
@@ -27,6 +28,8 @@ class LoadReport:
 
     * `file`: the file, or all names that were given; `files`: number of files read.
     * `dry_run`: nothing was written; `loaded` counts the items that a load would write, `sample` has the first ones.
+    * `replaced`: loaded rows that gave a stored item another value. `replacements` lists the first of them, with the
+      fields that differ.
     * `unchanged`: already in the table with the same value.
     * `duplicates`: equal to an earlier row of the files.
     * `merged`: rows with the key of an earlier row of the same file. They are among duplicates and overwritten rows.
@@ -63,6 +66,8 @@ class LoadReport:
     sample: list[dict[str, Any]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     merged: int = 0
+    replaced: int = 0
+    replacements: list[dict[str, Any]] = field(default_factory=list)
 
     @property
     def partial(self) -> bool:
@@ -147,6 +152,29 @@ class Conflicts:
                 entry["replaced"] = self._files.place(replaced)
                 entry["differs_in"] = _differences(value, batch.values[at])
             self._last[key] = row, batch.values[at]
+
+
+class Replacements:
+    """The first rows that replaced a stored item. Batches may come in any order."""
+
+    def __init__(self, files: FileNames) -> None:
+        self._files = files
+        self._first: dict[int, dict[str, Any]] = {}  # by row, with its file
+
+    @property
+    def examples(self) -> list[dict[str, Any]]:
+        """In the order of the files."""
+        return [self._first[row] for row in sorted(self._first)]
+
+    def note(self, batch: ItemBatch, stored: dict[int, bytes]) -> None:
+        """Add rows of a batch. `stored`: by their index, the values that they replaced."""
+        indices = dict(zip(batch.rows[list(stored)].tolist(), stored, strict=True))
+        first = heapq.nsmallest(MAX_EXAMPLES, [*self._first, *indices])
+        for row in indices.keys() & first:
+            at = indices[row]
+            differs_in = _differences(stored[at], batch.values[at])
+            self._first[row] = {**self._files.place(row), **shown_item(batch, at), "differs_in": differs_in}
+        self._first = {row: self._first[row] for row in first}
 
 
 def _differences(before: bytes, after: bytes) -> list[str]:
