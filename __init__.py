@@ -190,9 +190,9 @@ def connect(
         from .cluster.http.client.store import connect as open_remote
 
         return Store.open(lambda: open_remote(str(address), token, ca_file))
-    from .actors.client.connection import connect_application as open_async
+    from .actors.client.application import open_store
 
-    return Store.open(lambda: open_async(address, namespace=namespace))
+    return open_store(address, namespace)
 
 
 async def connect_async(
@@ -215,9 +215,9 @@ async def connect_async(
 
         return cast("AsyncStore", await open_remote(str(address), token, ca_file))  # it is registered as one
     await asyncio.to_thread(_import_connection)
-    from .actors.client.connection import connect_application as open_async
+    from .actors.client.application import open_async_store
 
-    return await open_async(address, namespace=namespace)
+    return await open_async_store(address, namespace)
 
 
 def local(
@@ -329,4 +329,4 @@ def _import_connection() -> None:
     """Import the client and NumPy, which takes too long to do on an event loop."""
     import numpy  # noqa: F401
 
-    from .actors.client import connection  # noqa: F401
+    from .actors.client import application  # noqa: F401

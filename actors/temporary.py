@@ -70,11 +70,13 @@ def temporary_cluster(*, namespace: str = "timetier", timeout_s: float = 600.0) 
     """
     from ..cluster.config.model import GatewayConfig, load_config
     from .client.connection import connect_async
+    from .client.redirection import cluster_in_test
 
     config = load_config(None).model_copy(update={"gateway": GatewayConfig(port=0)})
     with (
         running_cluster(config, namespace=namespace, timeout_s=timeout_s),
         TemporaryStore.open(lambda: connect_async(namespace=namespace)) as store,
+        cluster_in_test(namespace, lambda: connect_async(namespace=namespace)),
     ):
         store._add_gateway(namespace, timeout_s)
         yield store
