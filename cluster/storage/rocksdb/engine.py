@@ -71,6 +71,9 @@ _INCOMPLETE = "Result incomplete"  # prefix of RocksDB's error in that case
 _SHUT_DOWN = "Shutdown in progress"  # prefix of its error for a flush after its background work was cancelled
 FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
+# Part of its error where a file system has no hard links. It copies by itself after some error codes, but not EPERM.
+_CANT_LINK = "while link file"
+_NO_ROW = b"\0"  # its deletion is a write that changes nothing
 
 
 class DurableEngine(Engine, Protocol):
@@ -212,11 +215,23 @@ class RocksEngine:
         self._file = RocksTableFile(self._own.anchor, self._options, self._ingest, self._refusal)
         return self._file
 
-    def _ingest(self, paths: list[str], options: IngestExternalFileOptions) -> None:
+    def _ingest(self, path: Path) -> None:
         self.commit()
         # An ingestion may take the number of a write. In the middle of a log, that would look like a lost write.
         self._db.flush(wait=True)
-        self._db.ingest_external_file(paths, options)
+        options = IngestExternalFileOptions()
+        options.set_move_files(True)
+        try:
+            self._db.ingest_external_file([str(path)], options)
+        except Exception as error:
+            if _CANT_LINK not in str(error):
+                raise
+            options.set_move_files(False)
+            self._db.ingest_external_file([str(path)], options)
+        # Or it takes no number. Then damage to its record in the MANIFEST would look like a torn end, and the file like
+        # garbage (`wal_recovery.py`). After a further flush, the loss of that record leaves a gap in the log.
+        self._db.delete(_NO_ROW)
+        self._db.flush(wait=True)
 
     def _discard_file(self) -> None:
         if self._file is not None:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from rocksdict import IngestExternalFileOptions, Options, SstFileWriter
+from rocksdict import Options, SstFileWriter
 
 from ...replica.state.engine import EngineFailed
 
@@ -24,7 +24,7 @@ class RocksTableFile:
         self,
         folder: Path,
         options: Options,
-        ingest: Callable[[list[str], IngestExternalFileOptions], None],
+        ingest: Callable[[Path], None],
         refusal: Callable[[str, str], EngineFailed],
     ) -> None:
         self.nbytes = 0
@@ -51,11 +51,9 @@ class RocksTableFile:
     def ingest(self) -> None:
         if self._writer is None:
             return
-        moving = IngestExternalFileOptions()
-        moving.set_move_files(True)
         try:
             self._writer.finish()
-            self._ingest([str(self._folder / UNFINISHED_FILE)], moving)
+            self._ingest(self._folder / UNFINISHED_FILE)
         except EngineFailed:
             raise
         except Exception as error:

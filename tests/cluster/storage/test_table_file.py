@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from clusters.bad_blocks import flip
+from timetier import Corrupt
 from timetier.cluster.replica.state.engine import EngineFailed, TableFile
+from timetier.cluster.storage.rocksdb.checkpoint import manifest_of
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.table_file import UNFINISHED_FILE
 
@@ -76,6 +82,31 @@ def test_a_file_that_cannot_be_written_or_ingested_fails_the_engine(tmp_path: Pa
     with pytest.raises(EngineFailed, match="failed to ingest a table file"):
         file.ingest()
     assert engine.get(b"R1") is None
+    engine.close()
+
+
+@pytest.mark.medium
+def test_a_bad_bit_in_the_manifests_record_of_a_file_does_not_drop_it_in_silence(tmp_path: Path) -> None:
+    engine = engine_in(tmp_path / "engine")
+    engine.put(b"M1", b"before")
+    file_of(engine, b"R-first", b"R-last").ingest()
+    engine.put(b"M2", b"after")
+    manifest = engine.folder / manifest_of(engine.folder)[0]
+    flip(manifest, manifest.read_bytes().rindex(b"R-last"))
+    with pytest.raises(Corrupt, match="was flushed"):
+        after_a_crash(engine, tmp_path / "copy")
+    engine.close()
+
+
+@pytest.mark.long
+def test_a_file_is_ingested_on_a_file_system_without_hard_links(tmp_path: Path) -> None:
+    helpers = Path(__file__).parents[2] / "helpers"
+    library = tmp_path / "no_links.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, helpers / "programs/no_links.c"], check=True)
+    program = [sys.executable, "-m", "programs.no_links", str(tmp_path / "engine")]
+    subprocess.run(program, cwd=helpers, env={**os.environ, "LD_PRELOAD": str(library)}, check=True, timeout=600)
+    engine = engine_in(tmp_path / "engine", create=False)
+    assert list(engine.scan(b"", b"Z")) == [(b"R1", b"from a file")]
     engine.close()
 
 
