@@ -6,6 +6,7 @@ The engine of an old incarnation is removed when its successor votes, or needs t
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 from collections.abc import Callable
 from contextlib import closing, nullcontext
@@ -17,8 +18,9 @@ from ..errors import Corrupt
 from ..identity.folder_identity import Identity, Refused, how_to_mend
 from ..identity.folder_stamp import birth_ns
 from ..replica.state.rows import IDENTITY_KEY
+from ..support.durable_file import sync_folder
 from ..support.own_folder import FolderLost
-from .rocksdb.engine import DurableEngine, EngineFailed, RocksEngine
+from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine, EngineFailed, RocksEngine
 from .rocksdb.excision import cut_out
 
 if TYPE_CHECKING:
@@ -89,7 +91,10 @@ def owners_of_engines(folder: Path) -> list[tuple[str, str, int]]:
 
 
 def remove_engine(folder: Path) -> None:
-    """Remove the engine in a folder, if there is one. Raises OSError."""
+    """Remove the engine in a folder, if there is one. The files that cuts have set aside move out. Raises OSError."""
+    if any((folder / DAMAGED_FOLDER).glob("*.sst")):
+        (folder / DAMAGED_FOLDER).rename(folder.with_name(f"{DAMAGED_FOLDER}-{secrets.token_hex(4)}"))
+        sync_folder(folder.parent)
     if folder.exists():
         shutil.rmtree(folder)
 

@@ -7,7 +7,7 @@ file's range of keys, and each row that differs is written or deleted again. The
 read, so a crash at any point does no harm.
 
 Where the database can't be read, the view's rows will show. These *gaps* are recorded before the file goes
-(`replica/upkeep/gaps.py`). The file itself is kept in the folder `damaged` until nothing is lost any more.
+(`replica/upkeep/gaps.py`). The file itself goes to the folder `damaged`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 import shutil
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
@@ -26,7 +26,7 @@ from ...errors import Corrupt
 from ...replica.state.engine import EngineFailed, RowsUnreadable
 from ...replica.state.readable_rows import readable_rows
 from ...replica.upkeep.gaps import note_gaps
-from ...support.durable_file import write_durably
+from ...support.durable_file import SystemNameOperations, write_durably
 from ...support.key_ranges import KeyRange, covers, union
 from ...support.open_files import LEAST_TABLES
 from .checkpoint import manifest_of
@@ -81,10 +81,21 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
         except (Corrupt, RowsUnreadable) as error:
             if not (table := damaged_table(str(error))):
                 raise
+    _set_aside(folder, doomed)  # first: once the MANIFEST lacks a table, RocksDB removes it at its next start
     name, content = _manifest_without(folder, doomed)
     write_durably(folder / name, content)
     for table in doomed:
-        (folder / table).rename(folder / DAMAGED_FOLDER / table)
+        (folder / table).unlink()
+
+
+def _set_aside(folder: Path, tables: Iterable[str]) -> None:
+    """Durably give tables a second name, or a copy, in the folder `damaged`."""
+    names = SystemNameOperations()
+    for table in tables:
+        names.remove(folder / DAMAGED_FOLDER / table)  # of a cut that was interrupted; a copy may be incomplete
+        names.link(folder / table, folder / DAMAGED_FOLDER / table)
+    names.sync_folder(folder / DAMAGED_FOLDER)
+    names.sync_folder(folder)
 
 
 def _tables(folder: Path) -> dict[str, SstFile]:

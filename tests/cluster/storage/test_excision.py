@@ -20,11 +20,13 @@ from timetier.cluster.messages import Lost
 from timetier.cluster.replica.state.engine import EngineDamaged
 from timetier.cluster.replica.state.lost_timelines import read_lost, save_lost, timeline_in
 from timetier.cluster.replica.state.rows import IDENTITY_KEY, life_key, row_key
-from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.storage.rocksdb import excision
+from timetier.cluster.storage.rocksdb.engine import DAMAGED_FOLDER, RocksEngine
 from timetier.cluster.storage.rocksdb.excision import cut_out, damaged_table
 from timetier.cluster.storage.rocksdb.garbage import END
 from timetier.cluster.storage.rocksdb.spare_facts import SPARE_FILE
 from timetier.cluster.storage.rocksdb.wal_reader import LogFile, manifest_without
+from timetier.cluster.support.durable_file import write_durably
 from timetier.cluster.support.key_ranges import covers
 
 pytestmark = pytest.mark.medium
@@ -181,6 +183,24 @@ def test_an_interrupted_cut_changes_no_row_and_can_be_repeated(tmp_path: Path) -
     cut_out(tmp_path, table.name, opener(tmp_path, is_damaged=True), lambda: None)
     assert not table.exists()
     assert lost_timelines(tmp_path, rows) == set()
+
+
+def test_a_table_is_set_aside_before_the_manifest_drops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(tmp_path, Random(0))
+    table = largest_tables(tmp_path)[1]
+    flip(table, 20_000)
+    content = table.read_bytes()
+
+    def write_and_crash(path: Path, data: bytes) -> None:
+        write_durably(path, data)
+        raise Unavailable("killed")
+
+    monkeypatch.setattr(excision, "write_durably", write_and_crash)
+    with pytest.raises(Unavailable, match="killed"):
+        cut_out(tmp_path, table.name, opener(tmp_path, is_damaged=True), lambda: None)
+    opener(tmp_path)().close()
+    assert not table.exists()
+    assert (tmp_path / DAMAGED_FOLDER / table.name).read_bytes() == content
 
 
 def test_a_missing_table_is_not_cut_out_since_it_may_come_back(tmp_path: Path) -> None:
