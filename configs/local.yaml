@@ -36,7 +36,7 @@ storage:                      # the authoritative data: Paxos groups on RocksDB
   version_cache_mb: 16        # version cache per node, 25 bytes per timeline; it saves lookups in RocksDB
   version_cache_dir: /dev/shm # shared memory for that cache, so that it stays warm when the process restarts
   rejoin_files_from_mb: 16    # MiB of data from which a replica that lost them copies files; null = always rows
-  scrub_every: 7d             # time between the starts of scrubbing rounds, in which a replica reads all its files
+  scrub_every: 7d             # time between the starts of scrubbing rounds, in which a replica checks all its files on the disk
   catch_up_interval_s: 5      # seconds between two checks of a replica for data that it lacks and its peers have
 
 cache:                        # the memory tier: pages of hot timelines, proven current at each read

@@ -1,8 +1,8 @@
 """What scrubbing of the storage tier costs the mix, on nodes without Ray that have the default configuration.
 
 The same processes run slices of the mix in turn: without scrubbing, and while all three replicas scrub at each pace.
-The cost depends on the pace and on the size of rows, not on their number, so the replicas are small. Their items have
-100 bytes and fit into the caches, so the mix is limited by CPU, which is what scrubbing takes.
+The cost depends on the pace, not on the size of a replica, so the replicas are small. Their items have 100 bytes and
+fit into the caches, so the mix is limited by CPU.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ..harness.sink_runs import until_it_answers
 from .phases import PER_OWNER, TABLE, VALUE_BYTES, Posts
 from .rejoin import until_idle
 
-# MiB/s. A round is paced to take 3.5 days by default, so 250 GB need 0.8 MiB/s, times their compression, here 2.1.
+# MiB/s. A round is paced to take 3.5 days by default, so 250 GB need 0.8 MiB/s.
 _PACES = (0, 1, 2)
 _OWNERS, _ROUNDS, _SLICE_S, _WARM_SLICES = 4_000, 30, 1.0, 6
 _BASE_US, _STEP_US = 1_700_000_000_000_000, 1_000_000

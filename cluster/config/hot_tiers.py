@@ -157,7 +157,7 @@ class StorageConfig(Section):
         _SCRUB_KEY,
         default=7 * 86_400.0,
         ge=60,
-        description="time between the starts of scrubbing rounds, in which a replica reads all its files",
+        description="time between the starts of scrubbing rounds, in which a replica checks all its files on the disk",
     )
     catch_up_interval_s: Seconds = Field(
         default=5.0,

@@ -20,6 +20,7 @@ so never in another folder that has taken the path.
 
 from __future__ import annotations
 
+import errno
 import json
 import secrets
 import shlex
@@ -35,6 +36,7 @@ from ..errors import TimeTierError
 from ..gates import GatedFormat
 from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
 from ..support.own_folder import FolderLock, FolderLost, OwnFolder, is_locked
+from ..support.system_calls import read_from_disk
 from ..version import FIRST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 from .lives import PAST_LIVES
@@ -155,6 +157,27 @@ class Identity:
         if FORMATS.at(cluster_version) > self.format:
             with self._change():
                 self.format = FORMATS.at(cluster_version)
+
+    def rewrite_if_damaged(self) -> bool:
+        """Write the file anew if the disk has damaged it, and return whether it had. Raises OSError.
+
+        Damage keeps the length, and breaks the checksum. Any other file may be another node's, and stays.
+        """
+        with self._changing, self._own.entered() as anchor:
+            path = anchor / IDENTITY_FILE
+            text = _encode(self._fields())
+            try:
+                found = read_from_disk(path)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            else:
+                if found in self._on_disk or len(found) != len(text) or _has_right_checksum(found):
+                    return False
+            self._on_disk = (*self._on_disk, text)
+            write_durably(path, text)
+            self._on_disk = (text,)
+            return True
 
     def close(self) -> None:
         """Release the folder."""
@@ -336,6 +359,14 @@ def is_in_use(folder: Path) -> bool:
 
 def _encode(body: dict[str, Any]) -> bytes:
     return (json.dumps({**body, "crc": _checksum(body)}, indent=1) + "\n").encode()
+
+
+def _has_right_checksum(text: bytes) -> bool:
+    try:
+        body = json.loads(text)
+    except ValueError:
+        return False
+    return isinstance(body, dict) and body.pop("crc", None) == _checksum(body)
 
 
 def _checksum(body: dict[str, Any]) -> int:

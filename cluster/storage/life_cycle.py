@@ -109,6 +109,11 @@ class LifeCycle:
         self._lost_at = node.now()
         self._begins_incarnation = False
 
+    @property
+    def rocks(self) -> RocksEngine | None:
+        """The engine of the current life, if it is RocksDB. Only that one has files to compact, scrub and measure."""
+        return self.engine if isinstance(self.engine, RocksEngine) else None
+
     # ------------------------------------------------------------ a life
 
     def start(self) -> None:

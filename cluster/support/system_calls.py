@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 import resource
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 _os: Any = os  # which names these modules have depends on the system
@@ -18,6 +20,7 @@ _fcntl: Any = fcntl
 
 _UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY})
 _ZEROS_BYTES = 1 << 20
+_SECTOR_BYTES = 4 << 10  # direct reads begin and end at multiples of the disk's, which divides this
 # conda's Python is built for kernels so old that it lacks the name.
 _UNNAMED = getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY if sys.platform == "linux" else 0)
 
@@ -53,6 +56,37 @@ def drop_cached_pages(descriptor: int) -> None:
         _os.posix_fadvise(descriptor, 0, 0, _os.POSIX_FADV_DONTNEED)
     elif hasattr(fcntl, "F_NOCACHE"):
         fcntl.fcntl(descriptor, _fcntl.F_NOCACHE, 1)
+
+
+def read_from_disk(path: Path, start: int = 0, end: int | None = None) -> bytes:
+    """Return a file, or its bytes from `start` up to `end`, as the disk has them.
+
+    Where it can, it leaves the kernel's cache as it is: that may have the last good copy, and what others read often.
+    """
+    if end is None:
+        end = path.stat().st_size
+    if end <= start:
+        return b""
+    if hasattr(os, "O_DIRECT"):
+        try:
+            return _read_directly(path, start, end)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+    with path.open("rb", buffering=0) as file:
+        drop_cached_pages(file.fileno())
+        return os.pread(file.fileno(), end - start, start)
+
+
+def _read_directly(path: Path, start: int, end: int) -> bytes:
+    first = start - start % _SECTOR_BYTES
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | _os.O_DIRECT)
+    try:
+        with mmap.mmap(-1, end + -end % _SECTOR_BYTES - first) as aligned:
+            size = os.preadv(descriptor, [aligned], first)
+            return aligned[start - first : min(size, end - first)]
+    finally:
+        os.close(descriptor)
 
 
 def open_unnamed(folder: str) -> int:

@@ -45,11 +45,18 @@ from ...support.own_folder import is_at
 from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import EARLY_FROM_TABLES, BlockLoader
 from .checkpoint import read_all_blocks
-from .condition import Condition, read_condition, write_condition
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
 from .engine_space import EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
-from .options import PINNED_TABLES_PER_CACHE_MB, UNPINNED, block_cache, database_options, secondary_options
+from .options import (
+    PINNED_TABLES_PER_CACHE_MB,
+    UNPINNED,
+    block_cache,
+    database_options,
+    manifest_limit_bytes,
+    secondary_options,
+)
+from .scrub_progress import read_progress, write_progress
 from .spare_facts import SPARE_KINDS, SpareFacts
 from .table_file import RocksTableFile, remove_unfinished
 from .tree_shape import MEMTABLES, TreeShape
@@ -60,6 +67,7 @@ logger = logging.getLogger(__name__)
 VERSION_FILE = "ENGINE"
 DAMAGED_FOLDER = "damaged"
 _PACKAGE = "rocksdict"  # each of its releases holds one RocksDB
+_RUNNING_VERSION = metadata.version(_PACKAGE)  # another one may be installed while a node runs
 
 _DAMAGED = "Corruption"
 _FILE_GONE = re.compile(r"No such file or directory.*(\.sst|MANIFEST-\d+)\b", re.DOTALL)
@@ -136,7 +144,8 @@ class RocksEngine:
         shape, cache = TreeShape.usual(write_buffer_mb << 20, replica), block_cache(cache_mb)
         options = database_options(shape, cache, self.open_files, tables)
         options.create_if_missing(create)
-        self.condition = read_condition(folder)
+        self.manifest_limit_bytes = manifest_limit_bytes(self.open_files, tables)
+        self.scrub_progress = read_progress(folder)
         options.set_disable_auto_compactions(self._is_damaged)
         options.set_paranoid_checks(not self._is_damaged)
         try:
@@ -184,9 +193,9 @@ class RocksEngine:
             self._most_pinned = None
             self.space.set_options(UNPINNED)
 
-    def save_condition(self, condition: Condition) -> None:
-        """Save what the next start is to know of `condition`."""
-        write_condition(self._own.anchor, condition)
+    def save_scrub_progress(self) -> None:
+        """Save `scrub_progress` for the next start."""
+        write_progress(self._own.anchor, self.scrub_progress)
 
     def forget_damaged_tables(self) -> None:
         """Remove the files that `excision.py` has set aside. Raises EngineFailed."""
@@ -495,7 +504,7 @@ def record_version(folder: Path, version: str = "") -> None:
     recorded before it opens the folder. Raises Refused when a later version has opened it before, OSError when the disk
     fails.
     """
-    version = version or metadata.version(_PACKAGE)
+    version = version or _RUNNING_VERSION
     path = folder / VERSION_FILE
     try:
         recorded = path.read_text(errors="replace").strip()
@@ -508,7 +517,17 @@ def record_version(folder: Path, version: str = "") -> None:
         )
     if recorded != version:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_durably(path, f"{version}\n".encode())
+        write_durably(path, version_record(version))
+
+
+def version_record(version: str = "") -> bytes:
+    """Return the content of `VERSION_FILE` for a version; "" stands for the one that this process runs."""
+    return f"{version or _RUNNING_VERSION}\n".encode()
+
+
+def rewrite_version(folder: Path) -> None:
+    """Replace the damaged `VERSION_FILE` of a database that this process has open. Raises OSError."""
+    write_durably(folder / VERSION_FILE, version_record())
 
 
 def _version_numbers(version: str) -> tuple[int, ...]:

@@ -18,6 +18,7 @@ from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
+from typing import Any
 
 import msgspec
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, WriteBatch
@@ -30,6 +31,7 @@ LEDGER_FILE = "GARBAGE"
 SAMPLED_EVERY = 32  # of the rows that a batch deletes in a cell, one in this many is read for its size
 SAVED_EVERY_BYTES = 1 << 20  # of deleted rows: what a crash may leave for the next sweep
 FEW_TABLES = 256  # are listed in under a millisecond
+PADDING = KeyRange(b"\0", b"\1")  # keys below those of all rows; see `rewrite_manifest`
 _LISTED_FOR_S = 0.01  # for each table, if there are more: how long estimates use the same list
 _RANGES_IN_MEMTABLE = 100  # RocksDB sorts all deleted ranges of a memtable anew at the first read after each
 _LEVELS = 7
@@ -129,11 +131,12 @@ class EngineSpace:
 
     # ------------------------------------------------------------ figures
 
+    def tables_by_name(self) -> dict[str, SstFile]:
+        """Return the table files."""
+        return {str(file["name"]).lstrip("/"): _table_of(file) for file in self._db.live_files()}
+
     def _tables(self) -> list[SstFile]:
-        tables = [
-            SstFile(file["level"], file["start_key"], file["end_key"] + b"\0", file["size"], file["num_deletions"])
-            for file in self._db.live_files()
-        ]
+        tables = [_table_of(file) for file in self._db.live_files()]
         self._listed = time.monotonic() + len(tables) * _LISTED_FOR_S, tables
         return tables
 
@@ -248,8 +251,7 @@ class EngineSpace:
         # Else a table that has moved to the last level as it was would keep its tombstones.
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         with self._working:
-            if self._is_stopped:
-                raise EngineFailed("RocksDB can't compact: the database is closed")
+            self._require_running()
             try:
                 errors = self._figure("background-errors")
                 self._db.flush(wait=True)
@@ -261,6 +263,28 @@ class EngineSpace:
             except Exception as error:  # rocksdict raises plain Exception
                 raise self._refusal(f"RocksDB failed to compact: {error}", str(error)) from None
             raise EngineFailed("RocksDB failed to compact: it was interrupted")
+
+    def rewrite_manifest(self, limit_bytes: int) -> None:
+        """Make RocksDB write a new MANIFEST, and `CURRENT`, from memory. Blocks and raises as `compact` does.
+
+        It has no call for that, but does it when the MANIFEST has reached `limit_bytes`. The record of a table has its
+        lowest key. So this deletes a row that does not exist, with the lowest key of that length. The flush of that
+        fills the MANIFEST, and the next flush begins a new one. Only then comes a step that other damage could stop:
+        the compaction that drops the tombstone.
+        """
+        with self._working:
+            self._require_running()
+            try:
+                for key in (PADDING.low * limit_bytes, PADDING.low):
+                    self._db.delete(key)
+                    self._db.flush(wait=True)
+            except Exception as error:  # rocksdict raises plain Exception
+                raise self._refusal(f"RocksDB failed to write: {error}", str(error)) from None
+        self.compact(PADDING)
+
+    def _require_running(self) -> None:
+        if self._is_stopped:
+            raise EngineFailed("RocksDB can't compact: the database is closed")
 
     def stop(self) -> bool:
         """Save the ledger and end all work, before the database is closed: that fails while a thread uses it.
@@ -277,3 +301,8 @@ class EngineSpace:
             self.save()
             del self._db  # or it would keep the lock of a database that fails to close
         return is_working
+
+
+def _table_of(file: dict[str, Any]) -> SstFile:
+    """Convert an element of `live_files`."""
+    return SstFile(file["level"], file["start_key"], file["end_key"] + b"\0", file["size"], file["num_deletions"])

@@ -59,10 +59,7 @@ def database_options(shape: TreeShape, cache: Cache, open_files: int = LEAST_TAB
     options.set_level_zero_stop_writes_trigger(shape.files_that_stop)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(_RECORD_FILE_BYTES // 4)
-    # A new MANIFEST begins with a list of all tables. If that alone reached the limit, each flush would begin another.
-    options.set_max_manifest_file_size(
-        max(_RECORD_FILE_BYTES, max(tables, open_files // 2) * _MANIFEST_BYTES_PER_TABLE)
-    )
+    options.set_max_manifest_file_size(manifest_limit_bytes(open_files, tables))
     options.set_manifest_preallocation_size(_RECORD_FILE_BYTES // 16)
     options.set_max_open_files(open_files)  # to open a table is to read its whole index and filter, about a megabyte
     options.set_table_cache_num_shard_bits(_TABLE_SHARD_BITS)
@@ -83,8 +80,14 @@ def database_options(shape: TreeShape, cache: Cache, open_files: int = LEAST_TAB
     return options
 
 
+def manifest_limit_bytes(open_files: int, tables: int) -> int:
+    """Return the size of a MANIFEST from which RocksDB begins a new one."""
+    # A new one begins with a list of all tables. If that alone reached the limit, each flush would begin another.
+    return max(_RECORD_FILE_BYTES, max(tables, open_files // 2) * _MANIFEST_BYTES_PER_TABLE)
+
+
 def _table_options(cache: Cache) -> BlockBasedOptions:
-    """Return the options of table files, without Bloom filters."""
+    """Return the options of table files, without Bloom filters. `table_reader.py` relies on their format."""
     table = BlockBasedOptions()
     table.set_format_version(6)  # a later RocksDB has a later default, after which an upgrade could not be undone
     table.set_block_cache(cache)

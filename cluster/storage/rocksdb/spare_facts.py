@@ -76,6 +76,12 @@ class SpareFacts:
         else:
             self._saved = rows
 
+    def save_again(self) -> None:
+        """Write the file anew, since it is damaged."""
+        rows = self._saved
+        self._saved = None
+        self.save(rows)
+
 
 def _with_unflushed_losses(rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
     """Allow for what came after the last flush: a replica deletes the log of a lost timeline that it relearns."""
@@ -85,8 +91,16 @@ def _with_unflushed_losses(rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 def _read(path: Path) -> dict[bytes, bytes] | None:
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
-        stored = path.read_bytes().ljust(_HEAD.size, b"\0")
+    try:
+        return decode_spare(path.read_bytes())
+    except OSError:
+        return None
+
+
+def decode_spare(stored: bytes) -> dict[bytes, bytes] | None:
+    """Return the rows in the content of the file; None if it is damaged."""
+    with contextlib.suppress(msgspec.MsgspecError):
+        stored = stored.ljust(_HEAD.size, b"\0")
         length, checksum = _HEAD.unpack_from(stored)
         if zlib.crc32(content := stored[_HEAD.size :][:length]) == checksum:
             return msgspec.msgpack.decode(content, type=dict[bytes, bytes])

@@ -101,12 +101,12 @@ def read_engine_manifest(manifest: LogFile) -> tuple[int, int]:
     for record in manifest.records():
         at = 0
         while at < len(record):
-            tag, at = _varint(record, at)
+            tag, at = read_varint(record, at)
             if tag in (_DB_ID, _COMPARATOR):
-                length, at = _varint(record, at)
+                length, at = read_varint(record, at)
                 at += length
             elif tag in (_LOG_NUMBER, _NEXT_FILE, _LAST_WRITE, _PREVIOUS_LOG):
-                value, at = _varint(record, at)
+                value, at = read_varint(record, at)
                 log_number = max(log_number, value) if tag == _LOG_NUMBER else log_number
                 last_write = max(last_write, value) if tag == _LAST_WRITE else last_write
             else:
@@ -134,7 +134,7 @@ def _as_varint(value: int) -> bytes:
     return bytes((value,)) if value < 0x80 else bytes((value & 0x7F | 0x80,)) + _as_varint(value >> 7)
 
 
-def _varint(record: bytes, at: int) -> tuple[int, int]:
+def read_varint(record: bytes, at: int) -> tuple[int, int]:
     """Decode a variable-length integer. Return (value, offset after it)."""
     value = shift = 0
     while at < len(record):
