@@ -1,7 +1,8 @@
 """The storage node: the asyncio service that runs a replica (`replica/`) on an engine (`rocksdb/`).
 
 Read `service.py` first, which dispatches the messages, then `steps.py` (one batch and one fsync for many messages) and
-`life_cycle.py` (start, failure, loss of data). A new query needs no change here: see `replica/query_dispatch.py`.
+`life_cycle.py` with `life_states.py` (start, failure, loss of data). A new query needs no change here: see
+`replica/query_dispatch.py`.
 
 - When a flush begins, and in which thread: `shared_flush.py`, `flusher.py`.
 - Reads of a slow disk, in threads: `prefetch/`.
@@ -9,6 +10,7 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
   with `compactions.py`.
 - The return of a replica that has lost its data: `rejoin/`. What voting replicas do for it: `file_donor.py`, and
   afterwards `copy_check.py`.
+- Damage: `scrubber.py` looks for it, `bad_blocks.py` cuts it out, and `relearner.py` copies what that has lost.
 - Whether its settings still fit its data: `capacity.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.
 """

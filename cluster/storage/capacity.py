@@ -17,7 +17,6 @@ from ..replica.upkeep.bucket_rows import meta_rows_from
 from ..status.storage import CapacityStatus
 from .context import NodeContext
 from .life_cycle import LifeCycle
-from .rocksdb.engine import RocksEngine
 from .steps import Steps
 
 TASK = "capacity"
@@ -48,8 +47,8 @@ class Capacity:
 
     async def check(self) -> float:
         """Update `figures`, and return the pause until the next time. Raises Unavailable."""
-        replica, engine, config = self._life.replica, self._life.engine, self._node.config
-        if replica is None or not isinstance(engine, RocksEngine):
+        replica, engine, config = self._life.replica, self._life.rocks, self._node.config
+        if replica is None or engine is None:
             return CHECK_S
         engine.adapt_to_size()
         size = engine.size_bytes()

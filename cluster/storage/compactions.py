@@ -23,7 +23,7 @@ from ..support.backoff import Backoff
 from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
-from .rocksdb.engine import EngineDamaged, RocksEngine
+from .rocksdb.engine import EngineDamaged
 from .rocksdb.engine_space import FEW_TABLES, EngineSpace
 from .rocksdb.garbage import KeyRange, SstLayout
 
@@ -100,7 +100,7 @@ class Compactions:
     @property
     def space(self) -> EngineSpace | None:
         """The space of the current engine; None between lives, or if the engine has no files to compact."""
-        return self._life.engine.space if isinstance(self._life.engine, RocksEngine) else None
+        return None if (engine := self._life.rocks) is None else engine.space
 
     def ask_for_sweep(self, until_us: int) -> Callable[[], bool]:
         """Request a sweep; return a function that checks whether it is done. `until_us`: see `Ledger.begin_sweep`."""

@@ -1,6 +1,7 @@
 """The data folder of a storage node, with a separate engine for each incarnation.
 
-The engine of an old incarnation is removed when its successor votes, or needs the room (`life_cycle.py`).
+The engine of an old incarnation is removed when its successor has all data, or needs the room
+(`rejoin/former_databases.py`).
 """
 
 from __future__ import annotations
@@ -9,10 +10,8 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable
-from contextlib import closing, nullcontext
-from functools import partial
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ..errors import Corrupt
 from ..identity.folder_identity import Identity, Refused, how_to_mend
@@ -21,62 +20,15 @@ from ..replica.state.rows import IDENTITY_KEY
 from ..support.durable_file import sync_folder
 from ..support.own_folder import FolderLost
 from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine, EngineFailed, RocksEngine
-from .rocksdb.excision import cut_out
-
-if TYPE_CHECKING:
-    from ..config.model import StorageConfig
 
 ENGINE_FOLDER = "engine"
-CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `engine_files.py`
+CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `rejoin/engine_files.py`
 
 OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
 
 CutOut = Callable[[Path, str, Callable[[], None]], None]
 """Cuts a table out of the closed engine in a folder, with a check for whether to go on; see `rocksdb/excision.py`."""
-
-
-def rocks_opener(
-    config: StorageConfig, replica: int = 0, identity: Identity | None = None, other_files: int | None = None
-) -> OpenEngine:
-    """Return a function that opens RocksDB with the settings in `config`, for a replica by its number.
-
-    `identity`: of the node, through whose open folder it then goes. `other_files`: see `allowed_tables`.
-    """
-
-    def open_rocks(folder: Path, create: bool) -> DurableEngine:
-        with nullcontext(folder.parent) if identity is None else identity.entered() as parent:
-            return RocksEngine(
-                folder,
-                create=create,
-                cache_mb=config.engine_cache_mb,
-                write_buffer_mb=config.engine_write_buffer_mb,
-                replica=replica,
-                way=parent / folder.name,
-                other_files=other_files,
-            )
-
-    return open_rocks
-
-
-def rocks_cutter(config: StorageConfig, identity: Identity, other_files: int | None) -> CutOut:
-    """Return a function that cuts damage out of RocksDB; the arguments are those of `rocks_opener`."""
-
-    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> None:
-        with identity.entered() as parent:
-            open_damaged = partial(
-                RocksEngine,
-                folder,
-                create=False,
-                cache_mb=config.engine_cache_mb,
-                write_buffer_mb=config.engine_write_buffer_mb,
-                way=parent / folder.name,
-                other_files=other_files,
-                is_damaged=True,
-            )
-            cut_out(parent / folder.name, table, open_damaged, check)
-
-    return cut_rocks
 
 
 def owners_of_engines(folder: Path) -> list[tuple[str, str, int]]:

@@ -22,6 +22,7 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
 from timetier.cluster.placement.topology import Restoring, Topology
+from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
 from .loop import Loop
@@ -136,7 +137,7 @@ class Cluster(InProcessCluster):
                 clock=clock,
                 wall_us=self._now_us,
                 uptime_s=lambda: self._now_us() / 1e6,  # the days of `Session.pass_days` really pass
-                open_engine=lambda path, create: _CountedEngine(path, create, self._count_rows),
+                backend=EngineBackend(lambda path, create: _CountedEngine(path, create, self._count_rows)),
             )
         elif name.startswith("cache"):
             await self.start_cache_node(

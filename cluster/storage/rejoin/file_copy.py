@@ -1,7 +1,7 @@
 """A head start for a replica that has lost its data: it copies the files of a peer, its *donor* (`file_donor.py`).
 
 It checks all blocks, and keeps only what is chosen (`upkeep/adoption.py`). All this comes before its new incarnation,
-so no life ever opens half a copy. Then `rejoin.py` runs with both peers, and fetches only what is missing. If no peer
+so no life ever opens half a copy. Then `script.py` runs with both peers, and fetches only what is missing. If no peer
 gives good files, that is everything.
 
 Whole tables outlast a checkpoint, and a restart of either node: a database never changes one.

@@ -85,6 +85,7 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
     name, content = _manifest_without(folder, doomed)
     write_durably(folder / name, content)
     for table in doomed:
+        assert (folder / DAMAGED_FOLDER / table).exists(), "No damaged table is removed before it is set aside"
         (folder / table).unlink()
 
 

@@ -28,6 +28,7 @@ from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT, WIPE
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine_space import EngineSpace
 from timetier.cluster.storage.rocksdb.garbage import SstFile, SstLayout
 from timetier.cluster.storage.service import StorageService
@@ -56,7 +57,10 @@ class FullCluster(MarkedCluster):
         self.timelines = [self.key("kept", b"owner-%d" % number) for number in range(OWNERS)]
 
     async def start_storage_node(self, name: str, **options: Any) -> StorageService:
-        options |= {"open_engine": engines_on(self.disks, 8, 2), "free_bytes": lambda _: self.disks[name].free()}
+        options |= {
+            "backend": EngineBackend(engines_on(self.disks, 8, 2)),
+            "free_bytes": lambda _: self.disks[name].free(),
+        }
         return await super().start_storage_node(name, config=CONFIG, **options)
 
     async def load(self) -> None:
@@ -188,7 +192,7 @@ def test_a_quarter_of_a_replica_is_freed_in_steps_although_the_reserve_is_far_sm
     async def body() -> None:
         with small_disk(tmp_path / NODES[0], 9 * reserve) as disk:
             config = StorageConfig(disk_reserve_mb=reserve // MIB)
-            options: dict[str, Any] = {"open_engine": engines_on({NODES[0]: disk}, 8, 32)}
+            options: dict[str, Any] = {"backend": EngineBackend(engines_on({NODES[0]: disk}, 8, 32))}
             options["free_bytes"] = lambda _: disk.free()
             async with ClockedCluster(tmp_path, 1, TablePolicy(1, 1 << 40, 1 << 40), buckets=64) as cluster:
                 cluster.change_topology(tables=dict.fromkeys(("t", "logs"), cluster.policy))

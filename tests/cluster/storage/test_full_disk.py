@@ -24,6 +24,7 @@ from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
+from timetier.cluster.storage.engine_backend import EngineBackend
 
 MIB = 1 << 20
 DISK_BYTES = 64 * MIB
@@ -47,7 +48,7 @@ def cluster_on(
     """A group, some of whose replicas have small disks."""
     by_name = {disk.folder.name: disk for disk in found.values()}
     engines = engines_on(by_name, CONFIG.engine_cache_mb, CONFIG.engine_write_buffer_mb)
-    return StorageCluster(folder, CONFIG, free_bytes=free_bytes or measure_by(found), open_engine=engines)
+    return StorageCluster(folder, CONFIG, free_bytes=free_bytes or measure_by(found), backend=EngineBackend(engines))
 
 
 def measure_by(found: dict[int, SmallDisk]) -> Callable[[Path], int]:

@@ -18,8 +18,9 @@ from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK
 from timetier.cluster.storage import anti_entropy, life_cycle
 from timetier.cluster.storage.catch_up import catch_up
-from timetier.cluster.storage.data_folder import rocks_opener
+from timetier.cluster.storage.engine_backend import EngineBackend, rocks_opener
 from timetier.cluster.storage.life_cycle import DAMAGED_FOR_S
+from timetier.cluster.storage.rejoin import rejoiner
 from timetier.cluster.storage.rejoin.script import Rejoin
 from timetier.cluster.storage.rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed
 
@@ -58,7 +59,7 @@ def rid(number: int) -> bytes:
 def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: TimeTierError) -> None:
     async def run() -> None:
         complaints = Complaints()
-        async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
+        async with StorageCluster(tmp_path, CONFIG, backend=EngineBackend(complaints)) as cluster:
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             service = cluster.services[TIRED]
             complaints.error = error
@@ -78,7 +79,7 @@ def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: Ti
 def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
-        async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
+        async with StorageCluster(tmp_path, CONFIG, backend=EngineBackend(complaints)) as cluster:
             await cluster.stop(TIRED)
             complaints.error = Corrupt("Corruption: checksum mismatch")
             service = await cluster.start(TIRED)
@@ -94,7 +95,7 @@ def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
 def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
-        async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
+        async with StorageCluster(tmp_path, CONFIG, backend=EngineBackend(complaints)) as cluster:
             assert (await cluster.put(0, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             await cluster.stop(1)
             await cluster.stop(TIRED)
@@ -120,7 +121,7 @@ def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(
 def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) -> None:
     async def run() -> None:
         complaints = Complaints()
-        async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
+        async with StorageCluster(tmp_path, CONFIG, backend=EngineBackend(complaints)) as cluster:
             assert (await cluster.put(TIRED, ALICE, rid(1), [(item_key(1), b"x")]))[0] == OK
             complaints.error = Corrupt("Corruption: checksum mismatch")
             service, began = cluster.services[TIRED], now()
@@ -160,7 +161,7 @@ def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
 
     async def run() -> None:
         complaints = Complaints()
-        async with StorageCluster(tmp_path, CONFIG, open_engine=complaints) as cluster:
+        async with StorageCluster(tmp_path, CONFIG, backend=EngineBackend(complaints)) as cluster:
             monkeypatch.setattr(life_cycle, "DAMAGED_FOR_S", 0.2)
             monkeypatch.setattr(life_cycle, "find_missing", fail)
             complaints.error = Corrupt("Corruption: checksum mismatch")
@@ -234,7 +235,7 @@ def test_an_unexpected_error_ends_neither_a_rejoin_nor_the_comparisons(
         async with StorageCluster(tmp_path, CONFIG) as cluster:
             await cluster.stop(TIRED)
             shutil.rmtree(tmp_path / f"storage-0-{TIRED}")
-            monkeypatch.setattr(life_cycle, "Rejoin", failing_once(Rejoin))
+            monkeypatch.setattr(rejoiner, "Rejoin", failing_once(Rejoin))
             service = await cluster.start(TIRED, may_format=False, may_learn=True)
             await wait_for(lambda: service.status()["state"] == "voting", "the rejoin", 20)
             monkeypatch.setattr(anti_entropy, "catch_up", failing_once(catch_up))

@@ -14,6 +14,7 @@ from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import OK
+from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine import DurableEngine, RocksEngine
 
 
@@ -36,7 +37,7 @@ def rows_read_by_a_restart(folder: Path, timelines: int) -> tuple[int, int]:
 
     async def work() -> tuple[int, int]:
         config = StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4, catch_up_interval_s=0.2)
-        async with StorageCluster(folder, config, open_engine=open_engine) as cluster:
+        async with StorageCluster(folder, config, backend=EngineBackend(open_engine)) as cluster:
             for number in range(timelines):
                 timeline = timeline_key(b"t", b"owner-%d" % number, cluster.topology.buckets)
                 first = priority(timeline, 3)[0]
