@@ -12,6 +12,7 @@ from random import Random
 import pytest
 from clusters.bad_blocks import flip
 from rocksdict import BlockBasedOptions, DBCompressionType, Options, SstFileWriter
+from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity, rebuilt_identity
 from timetier.cluster.storage.rocksdb import file_checks
 from timetier.cluster.storage.rocksdb.checkpoint import manifest_of
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
@@ -160,6 +161,20 @@ def test_a_manifest_is_written_anew_from_memory_and_nothing_stays_of_the_means(t
     with closing(opened(tmp_path)) as engine:
         assert list(engine.scan(b"", b"Z")) == [*rows, (b"S", b"in the same flush")]
     assert manifest_of(tmp_path)[1] < 10_000
+
+
+def test_a_damaged_identity_is_rewritten_but_not_that_of_another_node(tmp_path: Path) -> None:
+    with closing(open_identity(tmp_path, "cluster", "node-1", may_format=True)) as identity:
+        path = tmp_path / IDENTITY_FILE
+        content = path.read_bytes()
+        assert not identity.rewrite_if_damaged()
+        flip(path, content.index(b"node-1"))
+        assert identity.rewrite_if_damaged()
+        assert path.read_bytes() == content
+        for other in (rebuilt_identity("cluster", "node-2", 1), b""):
+            path.write_bytes(other)
+            assert not identity.rewrite_if_damaged()
+            assert path.read_bytes() == other
 
 
 def bytes_from_devices() -> int:
