@@ -46,7 +46,7 @@ from ...support.system_calls import fsync_reaches_the_medium
 from .block_loader import EARLY_FROM_TABLES, BlockLoader
 from .checkpoint import read_all_blocks
 from .engine_folder import EngineFolder, naming_real_paths, with_real_paths
-from .engine_space import EngineSpace
+from .engine_space import NO_ROW, EngineSpace
 from .flush_watermark import WATERMARK_FILE, FlushWatermark, read_watermark
 from .options import (
     PINNED_TABLES_PER_CACHE_MB,
@@ -81,7 +81,6 @@ FAMILY = "default"  # the column family of all rows
 _LOCKED_HERE = "lock hold by current process"  # part of RocksDB's error where this process has a database open
 # Part of its error where a file system has no hard links. It copies by itself after some error codes, but not EPERM.
 _CANT_LINK = "while link file"
-_NO_ROW = b"\0"  # its deletion is a write that changes nothing
 
 
 class DurableEngine(Engine, Protocol):
@@ -239,7 +238,7 @@ class RocksEngine:
             self._db.ingest_external_file([str(path)], options)
         # Or it takes no number. Then damage to its record in the MANIFEST would look like a torn end, and the file like
         # garbage (`wal_recovery.py`). After a further flush, the loss of that record leaves a gap in the log.
-        self._db.delete(_NO_ROW)
+        self._db.delete(NO_ROW)
         self._db.flush(wait=True)
 
     def _discard_file(self) -> None:

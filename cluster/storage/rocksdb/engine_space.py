@@ -32,6 +32,7 @@ SAMPLED_EVERY = 32  # of the rows that a batch deletes in a cell, one in this ma
 SAVED_EVERY_BYTES = 1 << 20  # of deleted rows: what a crash may leave for the next sweep
 FEW_TABLES = 256  # are listed in under a millisecond
 PADDING = KeyRange(b"\0", b"\1")  # keys below those of all rows; see `rewrite_manifest`
+NO_ROW = b"\0no row"  # its deletion is a write that changes nothing
 _LISTED_FOR_S = 0.01  # for each table, if there are more: how long estimates use the same list
 _RANGES_IN_MEMTABLE = 100  # RocksDB sorts all deleted ranges of a memtable anew at the first read after each
 _LEVELS = 7
@@ -275,7 +276,7 @@ class EngineSpace:
         with self._working:
             self._require_running()
             try:
-                for key in (PADDING.low * limit_bytes, PADDING.low):
+                for key in (bytes(limit_bytes), NO_ROW):
                     self._db.delete(key)
                     self._db.flush(wait=True)
             except Exception as error:  # rocksdict raises plain Exception
