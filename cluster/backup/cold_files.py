@@ -28,6 +28,7 @@ from ..messages import (
     Message,
     raise_failure,
     unpack_i64,
+    unpack_u32,
 )
 from ..object_stores.markers import OWNER_REASON
 from ..scripting.drive import drive
@@ -234,6 +235,14 @@ class ColdTier:
             with suppress(Unavailable):
                 names.update(await self._list(node))
         return names
+
+    async def buckets_of(self, file: str, group: int) -> list[int] | None:
+        """Return the buckets that a file has blocks of; None if no node tells."""
+        for node in sorted(self.nodes(group), key=self._view.is_suspect):
+            with suppress(TimeTierError):
+                if isinstance(facts := await self._call(node, FileInfo(file)), FileFacts):
+                    return unpack_u32(facts.buckets)
+        return None
 
     # ------------------------------------------------------------ in
 

@@ -5,7 +5,7 @@ A survivor may lag, and by another amount on each timeline. What a restored clus
 | found | would be | becomes |
 |---|---|---|
 | a link to a file that is gone | `Corrupt` for its readers, and for the sink | a link without these blocks |
-| rows in a file that the sink has written meanwhile | lost | rows of the storage tier: `unlinked_files.py` |
+| rows in a block that is new, or whose link was damaged | lost | rows of the storage tier: `unlinked_files.py` |
 | a timeline below the version that a link needs | never answered, as no peer has more | raised to that version |
 | an owner that only a link knows | the same | a timeline, if a block has its name; else it leaves the link |
 | the head of a large value without all its parts | `Corrupt` for each page with it | deleted |
@@ -37,6 +37,7 @@ from ..keys import (
     parts_timeline,
     split_item_key,
     split_timeline,
+    system_timeline,
     timeline_hash,
     timeline_key,
 )
@@ -101,7 +102,7 @@ class Salvage:
         `earlier`: the last ordinary backup. `unreadable`: timelines of which a survivor has left out damaged rows.
         """
         survivors, last_writes_us = {replica.group: replica.node for replica in lone}, self._last_writes(lone)
-        if unlinked.blocks:
+        if unlinked.windows:
             self._replace_parts(unlinked.added_to(self._states(), self._gone))
         behind = "" if earlier is None or not self._is_behind(earlier) else earlier.name
         with closing(self._source):
@@ -116,9 +117,10 @@ class Salvage:
         ]
         if not (survivors or files or values):
             return self._manifest
+        without_links = map(system_timeline, unlinked.in_doubt & unlinked.windows.keys())
         damaged = [
             DamagedTimeline(bucket, main_table(table).decode(), owner_text(owner) if table else "")
-            for bucket, table, owner in map(split_timeline, sorted(unreadable))
+            for bucket, table, owner in map(split_timeline, sorted({*unreadable, *without_links}))
         ]
         losses = Losses(
             survivors, files, values, behind, damaged or UNSET, unlinked.report() or UNSET, last_writes_us or UNSET
@@ -350,7 +352,7 @@ def describe_losses(manifest: Manifest) -> list[str]:
         names = ", ".join([file.file for file in used[:_NAMED]] + ["..."] * (len(used) > _NAMED))
         lines.append(
             f"took {count(sum(file.rows for file in used), 'row')} that a survivor lacks, of missing files too, from "
-            f"{count(len(used), 'cold file')} that the sink wrote while it lagged: {names}"
+            f"{count(len(used), 'cold file')} for which its links are outdated or lost: {names}"
         )
     unused = [file for file in losses.unlinked_files or [] if file.problem]
     lines += [f"keep cold file {file.file}, which may have missing items: {file.problem}" for file in unused[:_NAMED]]
@@ -371,6 +373,11 @@ def describe_losses(manifest: Manifest) -> list[str]:
         lines.append(f"the survivor can't read all of {what}: items may be missing or outdated, and deleted ones back")
     if len(unreadable) > _NAMED:
         lines.append(f"{len(unreadable):,} timelines are damaged in all: see `losses` in {manifest.name}/manifest.json")
+    if unreadable:
+        lines.append(
+            "keep the old data folders, and repeat recent deletions after the restore: the table files in a survivor's "
+            "folder `damaged` may have intact items that this backup lacks"
+        )
     lines += [
         f"the last write that {losses.survivors[group]} has is of {instant(last_us)}: if applications wrote after "
         "that, it has lagged since then"

@@ -247,6 +247,8 @@ class _BackupRun:
         self.lone: LoneReplica | None = None  # while one is read
         self.gone: dict[str, str] = {}  # why a cold file is not in a backup from survivors
         self.unreadable: set[bytes] = set()  # timelines of which a survivor has left out damaged rows
+        self.with_links: set[int] = set()  # buckets whose system timeline was found
+        self.incomplete: set[int] = set()  # buckets whose links name a file that is gone
 
     async def run(self) -> BackupReport:
         if self.settings.from_survivors:
@@ -349,10 +351,12 @@ class _BackupRun:
     async def _salvage(self, draft: Manifest) -> Manifest:
         lone, report = self.survey.lone, self.report
         with tempfile.TemporaryDirectory(prefix="timetier-backup-") as folder:
-            unlinked = UnlinkedFiles(Path(folder), draft.buckets)
+            unlinked = UnlinkedFiles(Path(folder), draft.buckets, self._links_in_doubt())
             if lone:
                 groups = self.view.routing.topology.all_cold_groups
-                await unlinked.fetch(self.cold, groups, {*self.files, *self.gone}, lone)
+                await unlinked.fetch(
+                    self.cold, groups, lone, linked=self.files.keys(), gone=self.gone, incomplete=self.incomplete
+                )
             salvage = await asyncio.to_thread(
                 Salvage, self.target, draft, self.gone, self._store_part, self.settings.part_bytes
             )
@@ -361,6 +365,15 @@ class _BackupRun:
         report.losses = msgspec.to_builtins(manifest.losses) if manifest.is_from_survivors else None
         report.warnings += describe_losses(manifest)
         return manifest
+
+    def _links_in_doubt(self) -> set[int]:
+        """Return the buckets whose links may have been in a damaged block of a survivor."""
+        damaged = {bucket_of(key) for key in self.unreadable if is_system(key)}
+        for lone in self.survey.lone:
+            own = set(np.flatnonzero(lone.buckets).tolist())
+            if own & damaged:  # a system timeline that has lost its name and all its rows is not reported
+                damaged |= own - self.with_links
+        return damaged
 
     async def _warn_of_damage(self) -> None:
         """Report damage of the backup before, unless that has just been pruned."""
@@ -561,6 +574,8 @@ class _BackupRun:
             return state.size
         state.before = bucket.rows_of.get(state.timeline, 0)
         bucket.rows_of = {state.timeline: state.before + len(state.rows)}
+        if is_system(state.timeline):
+            self.with_links.add(bucket.number)
         for link in links_of(state):
             group = self.view.routing.cold_group_with(link.bucket, link.cold_group)
             bucket.files.update(dict.fromkeys((block.file for block in link.blocks), group))
@@ -581,6 +596,8 @@ class _BackupRun:
         # Where a majority serves, a sink may have replaced the file. It is lost only if the links still name it.
         if self.lone is None and (gone := [file for file in files if file not in self.files]):
             raise _RereadBucket(f"its links refer to {gone[0]}, which is gone", bucket)
+        if self.lone is not None and not self.gone.keys().isdisjoint(bucket.files):
+            self.incomplete.add(bucket.number)
         self.report.timelines_reused += bucket.reused
         self.left[bucket.number] = False
         self.parts += bucket.parts  # a large one's first states, before its waiting ones

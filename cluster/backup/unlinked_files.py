@@ -1,15 +1,18 @@
-"""Takes the items that a lagging survivor lacks from cold files that its links don't name.
+"""Takes the items that a survivor lacks from blocks of cold files that its links don't name.
 
-The sink went on while the survivor was away. Its files have writes that the survivor never got, and the rows of files
-that it has since removed. These rows become rows of the storage tier in the backup, and sink again after the restore.
+These rows become rows of the storage tier in the backup, and sink again after the restore. An unlinked block may also
+be an old one, with items that were deleted since. So no row is taken that another file replaces (`current_blocks.py`),
+or that the survivor knows to be deleted. Beyond that, there are two cases.
 
-An unlinked file may also be an old one that waits for its removal, with items that were deleted since. So a row is
-taken only if it is certainly later than what the survivor knows:
+*The survivor has lagged*, and the sink went on. Its files have writes that the survivor never got, and the rows of
+files that it has since removed. A row is taken only if it is certainly later than what the survivor knows:
 
 - its version is above that of the survivor's timeline, and no link has it; or
-- the link that had it names a file that is gone, and its block is of a later generation, or of a merged window.
+- the link that had it names a file that is gone, and its block is of a later generation.
 
-The blocks of a window in several files have no generation. If they may have the rows of a lost file, it is only named.
+*The links of a bucket were in a damaged block.* Some may be missing, and replaced ones may be back. The latter are
+deleted, and every row is taken that no other link has. If all rows of a window were deleted, no block replaces them,
+so they come back until erasure has rewritten their file. The bucket is therefore reported as damaged.
 """
 
 from __future__ import annotations
@@ -17,24 +20,23 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import chain, groupby
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 
-from ..blocks.block import PARTIAL, IndexEntry, decode_block, read_index
-from ..blocks.link import Link, evict_up_to
+from ..blocks.link import Link, evict_up_to, horizon_key
 from ..errors import TimeTierError, Unavailable
-from ..keys import bucket_of, is_system, main_table, split_item_key, timeline_hash, timeline_key
-from ..messages import PUT, TimelineState
-from ..replica.state.rows import VERSION_BYTES, encode_row, version_of
+from ..keys import MIN_TIMESTAMP, bucket_of, is_system, main_table, split_item_key, timeline_hash, timeline_key
+from ..messages import DELETE, PUT, TimelineState
+from ..replica.state.rows import VERSION_BYTES, decode_row, encode_row, version_of, written_of
 from ..timelines.deleted_spans import is_deleted
 from .cold_files import ColdTier
+from .current_blocks import FileWindow, Window, overlap, replaced_parts, windows_in
 from .format import UnlinkedFile
 from .reader import links_of
 from .survivors import LoneReplica
@@ -52,56 +54,68 @@ _ADD = (
 )
 
 
-class _Block(NamedTuple):
-    """A block of an unlinked file."""
-
-    file: str
-    table: bytes
-    entry: IndexEntry
-
-    @property
-    def window(self) -> tuple[bytes, int, int]:
-        return self.table, self.entry.window_start, self.entry.window_end
-
-    def replaces(self, link: Link) -> bool:
-        """Return whether it was written after a link whose window it overlaps."""
-        if (self.entry.window_start, self.entry.window_end) == (link.window_start, link.window_end):
-            return self.entry.generation > link.generation
-        return self.entry.window_start <= link.window_start and link.window_end <= self.entry.window_end
-
-
 @dataclass(slots=True)
 class UnlinkedFiles:
-    """Copies of such files in a temporary `folder`. `blocks`: by bucket. `problems`: why a file is not used."""
+    """Copies of such files in a temporary `folder`.
+
+    `in_doubt`: the buckets whose links may have been in a damaged block. `windows`: by bucket. `problems`: why a file
+    is not used.
+    """
 
     folder: Path
     buckets: int
-    blocks: dict[int, list[_Block]] = field(default_factory=dict)
+    in_doubt: Set[int]
+    windows: dict[int, list[FileWindow]] = field(default_factory=dict)
     problems: dict[str, str] = field(default_factory=dict)
+    _intact: set[str] = field(default_factory=set)
     _tables: dict[str, bytes] = field(default_factory=dict)
     _taken: Counter[str] = field(default_factory=Counter)  # rows, by file
 
     async def fetch(
-        self, cold: ColdTier, groups: Iterable[int], linked: Collection[str], lone: Sequence[LoneReplica]
+        self,
+        cold: ColdTier,
+        groups: Iterable[int],
+        lone: Sequence[LoneReplica],
+        *,
+        linked: Set[str],
+        gone: Collection[str],
+        incomplete: Set[int],
     ) -> None:
-        """Copy the files that are not `linked`, and have blocks of buckets that were read from one replica."""
+        """Copy the files that may have unlinked blocks of the buckets that were read from one replica.
+
+        `linked`, `gone`: files that links name, and that are in the backup, or not. `incomplete`: the buckets with
+        links to the latter. Buckets share files, so one that is linked may have what another bucket lacks.
+        """
         is_lone = np.logical_or.reduce([replica.buckets for replica in lone])
+        lacking = self.in_doubt | incomplete
+        self._intact |= linked
         for group in groups:
-            for file in sorted(set(await cold.names(group)).difference(linked)):
-                path, blocks = self.folder / file, []
-                try:
-                    if await cold.fetch(file, group, path) is not None:
-                        index = await asyncio.to_thread(read_index, str(path))
-                        blocks = [_Block(file, index.table, entry) for entry in index.blocks if is_lone[entry.bucket]]
-                        self._tables[file] = index.table
-                except TimeTierError as error:
-                    self.problems[file] = error.message
-                except OSError as error:
-                    self.problems[file] = f"it can't be buffered: {error.strerror} (set TMPDIR to use another folder)"
-                for block in blocks:
-                    self.blocks.setdefault(block.entry.bucket, []).append(block)
-                if not blocks:
-                    path.unlink(missing_ok=True)
+            for file in sorted(await cold.names(group)):
+                if file in linked or file in gone:
+                    wanted = lacking if file in linked else self.in_doubt
+                    if not wanted or not await _may_have(cold, file, group, wanted):
+                        continue
+                windows = [one for one in await self._copy(cold, file, group) if is_lone[one.about.bucket]]
+                if file in linked:
+                    windows = [one for one in windows if one.about.bucket in lacking]
+                for window in windows:
+                    self.windows.setdefault(window.about.bucket, []).append(window)
+                if not windows:
+                    (self.folder / file).unlink(missing_ok=True)
+
+    async def _copy(self, cold: ColdTier, file: str, group: int) -> list[FileWindow]:
+        """Copy a file, and return its windows; none if it can't be read."""
+        try:
+            if await cold.fetch(file, group, self.folder / file) is not None:
+                windows = await asyncio.to_thread(windows_in, self.folder / file)
+                self._intact.add(file)
+                self._tables.update((file, window.table) for window in windows)
+                return windows
+        except TimeTierError as error:
+            self.problems[file] = error.message
+        except OSError as error:
+            self.problems[file] = f"it can't be buffered: {error.strerror} (set TMPDIR to use another folder)"
+        return []
 
     def report(self) -> list[UnlinkedFile]:
         """Return the files that have given rows, or that may have some and were not used."""
@@ -114,7 +128,7 @@ class UnlinkedFiles:
 
     def added_to(self, states: Iterable[TimelineState], gone: Collection[str]) -> Iterator[TimelineState]:
         """Yield all states of a backup, with the rows that they lack. Blocks. Raises Corrupt, Unavailable."""
-        unseen = set(self.blocks)
+        unseen = set(self.windows)
         for bucket, of_bucket in groupby(states, lambda state: bucket_of(state.timeline)):
             unseen.discard(bucket)
             yield from self._add_to_bucket(bucket, of_bucket, gone)
@@ -124,22 +138,27 @@ class UnlinkedFiles:
     def _add_to_bucket(
         self, bucket: int, states: Iterable[TimelineState], gone: Collection[str]
     ) -> Iterator[TimelineState]:
-        if bucket not in self.blocks:
+        if bucket not in self.windows:
             yield from states
             return
-        links: list[Link] = []
+        system: list[TimelineState] = []
         rest: Iterator[TimelineState] = iter(states)
         for state in rest:
             if not is_system(state.timeline):
                 rest = chain([state], rest)
                 break
-            links += links_of(state)
-            yield state
+            system.append(state)
         try:
+            links = [link for state in system for link in links_of(state)]
+            if bucket in self.in_doubt:
+                outdated = {link.key for link in links if self._is_outdated(link, links)}
+                links = [link for link in links if link.key not in outdated]
+                system = [_without_links(state, outdated) for state in system]
+            yield from system
             with closing(sqlite3.connect("")) as rows:  # a file without a name, gone with the process
                 rows.executescript(_SCHEMA)
-                for block in _current(self.blocks[bucket]):
-                    rows.executemany(_ADD, self._candidates(block, links, gone))
+                for window in self.windows[bucket]:
+                    rows.executemany(_ADD, self._candidates(window, links, gone, _horizon_in(system, window.table)))
                 waiting = [key for (key,) in rows.execute("SELECT DISTINCT timeline FROM found ORDER BY 1 DESC")]
                 for timeline, pieces in groupby(rest, lambda state: state.timeline):
                     while waiting and waiting[-1] < timeline:
@@ -152,28 +171,42 @@ class UnlinkedFiles:
         except (sqlite3.Error, OSError) as error:
             raise Unavailable(f"can't buffer items on disk: {error} (set TMPDIR to use another folder)") from None
 
+    def _is_outdated(self, link: Link, links: Sequence[Link]) -> bool:
+        """Return whether another link or a file has replaced a link."""
+        window = link.window_start, link.window_end
+        if any(other.generation > link.generation for other in _links_into(window, link.table, links)):
+            return True
+        files = {block.file for block in link.blocks}
+        of_bucket = self.windows[link.bucket]
+        named = (one for one in of_bucket if one.file in files and overlap(one.window, window))
+        return any(replaced_parts(one, of_bucket, self._intact) for one in named)
+
     def _candidates(
-        self, block: _Block, links: list[Link], gone: Collection[str]
+        self, found: FileWindow, links: Sequence[Link], gone: Collection[str], horizon: int
     ) -> Iterator[tuple[bytes, bytes, int, bytes, str, bool]]:
-        """Yield the rows of a block that no intact link has, as rows of the table `found`."""
-        table, start, end = block.window
-        links = [link for link in links if link.table == table and link.window_start < end and start < link.window_end]
-        with (self.folder / block.file).open("rb") as opened:
-            opened.seek(block.entry.offset)
-            rows = decode_block(opened.read(block.entry.length)).all_rows()
-        columns = zip(rows.owners, rows.keys, rows.values, rows.versions, rows.written, strict=True)
-        for owner, key, value, version, written in columns:
-            timestamp, is_lost = split_item_key(key)[0], False
-            link = next((link for link in links if link.window_start <= timestamp < link.window_end), None)
-            if link and evict_up_to(link.rules_of(timeline_hash(table, owner)), timestamp, [(version, written)]):
-                if not any(linked.file in gone for linked in link.blocks_of(owner)):
+        """Yield the rows of a window that nothing replaces, and no intact link has, as rows of the table `found`."""
+        bucket, table = found.about.bucket, found.table
+        links = _links_into(found.window, table, links)
+        if any(block.file == found.file for link in links for block in link.blocks):
+            return
+        replaced = replaced_parts(found, self.windows[bucket], self._intact)
+        for rows in found.blocks():
+            columns = zip(rows.owners, rows.keys, rows.values, rows.versions, rows.written, strict=True)
+            for owner, key, value, version, written in columns:
+                timestamp = split_item_key(key)[0]
+                if timestamp < horizon or any(start <= timestamp < end for start, end in replaced):
                     continue
-                if not (is_lost := block.replaces(link)):
-                    if block.entry.generation == PARTIAL:
-                        self.problems[block.file] = "it has rows of a missing file, but may be the older of the two"
-                    continue
-            timeline = timeline_key(table, owner, self.buckets)
-            yield timeline, key, version, encode_row(written, PUT, value), block.file, is_lost
+                is_lost = bucket in self.in_doubt
+                link = next((link for link in links if link.window_start <= timestamp < link.window_end), None)
+                if link and evict_up_to(link.rules_of(timeline_hash(table, owner)), timestamp, [(version, written)]):
+                    if not any(linked.file in gone for linked in link.blocks_of(owner)):
+                        continue
+                    if found.about.generation <= link.generation:
+                        self.problems[found.file] = "it has rows of a missing file, but may be the older of the two"
+                        continue
+                    is_lost = True
+                timeline = timeline_key(table, owner, self.buckets)
+                yield timeline, key, version, encode_row(written, PUT, value), found.file, is_lost
 
     def _merged(self, rows: sqlite3.Connection, pieces: Iterable[TimelineState]) -> Iterator[TimelineState]:
         """Yield the pieces of one timeline anew, with the rows in `found` that it lacks."""
@@ -208,12 +241,32 @@ class UnlinkedFiles:
             yield state
 
 
-def _current(blocks: list[_Block]) -> list[_Block]:
-    """Leave out the blocks that others have replaced: they may have items that were deleted in between."""
-    latest: dict[tuple[bytes, int, int], int] = {}
-    for block in blocks:
-        latest[block.window] = max(latest.get(block.window, PARTIAL), block.entry.generation)
-    return [block for block in blocks if block.entry.generation in (PARTIAL, latest[block.window])]
+async def _may_have(cold: ColdTier, file: str, group: int, buckets: Set[int]) -> bool:
+    """Return False if a file certainly has no block of these buckets."""
+    found = await cold.buckets_of(file, group)
+    return found is None or not buckets.isdisjoint(found)
+
+
+def _links_into(window: Window, table: bytes, links: Iterable[Link]) -> list[Link]:
+    return [link for link in links if link.table == table and overlap((link.window_start, link.window_end), window)]
+
+
+def _horizon_in(system: Iterable[TimelineState], table: bytes) -> int:
+    """Return the timestamp below which the items of a table have expired."""
+    for state in system:
+        for name, row in zip(state.row_keys, state.rows, strict=True):
+            if name[:-VERSION_BYTES] == horizon_key(table):
+                _, kind, value = decode_row(row)
+                return int.from_bytes(value, "little", signed=True) if kind == PUT else MIN_TIMESTAMP
+    return MIN_TIMESTAMP
+
+
+def _without_links(system: TimelineState, keys: Set[bytes]) -> TimelineState:
+    rows = [
+        encode_row(written_of(row), DELETE, b"") if name[:-VERSION_BYTES] in keys else row
+        for name, row in zip(system.row_keys, system.rows, strict=True)
+    ]
+    return replace(system, rows=rows)
 
 
 def _never_written(timeline: bytes) -> TimelineState:

@@ -10,7 +10,7 @@ The footer's metadata has the index, a JSON object: `blocks` is a list of [bucke
 rows, offset, length, crc32c], in the order of the record batches. With it a file can be verified, and its owners
 found, without any link: the index ends with the checksums of the parts before and after the blocks (`file_layout.py`),
 and the schema's metadata has the file's name, so that a wrongly named file is detected. The index also says which
-blocks of other files these replace (`PartialWindow`); only readers without a cluster need that.
+blocks of other files these replace (`PartialWindow`); only readers without links need that.
 
 A block is encoded once, when it is added (`ipc_file.py`). A reader accepts buffers with any compression that Arrow
 supports, or none: each batch specifies its own.
@@ -489,6 +489,16 @@ def read_index(source: Any) -> FileIndex:
     if len(entries) != batches:
         raise Corrupt(f"the index lists {len(entries)} blocks, but the file has {batches}", reason="content")
     return FileIndex(about.get(_TABLE, b""), metadata, entries)
+
+
+def read_partial_windows(source: str) -> list[PartialWindow]:
+    """Read `partial` from the index of a cold file that `read_index` accepts. Raises Corrupt, OSError."""
+    with _open_arrow(source) as opened, pa.ipc.open_file(opened) as reader:
+        index = json.loads(reader.metadata[_INDEX])
+    try:
+        return msgspec.convert(index.get("partial", []), list[PartialWindow])
+    except msgspec.ValidationError as error:
+        raise Corrupt(f"this is not a cold file: {error}", reason="content") from None
 
 
 def _open_arrow(source: Any) -> Any:
