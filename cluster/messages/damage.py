@@ -13,6 +13,10 @@ DAMAGED_BLOCKS = Gate(5)
 ACCEPTED_LOSSES = Gate(6)
 ABOVE_ALL: Annotated[bytes, DAMAGED_BLOCKS] = b"\xff"  # timeline keys
 
+# Actions of `AskLosses`.
+COUNT_ITEMS: Annotated[int, ACCEPTED_LOSSES] = 1
+ACCEPT_LOSS: Annotated[int, ACCEPTED_LOSSES] = 2
+
 
 class Lost(msgspec.Struct, array_like=True, frozen=True):
     """What a replica has lost, as sets of timeline keys (`support/key_ranges.py`). Each includes the next.
@@ -34,12 +38,32 @@ class Lost(msgspec.Struct, array_like=True, frozen=True):
 class AskLosses(Message):
     """Request for the timelines that a replica has lost, and can't copy from its peers.
 
-    `accept_below`: the operator accepts what is left of those with a key below this one.
+    `action`: what it is to do with them first. `accept_below`: by this, release 0.7 has them accepted; that is refused.
     """
 
     gate: ClassVar[Gate] = DAMAGED_BLOCKS
 
     accept_below: bytes = b""
+    action: Annotated[int, ACCEPTED_LOSSES] = 0
+
+
+class ItemCounts(msgspec.Struct, array_like=True):
+    """What accepting a loss means for the items of applications in the storage tier. Cold items all stay.
+
+    `going`: those that a log still names, and no replica has. Logs are short, so more may go.
+    `emptied`: timelines in which no item stays.
+    """
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    staying: int = 0
+    going: int = 0
+    emptied: int = 0
+
+    def add(self, other: ItemCounts) -> None:
+        self.staying += other.staying
+        self.going += other.going
+        self.emptied += other.emptied
 
 
 class LossList(Message):
@@ -47,6 +71,9 @@ class LossList(Message):
 
     `timelines`: the first of `count`. `buckets`: those in which it may have lost others, whose names nobody knows.
     `absent`: why a peer could not be asked, "" if all were.
+
+    `beyond_help`: the first of those that can't be accepted. `items`: the result of the last `COUNT_ITEMS`, for the
+    timelines that no replica of a lower number has lost. `progress`: it changes while a busy replica gets on.
     """
 
     gate: ClassVar[Gate] = DAMAGED_BLOCKS
@@ -56,3 +83,31 @@ class LossList(Message):
     count: int = 0
     buckets: list[int] = []
     absent: str = ""
+    beyond_help: Annotated[list[bytes], ACCEPTED_LOSSES] = []
+    items: Annotated[ItemCounts | None, ACCEPTED_LOSSES] = None
+    progress: Annotated[int, ACCEPTED_LOSSES] = 0
+
+
+class AskUnmended(Message):
+    """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents are not yet mended."""
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    cursor: bytes = b""
+
+
+class Unmended(Message):
+    """Response to `AskUnmended`. `cursor`: where the list goes on, b"" at its end."""
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    timelines: list[bytes]
+    cursor: bytes
+
+
+class MarkMended(Message):
+    """Request to take timelines off that list. The response is a `Pong`."""
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    timelines: list[bytes]

@@ -47,12 +47,14 @@ from ..messages import (
     AskTableChanges,
     AskTables,
     AskTimeline,
+    AskUnmended,
     AskVersions,
     Check,
     Checked,
     CopyEntries,
     Dump,
     DumpSurvivor,
+    MarkMended,
     Message,
     Pong,
     RepairTimelines,
@@ -246,6 +248,11 @@ def _mend(replica: Replica, message: RepairTimelines, now: float) -> Answer:
     return Pong(), 0
 
 
+def _mark_mended(replica: Replica, message: MarkMended, now: float) -> Answer:
+    replica.relearning.accepted.mark_mended(message.timelines)
+    return Pong(), replica.core.engine.commit()
+
+
 def _timeline(replica: Replica, message: AskTimeline) -> Slices[Answer]:
     replica.require_owned([message.timeline])
     replica.core.set_subject(message.timeline)
@@ -333,6 +340,9 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskJournals: QueryHandler(lambda r, *_: (r.core.journal.positions(), 0), in_restore=True),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
+    # accepting a loss
+    AskUnmended: QueryHandler(lambda replica, message, _: (replica.relearning.accepted.unmended(message.cursor), 0)),
+    MarkMended: QueryHandler(_mark_mended),
     # the sink, and datasets
     AskTables: QueryHandler(_tables, priority=Priority.BACKGROUND),
     Scan: QueryHandler(slices=_scan),

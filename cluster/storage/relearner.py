@@ -9,8 +9,9 @@ import asyncio
 import logging
 import math
 
+from ..errors import InvalidRequest
 from ..keys import bucket_prefix
-from ..messages import AcceptedList, AskAccepted, AskLosses, LossList, Settle, pack_i64
+from ..messages import ABOVE_ALL, ACCEPT_LOSS, AcceptedList, AskAccepted, AskLosses, LossList, Settle, pack_i64
 from ..replica.paxos.member import VOTING
 from ..replica.paxos.relearning import Page
 from ..replica.replica import Replica
@@ -31,6 +32,11 @@ NAMED = 1_000  # timelines in a `LossList`
 LONGEST_PAUSE_S = 10.0  # between two passes, unless these take long
 PAUSE_PER_PASS = 10
 LONGEST_PATIENCE_S = 160.0
+
+_UNMENDED = (
+    "a loss of timelines was accepted, but what depends on them is not yet mended: "
+    "run `timetier repair --accept-loss` again"
+)
 
 
 class Relearner:
@@ -58,11 +64,13 @@ class Relearner:
 
     def answer(self, replica: Replica, message: AskLosses) -> LossList:
         """Return what is left, and begin to accept that if the message says so."""
+        if message.accept_below:
+            raise InvalidRequest("this `timetier` is too old to accept a loss safely: use the release of the cluster")
         if not replica.core.quarantine.lost:
             return LossList()
-        if message.accept_below:
+        if message.action == ACCEPT_LOSS:
             logger.warning("%s: an operator accepts what is left of its lost timelines", self._node.name)
-            self._accepted_below = message.accept_below
+            self._accepted_below = ABOVE_ALL
             self.resume()
         left = self._left  # it names nothing if the pass had to leave out buckets that move
         return left if left is not None and (left.count or left.buckets) else LossList(is_busy=True)
@@ -75,9 +83,9 @@ class Relearner:
         return named + [f"unknown timelines of bucket {bucket}" for bucket in self._left.buckets[:ALARMS_SHOWN]]
 
     def alarms(self, replica: Replica) -> list[str]:
-        """Return an alarm if anything is lost."""
+        """Return an alarm if anything is lost, or is accepted and not yet mended."""
         if not replica.core.quarantine.lost:
-            return []
+            return [_UNMENDED] if replica.relearning.accepted.has_any else []
         said = "it has lost timelines in a damaged block, and votes on all others"
         if self._left is None or not (subjects := self.subjects(replica)):
             return [f"{said}. It copies them from its peers"]

@@ -27,6 +27,7 @@ from ...messages import NO_BALLOT, AcceptedList, Chosen
 from ...support.key_ranges import KeyRange, common, covers, only, union, within, without
 from ...timelines.request_stamps import LAST_STAMP
 from ..state import row_kinds as kinds
+from ..state.accepted_losses import AcceptedLosses
 from ..state.core import Core
 from ..state.lost_timelines import (
     also_lost,
@@ -92,6 +93,7 @@ class Relearning:
 
     def __init__(self, core: Core, catch_up: CatchUp, learning: Learning) -> None:
         self.lost = read_lost(core.engine)
+        self.accepted = AcceptedLosses(core)
         self._core = core
         self._catch_up = catch_up
         self._learning = learning
@@ -238,6 +240,8 @@ class Relearning:
         if bucket_of(key) not in core.owned:
             return True
         if copy.remains is not None:
+            self.accepted.fence(key, copy.remains.chosen)
+            self.accepted.lift_fence(key)
             core.engine.put(meta_key(key), copy.remains.encode())
             core.engine.put(task_key(key, 1), b"")  # deleted rows may have come back
             core.sink_bounds.forget(key)

@@ -16,6 +16,7 @@ from ...gates import Gate
 
 LOG_ARCHIVE = Gate(4)
 LINK_DIRECTORY = Gate(5)
+LOSS_RECORDS = Gate(6)
 
 
 class Trait(enum.Flag):
@@ -70,6 +71,8 @@ REDIRECT = _kind(b"U", Trait.OF_REPLICA | Trait.HOLDS_ITEMS)
 JOURNAL = _kind(b"J", Trait.OF_REPLICA)
 # `T boot number`: timelines to visit when their changes are old, see `trim_queue.py`.
 TRIM_QUEUE = _kind(b"T", Trait.OF_REPLICA)
+# `Y timeline`: an operator has accepted its loss, and not all that follows is done, see `accepted_losses.py`.
+ACCEPTED_LOSS: Annotated[bytes, LOSS_RECORDS] = _kind(b"Y", Trait.OF_REPLICA)
 # `N name`: facts of the replica itself, such as its identity, and the greatest life seen of each peer.
 FACT = _kind(b"N", Trait.OF_REPLICA)
 

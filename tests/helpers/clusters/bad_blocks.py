@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 
 from timetier import TimeTierError
-from timetier.cluster.admin.losses import LossReport, find_losses
+from timetier.cluster.admin.losses import LossReport, find_losses, mark_mended
 from timetier.cluster.keys import split_timeline, timeline_key
 from timetier.cluster.replica.state.engine import RowsUnreadable
 from timetier.cluster.replica.state.rows import meta_key
@@ -97,7 +97,11 @@ def cuts_of(cluster: ClockedCluster, node: str) -> int:
 
 
 async def losses(cluster: ClockedCluster, *, accepts: bool = False) -> LossReport:
-    return await drive(find_losses(cluster.topology, accepts=accepts), cluster.client)
+    """Do the replicas' part of `timetier repair --accept-loss`, as for timelines on which nothing depends."""
+    report = await drive(find_losses(cluster.topology, accepts=accepts), cluster.client)
+    if accepts:
+        await drive(mark_mended(cluster.topology, report.unmended), cluster.client)
+    return report
 
 
 def owners_in(timelines: list[bytes]) -> set[str]:
