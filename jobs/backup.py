@@ -15,6 +15,7 @@ from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import ClusterStore, connect_async
 from ..cluster.backup.check import check_backup
 from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, record_backup
+from ..cluster.backup.held_up import require_no_loss, unless_held_up
 from ..cluster.backup.prune import prune_backups
 from ..cluster.backup.reader import complete_backups, read_manifest
 from ..cluster.backup.redacted_uri import RedactedUri
@@ -59,6 +60,7 @@ async def run_backup(
     namespace = topology.namespace if store.is_in_ray else None
     async with BackupReports(namespace, name, RedactedUri(uri).shown, run) as reports:
         target = await asyncio.to_thread(Target.of, uri)
+        await require_no_loss(store.view, store.carrier)
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
@@ -77,7 +79,8 @@ async def run_backup(
             progress(now)
 
         settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB, check_kept=config.check_kept)
-        report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
+        taking = take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
+        report = await unless_held_up(taking, store.view, store.carrier)
         report.warnings += warnings
         if run and config.verify:
             checked = await asyncio.to_thread(lambda: check_backup(target, read_manifest(target, name)))

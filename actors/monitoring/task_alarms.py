@@ -39,12 +39,19 @@ def explains_waits(router: RouterStatus, nodes: Sequence[NodeStatus], topology: 
     return bool(router.get("restoring") or router.get("copies", {}).get("alarm"))
 
 
-def erasure_alarms(router: RouterStatus, nodes: Iterable[NodeStatus]) -> Iterator[tuple[str, str]]:
+def erasure_alarms(
+    router: RouterStatus, nodes: Iterable[NodeStatus]
+) -> Iterator[tuple[str, str] | tuple[str, str, str]]:
     """Yield an alarm for each place whose files may keep deleted values beyond `erase_within`, whatever the cause."""
     for node in nodes:
         if (space := node.get("space")) and (late_s := space.get("erasure_overdue_s")):
             why = f": it waits for {space['waits_for']}" if space["waits_for"] else ""
             late = f"erasure is {duration(late_s)} late, so its files may keep deleted values beyond erase_within"
             yield f"erasure {node['node']}", late + why
-    if alarm := router.get("sink", {}).get("erasure_alarm"):
-        yield "erasure cold", alarm
+        if space and (kept := space.get("kept_files")):
+            alarm = (
+                f"it keeps damaged files that may have unsaved items, and that no erasure reaches: {', '.join(kept)}"
+            )
+            yield f"erasure {node['node']}", alarm, "Remove these files when you no longer need them."
+    if of_cold_files := router.get("sink", {}).get("erasure_alarm"):
+        yield "erasure cold", of_cold_files

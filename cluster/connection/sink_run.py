@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
 from ..client.store import AsyncStore
 from ..client.times import timestamp_of
@@ -57,6 +58,8 @@ async def sink_once(
 
     `tables`: () for all with data. `every_s`: the interval of a scheduler other than the Router.
     """
+    if purge and (loss := await drive(lasting_loss(store.view.routing.topology), store.carrier)):
+        return await _end(store, run, SinkReport(name_for_files(run), errors=[f"not erased: {loss}"]))
     next_in_s = every_s or await _time_to_next_run(store, run)
     cadence = None if next_in_s is None else Cadence(next_in_s, store.config.sink.max_wait)
     now_us = await time_of_run(store)
@@ -67,9 +70,14 @@ async def sink_once(
     tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
     report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence)
-    _log_end(run, report)
     if report.expiry_held_at and cadence is not None:  # nobody reads the report of a scheduled run
         warn("expiry waits after a long stop or a jump of the clock: if that is right, run `timetier clocks --confirm`")
+    return await _end(store, run, report)
+
+
+async def _end(store: ClusterStore, run: str, report: SinkReport) -> SinkReport:
+    """Log the end of a run, and report it to the Router."""
+    _log_end(run, report)
     errors = [error[:_REPORTED_ERROR_CHARS] for error in report.errors[:_REPORTED_ERRORS]]
     waits = [reason[:_REPORTED_ERROR_CHARS] for reason in report.erasure_waits_for[:_REPORTED_ERRORS]]
     fields: SinkRun = {

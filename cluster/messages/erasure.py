@@ -6,6 +6,7 @@ from typing import Annotated
 
 from ..gates import Gate
 from .base import Message
+from .damage import ACCEPTED_LOSSES
 
 SPACE_LACKED = Gate(3)
 DISK_CACHES = Gate(4)  # cache nodes have files, and answer `Purge`
@@ -26,12 +27,16 @@ class Purged(Message):
 
     `done`: no file of the node has a value whose deletion, replacement or expiry was acknowledged before the first
     request with this ticket. Otherwise `waits_for` says what it waits for, as text for users, and `lacks_bytes` how
-    much more free space it needs to go on.
+    much more free space it needs to go on. `has_losses`: it has lost timelines in a damaged block, and can't purge
+    before they are back. `kept_files`: the paths of damaged files that it keeps for the operator, to which `done` does
+    not apply. An earlier release ignores both.
     """
 
     done: bool
     waits_for: str = ""
     lacks_bytes: Annotated[int, SPACE_LACKED] = 0
+    has_losses: Annotated[bool, ACCEPTED_LOSSES] = False
+    kept_files: Annotated[list[str], ACCEPTED_LOSSES] = []
 
 
 class PurgeRows(Message):

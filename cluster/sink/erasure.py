@@ -25,7 +25,8 @@ With a long retention, each round would rewrite the oldest window of every bucke
 table's `rewrite_step` is longer than the time between two rounds, expired rows alone get a window rewritten only once
 the oldest of them is that far below the horizon. A purge spares none.
 
-A *purge* (`purge_all`) does a whole round at once, and has the storage and cache nodes erase their files too.
+A *purge* (`purge_all`) does a whole round at once, and has the storage and cache nodes erase their files too. It
+names the damaged files that storage nodes keep for the operator, which nothing erases.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from typing import Any
 
 import msgspec
 
+from ..admin.lasting_losses import lasting_loss
 from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..blocks.link import Link
 from ..blocks.rows import Rows
@@ -477,12 +479,17 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
             failures[node] = 0 if isinstance(answer, Purged) else failures[node] + 1
             if not isinstance(answer, Purged):
                 unfinished[node] = f"{node} does not purge: {reason_of(answer)}"
-            elif not answer.done:
+            elif answer.done:
+                _note_kept(run, node, answer.kept_files)
+            else:
                 unfinished[node] = f"{node} waits for {answer.waits_for}"
                 if answer.lacks_bytes:
                     lacking[node] = (
                         f"{node} lacks {ceil(answer.lacks_bytes / (1 << 20)):,} MiB of disk space: {_NO_ROOM}"
                     )
+        has_losses = any(isinstance(answer, Purged) and answer.has_losses for answer in answers)
+        if has_losses and (loss := (yield from lasting_loss(view.routing.topology))):
+            return [loss]
         waiting = unfinished
         if (state := sorted(unfinished.values())) not in recent:  # a node that keeps retrying repeats itself
             recent.append(state)
@@ -495,3 +502,10 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         if waiting:
             yield Sleep(backoff.next_s())
     return [_MOVING]
+
+
+def _note_kept(run: SinkRun, node: str, paths: list[str]) -> None:
+    if paths:
+        run.report.kept_files[node] = paths
+    else:
+        run.report.kept_files.pop(node, None)

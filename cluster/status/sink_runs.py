@@ -55,6 +55,7 @@ class SinkFigures(TypedDict, total=False):
     erasure_overdue_s: float
     erasure_waits_for: list[str]
     purged: bool
+    kept_files: dict[str, list[str]]  # since 0.8
     block_sizes: dict[str, int]
     file_sizes: dict[str, int]
     calls: int

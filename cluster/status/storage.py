@@ -57,6 +57,7 @@ class SpaceStatus(TypedDict):
     erased_until_us: int  # data that was deleted before this time has left the files
     waits_for: str  # what delays the next compaction or purge, or ""
     erasure_overdue_s: NotRequired[float]  # by how much it is later than `erase_within` allows, or 0; since 0.5
+    kept_files: NotRequired[list[str]]  # paths of damaged table files that no erasure reaches; only if there are any
 
 
 class CapacityStatus(TypedDict):

@@ -9,13 +9,15 @@ from collections.abc import Callable
 
 from ..errors import Corrupt, TimeTierError, Unavailable
 from ..messages import DAMAGED_BLOCKS
-from ..replica.state.engine import EngineDamaged
+from ..replica.state.accepted_losses import forget_unsaved_rows, has_unsaved_rows
+from ..replica.state.engine import EngineDamaged, EngineFailed
 from ..replica.state.lost_timelines import read_lost
 from ..replica.upkeep.gaps import close_gaps
 from .context import NodeContext
 from .data_folder import CutOut, DataFolder
 from .rocksdb.engine import DurableEngine, RocksEngine
 from .rocksdb.excision import damaged_table
+from .set_aside import keep_waiting_files, remove_waiting_files
 
 logger = logging.getLogger(__name__)
 
@@ -72,10 +74,24 @@ class BadBlocks:
         return True
 
     def prepare(self, engine: DurableEngine) -> None:
-        """Finish what a cut has left to do in an engine that was just opened."""
+        """Finish what a cut has left to do in an engine that was just opened. Raises EngineFailed."""
         close_gaps(engine, self._node.topology.buckets, self._wall_us)
-        if isinstance(engine, RocksEngine) and not read_lost(engine):
-            engine.forget_damaged_tables()
+        if isinstance(engine, RocksEngine) and not self._node.identity.learning:  # a learner has healed nothing yet
+            try:
+                self._settle_files(engine)
+            except OSError as error:
+                raise EngineFailed(f"can't keep or remove the damaged files in {engine.folder}: {error}") from None
+
+    def _settle_files(self, engine: RocksEngine) -> None:
+        """Keep the files that were set aside if a loss was accepted, and remove them if all is healed."""
+        with self._node.identity.entered() as folder:
+            if has_unsaved_rows(engine):
+                keep_waiting_files(folder, engine.folder.name)
+            if not read_lost(engine):
+                remove_waiting_files(folder)
+                if has_unsaved_rows(engine):  # the files say so now; those of later cuts may well be healed
+                    forget_unsaved_rows(engine)
+                    engine.commit()
 
     def _require_running(self) -> None:
         if self._is_stopped:

@@ -8,17 +8,18 @@ A round erases all that was acknowledged before it began:
 3. A sweep (`compactions.py`) rewrites the files that had them.
 
 Only a round that was asked for erases the young items that are kept for the retries of a `pop`. Any other one has
-erased what was deleted before the oldest of them.
+erased what was deleted before the oldest of them. No round touches the damaged files that are kept (`set_aside.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..messages import SPACE_LACKED, AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ..messages import ACCEPTED_LOSSES, SPACE_LACKED, AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
@@ -31,6 +32,7 @@ from .compactions import Compactions
 from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
+from .set_aside import kept_files, remove_waiting_files
 from .steps import Steps
 
 ROUNDS = 8  # within `erase_within`: most of that time is left for retries, and for the cold tier
@@ -94,13 +96,24 @@ class FilePurger:
         self._files.start(tasks, "erasure", within_s, lambda: max(POLL_S, self._due - self._node.now()))
 
     def answer(self, message: Purge | PurgeRows | AskCompactionTurn) -> Message:
-        """Respond to a request, in any state of the node. Raises InvalidRequest."""
+        """Respond to a request, in any state of the node. Raises InvalidRequest, Unavailable."""
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
         purged = (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
         if not purged.done and SPACE_LACKED.is_open(self._node.topology.cluster_version):
             purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
+        if isinstance(message, Purge) and purged.done:
+            purged.kept_files = self._kept_files()
+        elif ACCEPTED_LOSSES.is_open(self._node.topology.cluster_version) and self._life.replica is not None:
+            purged.has_losses = bool(self._life.replica.core.quarantine.lost)
         return purged
+
+    def _kept_files(self) -> list[str]:
+        """Raises Unavailable."""
+        try:
+            return [str(path) for path in kept_files(self._node.identity.folder.absolute())]
+        except OSError as error:
+            raise Unavailable(f"can't list the damaged files in {self._node.identity.folder}: {error}") from None
 
     def adapt_to_free_space(self) -> None:
         """On a full disk, leave compactions to the jobs, which check that they fit. Before that, see that they will."""
@@ -117,12 +130,16 @@ class FilePurger:
         now = self._node.now()
         overdue_s = round(max(0.0, now - self._deadline), 1) if now >= self._grace_ends else 0.0
         self._node.counters.set("erasure_overdue_s", overdue_s)
-        return {
+        status: SpaceStatus = {
             "waiting_bytes": waiting,
             "erased_until_us": erased_until_us,
             "waits_for": waits_for,
             "erasure_overdue_s": overdue_s,
         }
+        with contextlib.suppress(Unavailable):  # a disk that fails has alarms of its own
+            if kept := self._kept_files():
+                status["kept_files"] = kept
+        return status
 
     # ------------------------------------------------------------ a round
 
@@ -139,11 +156,19 @@ class FilePurger:
         await self._life.remove_old_engines()
         if self._life.keeps_old_engines:
             raise Unavailable("the removal of its database from before a loss of data, which fails: see its log")
+        self._remove_healed_files(replica)
         until_us = min(began_us, replica.purges.oldest_popped_us or began_us)
         await self._sweep(replica, until_us)
         self._node.counters.add("purges")
         self._due = began + self._every_s
         self._deadline = began + self._within_s - _seconds(until_us, began_us)
+
+    def _remove_healed_files(self, replica: Replica) -> None:
+        """Remove what an earlier incarnation had set aside: the rejoin has healed it, and began no further life."""
+        self._steps.require_life(replica)
+        if self._compactions.space is not None:
+            with self._node.identity.entered() as folder:
+                remove_waiting_files(folder)
 
     def _replica(self) -> Replica:
         """Return the replica. Raises Unavailable while it can't purge, with what it waits for."""

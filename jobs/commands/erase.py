@@ -28,6 +28,7 @@ class _Result:
     `items`: by each table in which the owner has or had a timeline, how many it had; None if that could not be told.
     `obstacles`: to the purge. `unchecked`: why the cluster may have further items. `searches`: of each folder of
     backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of any.
+    `kept_files`: by storage node, the damaged files that it keeps, and that may have the items.
     """
 
     items: dict[str, int | None]
@@ -38,6 +39,7 @@ class _Result:
     backups_error: str = ""
     unchecked: list[str] = field(default_factory=list)
     searches: list[OwnerSearch] = field(default_factory=list)
+    kept_files: dict[str, list[str]] = field(default_factory=dict)
 
 
 @click.command()
@@ -51,7 +53,8 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
 
     Deletes the timeline of OWNER in every table, purges as `timetier sink --purge` does, and names the backups that may
     still have the data. It first shows what it has found, and asks. The exit status is 1 if no table ever had this
-    owner, the purge fails, the owner was written meanwhile, or anything could not be checked. Repeating it is safe.
+    owner, the purge fails, the owner was written meanwhile, a node keeps a damaged file, or anything could not be
+    checked. Repeating it is safe.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(
@@ -60,7 +63,11 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
     backups = None if backups is None else absolute_uri(backups)
     cluster.reach()
     name = os.fsencode(owner)
+    loss, kept_files = run_async(_find_damage(cluster.namespace))
+    if loss:
+        note(f"timetier: no purge is possible: {one_line(loss)}")
     result, config = run_async(_find(cluster.namespace, name, {}))
+    result.kept_files = kept_files
     uris = [uri for uri in (backups, config.backup.uri) if uri is not None]
     if not result.items:
         _search_backups(name, uris, result)
@@ -70,12 +77,26 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
         note(f"{owner!r} has {_items_text(result.items)}")
         click.confirm("erase them for ever?", abort=True, err=True)
     versions = run_async(_delete(cluster.namespace, name, list(result.items)))
-    if not no_purge:
+    if loss and not no_purge:
+        result.obstacles = [loss]
+    elif not no_purge:
         _purge(cluster.namespace, result)
     _search_backups(name, uris, result)
     result.unchecked = _look_again(cluster.namespace, name, versions)
     show(asdict(result), _text(owner, result, config), as_json=cluster.as_json)
-    return 1 if result.obstacles or result.backups_error or result.unchecked else 0
+    return 1 if result.obstacles or result.backups_error or result.unchecked or result.kept_files else 0
+
+
+async def _find_damage(namespace: str) -> tuple[str, dict[str, list[str]]]:
+    """Return the loss that holds up a purge, or "", and `_Result.kept_files`."""
+    from ...actors.client.connection import connect_async
+    from ...cluster.admin.kept_files import find_kept_files
+    from ...cluster.admin.lasting_losses import lasting_loss
+    from ...cluster.scripting.drive import drive
+
+    async with await connect_async(namespace=namespace) as store:
+        topology = store.view.routing.topology
+        return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
 
 
 async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[_Result, Config]:
@@ -147,7 +168,9 @@ def _purge(namespace: str, result: _Result) -> None:
         result.obstacles = [error.message]
         return
     result.purged = bool(run.get("purged"))
-    if not result.purged:
+    if result.purged:
+        result.kept_files = run.get("kept_files", {})
+    else:
         reasons = [*run.get("errors", ()), *run.get("erasure_waits_for", ())]
         result.obstacles = reasons or [f"the run {run['id']} of the sink has ended as {run['state']}"]
 
@@ -175,9 +198,12 @@ def _items_text(items: dict[str, int | None]) -> str:
 
 
 def _text(owner: str, result: _Result, config: Config) -> str:
+    from ...cluster.admin.kept_files import describe_kept
+
     lines = [f"deleted from {owner!r}: {_items_text(result.items)}"]
     if result.purged:
-        lines.append("no file of the cluster has these items any more")
+        files = "no file but those below" if result.kept_files else "no file of the cluster"
+        lines.append(f"{files} has these items any more")
         lines.append("  the owner's name stays; logs and RocksDB's MANIFEST, which may quote ids, were not read")
         keys_for = formatting.duration(config.storage.keys_for)
         lines.append(f"  an append with an idempotency key leaves its time and its id for {keys_for}")
@@ -186,6 +212,7 @@ def _text(owner: str, result: _Result, config: Config) -> str:
         lines += [f"  {obstacle}" for obstacle in result.obstacles]
     else:
         lines.append("no read returns these items; files keep them until `timetier sink --purge`, or erase_within")
+    lines += describe_kept(result.kept_files)
     return "\n".join(map(one_line, [*lines, *result.unchecked, *_backup_lines(result)]))
 
 

@@ -13,7 +13,17 @@ from ...cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ...cluster.status.sink_runs import SinkResult, StartedRun
 from ...cluster.support import formatting
 from ..time_argument import TIME
-from .common import ClusterOptions, cluster_options, confirm_units, note, progress, run_async, show, yes_option
+from .common import (
+    ClusterOptions,
+    cluster_options,
+    confirm_units,
+    note,
+    one_line,
+    progress,
+    run_async,
+    show,
+    yes_option,
+)
 
 if TYPE_CHECKING:
     from ...actors.router.sink_jobs import SinkOptions
@@ -73,7 +83,8 @@ def sink(
     the wrong unit. With --json the report also has the sizes of blocks and files, and the time of each step.
 
     With --purge the exit status is 0 only if, in all tables, every value that was deleted, replaced or had expired
-    before the run is gone from all files. That may rewrite the whole cold tier.
+    before the run is gone from all files. That may rewrite the whole cold tier. Damaged files that a storage node
+    keeps after `timetier repair --accept-loss` are left out, and named.
     """
     if follow and (before is not None or by_event_time or table is not None or take_over or check_files or purge):
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
@@ -197,9 +208,12 @@ def _moved_lines(found: SinkResult) -> list[str]:
 
 def _erasure_lines(found: SinkResult) -> list[str]:
     """Say up to when deleted values are erased, and what delays that."""
-    lines = []
+    from ...cluster.admin.kept_files import describe_kept
+
+    lines = [one_line(line) for line in describe_kept(found.get("kept_files", {}))]
     if found.get("purged"):
-        lines.append("no file of the cluster has a value that was deleted, replaced or had expired before this run")
+        files = "no other file" if lines else "no file"
+        lines.append(f"{files} of the cluster has a value that was deleted, replaced or had expired before this run")
     elif found.get("erased_before"):
         lines.append(f"cold files are erased up to {formatting.instant(int(found['erased_before'] * 1e6))}")
     if found.get("erasure_overdue_s"):

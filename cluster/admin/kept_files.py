@@ -1,0 +1,35 @@
+"""Names the damaged table files that storage nodes keep for the operator (`storage/set_aside.py`). *Pure*."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+
+from ..messages import Status, StatusRequest
+from ..node_names import in_tiers
+from ..placement.topology import Topology
+from ..scripting.effects import Call, Script
+
+CALL_S = 5.0
+
+
+def find_kept_files(topology: Topology) -> Script[dict[str, list[str]]]:
+    """Return the paths by node, of the nodes that respond and have any."""
+    nodes = in_tiers(topology.node_names(), "storage")
+    answers = yield [Call(node, StatusRequest(), CALL_S) for node in nodes]
+    found = {}
+    for node, answer in zip(nodes, answers, strict=True):
+        if isinstance(answer, Status) and (paths := json.loads(answer.body).get("space", {}).get("kept_files")):
+            found[node] = paths
+    return found
+
+
+def describe_kept(kept: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return lines for users; none if no file is kept."""
+    if not kept:
+        return []
+    return [
+        "these damaged files are kept, since they may have intact items that were not saved. Erasure does not reach "
+        "them: remove them when you no longer need them",
+        *(f"  {node}: {path}" for node, paths in kept.items() for path in paths),
+    ]
