@@ -9,7 +9,7 @@ import pytest
 from clusters.bad_blocks import alarm_of, damage_value, fill
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.lost_links import lose_links
-from timetier.cluster.admin.lasting_losses import lasting_loss
+from timetier.cluster.admin.lasting_losses import CONFIRMED_S, lasting_loss
 from timetier.cluster.backup.held_up import unless_held_up
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
@@ -48,11 +48,27 @@ def test_a_purge_that_meets_the_damage_itself_does_not_wait_for_its_time_out(tmp
     play(tmp_path, steps, replicas=1)
 
 
-def test_a_loss_counts_only_when_all_peers_were_asked_in_vain(tmp_path: Path) -> None:
-    def is_slow(_: str, message: Message) -> None:
-        if isinstance(message, AskAccepted):
-            raise Unavailable("not yet")
+def is_slow(_: str, message: Message) -> None:
+    if isinstance(message, AskAccepted):
+        raise Unavailable("not yet")
 
+
+def test_a_purge_waits_for_a_loss_that_heals_slowly(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await fill(cluster, owners=4, items=1)
+        await cluster.sink(before=10)
+        cluster.intercept = is_slow
+        await lose_links(cluster, 1, node=A)
+        purge = asyncio.create_task(cluster.sink(purge=True, erase_within_s=86_400.0))
+        await asyncio.sleep(2 * CONFIRMED_S)
+        assert alarm_of(cluster, A) and not purge.done()
+        cluster.intercept = lambda _node, _message: None
+        assert (await purge).errors == []
+
+    play(tmp_path, steps)
+
+
+def test_a_loss_counts_only_when_all_peers_were_asked_in_vain(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await fill(cluster, owners=4, items=1)
         await cluster.sink(before=10)
