@@ -13,6 +13,7 @@ import pytest
 from clusters.bad_blocks import Truth, damage_value, damage_votes, fill
 from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.large_values import collect, timeline_of
+from clusters.lost_links import owners_of_bucket
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import QUICK
 from support import fast_forward
@@ -29,7 +30,7 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.client.consumers.group_erasure import recall_work
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.keys import is_system, item_key, parts_timeline
+from timetier.cluster.keys import is_system, item_key, parts_timeline, system_timeline
 from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
@@ -364,6 +365,24 @@ def test_items_come_from_the_files_that_the_sink_wrote_while_the_survivor_was_aw
     losses = disaster(tmp_path, before, after, settings)
     assert sum(file["rows"] for file in losses["unlinked_files"]) == 10
     assert abs(losses["last_writes_us"][0] - away_us[0]) < 3_000_000
+
+
+def test_a_merged_window_is_found_in_a_file_that_the_survivor_links_for_another_bucket(tmp_path: Path) -> None:
+    async def before(cluster: ClockedCluster) -> None:
+        owners = [*owners_of_bucket(cluster, 0, 1), *owners_of_bucket(cluster, 1, 1)]
+        window = cluster.policy.window
+        times = [(600 + number) * window for number in range(3)]
+        await cluster.table.put_many([(owner, at, b"old") for owner in owners for at in times])
+        await cluster.sink(before=604 * window)
+        await asyncio.sleep(3.0)
+        cluster.withhold(SURVIVOR, lambda timeline: timeline == system_timeline(1))
+        assert (await cluster.sink(before=604 * window)).merged_windows
+
+    async def after(cluster: ClockedCluster) -> None:
+        for bucket in (0, 1):
+            assert await cluster.values(*owners_of_bucket(cluster, bucket, 1)) == [b"old"] * 3
+
+    assert [file["rows"] for file in disaster(tmp_path, before, after)["unlinked_files"]] == [3]
 
 
 def test_a_replaced_file_that_is_still_there_brings_no_deleted_item_back(tmp_path: Path) -> None:
