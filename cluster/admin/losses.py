@@ -72,9 +72,10 @@ def find_losses(topology: Topology, *, accepts: bool) -> Script[LossReport]:
     if not ACCEPTED_LOSSES.is_open(topology.cluster_version):
         yield from _ask_all(nodes, AskLosses(), report)
         if report.lost:
-            report.refusal = _beyond_help(report) or (
+            report.refusal = (
                 "a loss can be accepted only when the upgrade of this cluster is finished: "
-                f"run `timetier upgrade --finish` first, or {_FROM_SURVIVORS}"
+                "run `timetier upgrade --force` if nodes of the earlier release are left, then "
+                f"`timetier upgrade --finish`; or {_FROM_SURVIVORS}"
             )
         return report
     yield from _ask_all(nodes, AskLosses(action=COUNT_ITEMS), report)
@@ -106,7 +107,7 @@ def _beyond_help(report: LossReport) -> str:
     for node, left in report.lost.items():
         if left.absent:
             continue
-        if links := [key for key in (*left.beyond_help, *left.timelines) if is_system(key)]:
+        if links := [key for key in left.beyond_help if is_system(key)]:
             what = f"the links to the cold blocks of bucket {bucket_of(links[0])}, and older ones can't be trusted"
         elif left.buckets or left.beyond_help:
             bucket = left.buckets[0] if left.buckets else bucket_of(left.beyond_help[0])

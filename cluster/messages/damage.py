@@ -7,7 +7,9 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from ..gates import Gate
-from .base import Message
+from ..timelines.deleted_spans import DeletedSpans
+from .base import Ballot, Life, Message
+from .peers import CopiedReceipts
 
 DAMAGED_BLOCKS = Gate(5)
 ACCEPTED_LOSSES = Gate(6)
@@ -111,3 +113,78 @@ class MarkMended(Message):
     gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     timelines: list[bytes]
+
+
+class AskRemains(Message):
+    """Request of a peer for what one `life` of a replica has of a timeline (`replica/paxos/remains.py`).
+
+    `fence`: if the replica has lost the timeline, it is to take it back only at this version or above; 0 to just look.
+    """
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    life: Life
+    timeline: bytes
+    fence: int
+
+
+class OpenEntry(msgspec.Struct, array_like=True):
+    """An entry that is accepted and not known to be chosen, with the deletions of its timeline if it is."""
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    ballot: Ballot
+    request_ids: list[bytes]
+    wiped: int
+    deleted_spans: DeletedSpans
+
+
+class Remains(Message):
+    """Response to `AskRemains`. Unless the replica `knows_log`, there may have been any entries after `version`.
+
+    `request_ids`: of its last entries, by entry. `missing`: item key and version of rows that its log names,
+    and that it lacks.
+    """
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    is_whole: bool
+    knows_log: bool
+    version: int
+    wiped: int
+    deleted_spans: DeletedSpans
+    open_entry: OpenEntry | None
+    request_ids: list[tuple[int, list[bytes]]]
+    missing: list[bytes]
+
+
+class AskRemainingRows(Message):
+    """Request for the newest row with `above` < version <= `up_to` of each item, from the item key `cursor` on.
+
+    `receipts_after`: the version after which receipts are wanted too; None for none.
+    """
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    life: Life
+    timeline: bytes
+    above: int
+    up_to: int
+    cursor: bytes
+    receipts_after: int | None
+
+
+class RemainingRows(Message):
+    """Response to `AskRemainingRows`. `next`: the item key below which they are complete, b"" if there are no more.
+
+    `version`: as in `Remains`. `needs_system`, `row_keys`, `rows`, `receipts`: as in `State`.
+    """
+
+    gate: ClassVar[Gate] = ACCEPTED_LOSSES
+
+    version: int
+    needs_system: int
+    row_keys: list[bytes]
+    rows: list[bytes]
+    next: bytes
+    receipts: CopiedReceipts | None = None

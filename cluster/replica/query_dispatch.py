@@ -41,6 +41,8 @@ from ..messages import (
     AskMoving,
     AskOverlay,
     AskOwners,
+    AskRemainingRows,
+    AskRemains,
     AskRestored,
     AskRows,
     AskSame,
@@ -64,6 +66,7 @@ from ..messages import (
     unpack_i64,
 )
 from .paxos.member import JOINING
+from .paxos.remains import read_remaining_rows
 from .queries.chunk_search import search_rows
 from .queries.later_changes import later_entries, later_rows
 from .queries.owners import OwnerLists
@@ -341,6 +344,10 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
     # accepting a loss
+    AskRemains: QueryHandler(lambda replica, message, _: replica.relearning.remains(message)),
+    AskRemainingRows: QueryHandler(
+        lambda replica, message, _: (read_remaining_rows(replica.core, message), 0), priority=Priority.BACKGROUND
+    ),
     AskUnmended: QueryHandler(lambda replica, message, _: (replica.relearning.accepted.unmended(message.cursor), 0)),
     MarkMended: QueryHandler(_mark_mended),
     # the sink, and datasets

@@ -1,6 +1,7 @@
 """Copies lost timelines from the peers, in passes, and says which it can't (see `replica/paxos/relearning.py`).
 
-A pass goes through all that is lost. If it has got anything back, the next life begins, which serves it.
+A pass goes through all that is lost. If it has got anything back, the next life begins, which serves it. An operator
+may ask for one that also rebuilds the timelines with too few good copies, or counts their items (`rebuilder.py`).
 """
 
 from __future__ import annotations
@@ -9,19 +10,33 @@ import asyncio
 import logging
 import math
 
-from ..errors import InvalidRequest
+from msgspec.structs import replace
+
+from ..errors import InvalidRequest, Unavailable
 from ..keys import bucket_prefix
-from ..messages import ABOVE_ALL, ACCEPT_LOSS, AcceptedList, AskAccepted, AskLosses, LossList, Settle, pack_i64
+from ..messages import (
+    ACCEPT_LOSS,
+    ACCEPTED_LOSSES,
+    COUNT_ITEMS,
+    AcceptedList,
+    AskAccepted,
+    AskLosses,
+    ItemCounts,
+    LossList,
+    Settle,
+    pack_i64,
+)
 from ..replica.paxos.member import VOTING
-from ..replica.paxos.relearning import Page
+from ..replica.paxos.relearning import Batch
 from ..replica.replica import Replica
 from ..replica.state.lost_timelines import buckets_in
 from ..replica.state.quarantine import ALARMS_SHOWN, subject_of
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..support.formatting import count
-from ..support.key_ranges import KeyRange, union, without
+from ..support.key_ranges import KeyRange, covers, union, without
 from .context import NodeContext
 from .life_cycle import LifeCycle
+from .rebuilder import Rebuilder
 from .rejoin.script import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
 from .steps import Steps
 
@@ -32,6 +47,7 @@ NAMED = 1_000  # timelines in a `LossList`
 LONGEST_PAUSE_S = 10.0  # between two passes, unless these take long
 PAUSE_PER_PASS = 10
 LONGEST_PATIENCE_S = 160.0
+NO_ACTION = 0
 
 _UNMENDED = (
     "a loss of timelines was accepted, but what depends on them is not yet mended: "
@@ -48,7 +64,10 @@ class Relearner:
         self._steps = steps
         self._wake = asyncio.Event()
         self._left: LossList | None = None  # by the last pass, unless this life is still to make one
-        self._accepted_below = b""
+        self._action = NO_ACTION  # of `AskLosses`, for the next pass
+        self._items: ItemCounts | None = None  # by the last pass that has counted
+        self._rebuilder = Rebuilder(node, steps)
+        self._batches = 0
         self._pause_s = RETRY_S
         self._patience_s = STUCK_S  # with a peer that sends nothing; it grows, since that may only be slow
 
@@ -57,23 +76,35 @@ class Relearner:
 
     def resume(self) -> None:
         """Begin with what the life that has just begun has lost."""
-        self._left, self._pause_s = None, RETRY_S
+        self._left = self._items = None
+        self._pause_s = RETRY_S
         self._wake.set()
 
     # ---- what it tells
 
     def answer(self, replica: Replica, message: AskLosses) -> LossList:
-        """Return what is left, and begin to accept that if the message says so."""
+        """Return what is left, after beginning a pass if the message has an action. Raises InvalidRequest."""
         if message.accept_below:
             raise InvalidRequest("this `timetier` is too old to accept a loss safely: use the release of the cluster")
+        if message.action not in (NO_ACTION, COUNT_ITEMS, ACCEPT_LOSS):
+            raise InvalidRequest(f"malformed AskLosses: there is no action {message.action}")
         if not replica.core.quarantine.lost:
             return LossList()
-        if message.action == ACCEPT_LOSS:
-            logger.warning("%s: an operator accepts what is left of its lost timelines", self._node.name)
-            self._accepted_below = ABOVE_ALL
+        has_gate = ACCEPTED_LOSSES.is_open(self._node.topology.cluster_version)
+        if message.action:
+            if not has_gate:
+                raise Unavailable(f"{self._node.name} has not heard that the upgrade of the cluster is finished")
+            if message.action == ACCEPT_LOSS:
+                logger.warning("%s: an operator accepts what is left of its lost timelines", self._node.name)
+            self._action = message.action
             self.resume()
-        left = self._left  # it names nothing if the pass had to leave out buckets that move
-        return left if left is not None and (left.count or left.buckets) else LossList(is_busy=True)
+        left = self._left
+        if left is None or not (left.count or left.buckets):  # the pass had to leave out buckets that move
+            return LossList(is_busy=True, progress=self._progress(replica) if has_gate else 0)
+        return replace(left, items=self._items) if has_gate else replace(left, beyond_help=[])
+
+    def _progress(self, replica: Replica) -> int:
+        return self._batches + self._rebuilder.rounds + _work_done(replica)
 
     def subjects(self, replica: Replica) -> list[str]:
         """Return the first timelines and buckets that stay lost for now."""
@@ -89,7 +120,9 @@ class Relearner:
         said = "it has lost timelines in a damaged block, and votes on all others"
         if self._left is None or not (subjects := self.subjects(replica)):
             return [f"{said}. It copies them from its peers"]
-        how_many = count(self._left.count, "timeline") + " and maybe others" * bool(self._left.buckets)
+        how_many = count(self._left.count, "timeline")
+        if self._left.buckets:
+            how_many += " and maybe others"
         remedy = "See `timetier repair --accept-loss --dry-run`"
         if self._left.absent:
             remedy = f"It waits for {self._left.absent}"
@@ -101,14 +134,17 @@ class Relearner:
         self._wake.clear()
         node, replica = self._node, self._life.replica
         if replica is None or not replica.core.quarantine.lost:
-            self._accepted_below, self._patience_s = b"", STUCK_S
+            self._action = NO_ACTION
+            self._patience_s = STUCK_S
             return math.inf
         if replica.state != VOTING or not self._life.votes_allowed:
             return POLL_S if replica.confirmed else RETRY_S
-        began, accepted_below, self._accepted_below = node.now(), self._accepted_below, b""
+        began = node.now()
+        action = self._action
+        self._action = NO_ACTION
         before = replica.core.quarantine.lost.items
         try:
-            left = await node.drive(TASK, self._pass(replica, accepted_below))
+            left = await node.drive(TASK, self._pass(replica, action))
         except Exception:
             if self._life.replica is replica:
                 raise
@@ -116,30 +152,36 @@ class Relearner:
         if without(before, replica.relearning.lost.items):
             await self._life.renew(replica)
             return 0.0
-        if not self._accepted_below:
-            self._left = left
+        if self._action:
+            return 0.0  # it was asked for during this pass
+        self._left = left
+        if action == COUNT_ITEMS:
+            self._items = left.items
         self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
-        return max(self._pause_s, PAUSE_PER_PASS * (node.now() - began) * (not left.absent))
+        return self._pause_s if left.absent else max(self._pause_s, PAUSE_PER_PASS * (node.now() - began))
 
-    def _pass(self, replica: Replica, accepted_below: bytes) -> Script[LossList]:
+    def _pass(self, replica: Replica, action: int) -> Script[LossList]:
         """Relearn all that can be. Return what is left."""
-        left, buckets = LossList(), set[int]()
+        left = LossList(items=ItemCounts() if action == COUNT_ITEMS else None)
+        buckets: set[int] = set()
         peers = self._node.peers()
         for low, high in without(replica.relearning.lost.items, _moving(replica)):
             at = low
             while at < high:
                 placement = replica.handover.placement
                 lists = yield from self._lists(replica, at, peers, left)
-                peers = {peer: peers[peer] for peer in lists}  # each page would wait for the others again
+                peers = {peer: peers[peer] for peer in lists}  # each batch would wait for the others again
                 if replica.handover.placement is not placement:
-                    return left
-                page = yield from self._page(replica, (at, high), lists, accepted_below, left)
-                left.timelines += page.stuck[: NAMED - len(left.timelines)]
-                left.count += len(page.stuck)
-                buckets.update(bucket for keys in page.unnamed for bucket in buckets_in(keys, replica.core.buckets))
-                at = page.high
+                    return replace(left, items=None)
+                batch = yield from self._batch(replica, (at, high), lists, action, left)
+                left.timelines += batch.unrecoverable[: NAMED - len(left.timelines)]
+                left.beyond_help += batch.beyond_help[: NAMED - len(left.beyond_help)]
+                left.count += len(batch.unrecoverable)
+                for keys in batch.unknown_ranges:
+                    buckets.update(buckets_in(keys, replica.core.buckets))
+                at = batch.high
                 if replica.handover.placement is not placement:
-                    return left
+                    return replace(left, items=None)
         left.buckets = sorted(buckets)
         return left
 
@@ -167,31 +209,66 @@ class Relearner:
     def _wait_longer(self) -> None:
         self._patience_s = min(2 * self._patience_s, LONGEST_PATIENCE_S)
 
-    def _page(
-        self, replica: Replica, keys: KeyRange, lists: dict[int, AcceptedList], accepted_below: bytes, left: LossList
-    ) -> Script[Page]:
-        step, now, placement = self._steps.of(replica), self._node.now, replica.handover.placement
-        page = step(lambda r: r.relearning.begin(*keys, lists, accepted_below))
-        progress, moved_at, received_before = (-1, -1), now(), _received(replica)
-        while replica.handover.placement is placement and (to_do := step(lambda r: r.relearning.advance(now()))):
-            if (to_do, _received(replica)) != progress:
-                progress, moved_at = (to_do, _received(replica)), now()
-            elif now() >= moved_at + self._patience_s:
-                left.absent = "a peer that has not sent what it has"
-                self._wait_longer()
-                break
-            yield Sleep(min(max(FETCH_S, now() - moved_at), POLL_S))
-        step(lambda r: r.relearning.finish(page, counts=r.handover.placement is placement))
-        for peer, entries in page.unsettled.items():
+    def _batch(
+        self, replica: Replica, keys: KeyRange, lists: dict[int, AcceptedList], action: int, left: LossList
+    ) -> Script[Batch]:
+        step = self._steps.of(replica)
+        placement = replica.handover.placement
+        received_before = replica.core.relearned_bytes
+        batch = step(lambda r: r.relearning.begin(*keys, lists))
+        yield from self._copy(replica, left)
+        if action and len(lists) == len(replica.core.peers):  # one that is away may well be whole
+            yield from self._rebuild(replica, batch, lists, left, is_loss_approved=action == ACCEPT_LOSS)
+        step(lambda r: r.relearning.finish(batch, is_placement_unchanged=r.handover.placement is placement))
+        for peer, entries in batch.unsettled.items():
             settle = Settle(list(entries), pack_i64(list(entries.values())), int(1000 * RETRY_S))
             yield [Call(self._node.peers()[peer], settle, ASK_S)]
         bytes_per_s = (self._node.config.rejoin_mb_per_s or math.inf) * (1 << 20)
-        yield Sleep((_received(replica) - received_before) / bytes_per_s)
-        return page
+        yield Sleep((replica.core.relearned_bytes - received_before) / bytes_per_s)
+        if self._left is None:  # else it is a routine pass, which would look like progress for ever
+            self._batches += 1
+        return batch
+
+    def _copy(self, replica: Replica, left: LossList) -> Script[None]:
+        """Copy the timelines of a batch from the peers, until all are whole, buckets move, or nothing arrives."""
+        step = self._steps.of(replica)
+        now = self._node.now
+        placement = replica.handover.placement
+        progress = (-1, -1)
+        moved_at = now()
+        while replica.handover.placement is placement and (to_do := step(lambda r: r.relearning.advance(now()))):
+            if (to_do, _work_done(replica)) != progress:
+                progress = (to_do, _work_done(replica))
+                moved_at = now()
+            elif now() >= moved_at + self._patience_s:
+                left.absent = "a peer that has not sent what it has"
+                self._wait_longer()
+                return
+            yield Sleep(min(max(FETCH_S, now() - moved_at), POLL_S))
+
+    def _rebuild(
+        self, replica: Replica, batch: Batch, lists: dict[int, AcceptedList], left: LossList, *, is_loss_approved: bool
+    ) -> Script[None]:
+        """Rebuild the timelines of a batch, or count their items. One that fails stays lost."""
+        lives = {peer: answer.life for peer, answer in lists.items()}
+        lost_before = [answer.lost.items for peer, answer in lists.items() if peer < replica.core.replica]
+        for key, known in batch.rebuildable.items():
+            try:
+                if is_loss_approved:
+                    yield from self._rebuilder.rebuild(replica, key, known, lives)
+                    batch.unrecoverable.remove(key)
+                elif left.items is not None and not any(covers(lost, key) for lost in lost_before):
+                    left.items.add((yield from self._rebuilder.count(replica, key, lives)))
+            except Unavailable as error:
+                self._steps.require_life(replica)
+                logger.warning("%s can't rebuild the %s now: %s", self._node.name, subject_of(key), str(error))
+                left.items = None
+                return  # the others would wait for the same peer
 
 
-def _received(replica: Replica) -> int:
-    return replica.core.counters.totals.get("catch_up_bytes", 0)
+def _work_done(replica: Replica) -> int:
+    """Return a number that grows while timelines are relearned, and by no other catching up."""
+    return replica.core.relearned_bytes + replica.relearning.deleted_rows
 
 
 def _moving(replica: Replica) -> list[KeyRange]:

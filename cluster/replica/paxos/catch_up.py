@@ -167,7 +167,7 @@ class CatchUp:
                 last = offset == len(message.values) - 1
                 self.acceptor.install(timeline, message.ballot if last else NO_BALLOT, value)
                 self.core.counters.add("entries_fetched")
-                self.core.counters.add("catch_up_bytes", sum(map(len, value.values)) + sum(map(len, value.keys)))
+                self.core.note_copied(timeline.key, sum(map(len, value.values)) + sum(map(len, value.keys)))
         if message.chosen > timeline.chosen:
             self.acceptor.fetch(timeline, sender, now)
         self._release(timeline, now)
@@ -206,7 +206,7 @@ class CatchUp:
         self._release(timeline, now)
 
     def install_first(self, timeline: Timeline, first: IncomingState) -> None:
-        """Install a whole state in a timeline that has none yet; see `restores.py`."""
+        """Install a whole state in a timeline that has none yet; see `restores.py` and `rebuilding.py`."""
         self.incoming.forget(timeline)
         self._install(timeline, first)
 

@@ -75,7 +75,7 @@ class IncomingStates:
             incoming = timeline.incoming = IncomingState(piece.version, sender, began=now)
             incoming.receipts_to = max(timeline.chosen, self._core.receipts.copied.get(timeline.key, 0))
             self._timelines[timeline.key] = timeline
-        self._core.counters.add("catch_up_bytes", sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
+        self._core.note_copied(timeline.key, sum(map(len, piece.row_keys)) + sum(map(len, piece.rows)))
         add_rows(timeline.key, incoming, list(zip(piece.row_keys, piece.rows, strict=True)))
         incoming.needs_system = max(incoming.needs_system, piece.needs_system)
         incoming.patient_until = now + timeout_s + min(now - incoming.began, MAX_PATIENCE * timeout_s)

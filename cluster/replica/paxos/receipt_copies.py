@@ -17,6 +17,14 @@ MAX_COPYING = 1_000  # timelines whose progress is remembered; others begin agai
 _ROW_OVERHEAD = 400  # keeps a piece of small receipts to some milliseconds of work
 
 
+def put_receipts(core: Core, key: bytes, rows: list[tuple[int, bytes, bytes]]) -> None:
+    """Write the `CopiedReceipts.rows` of a timeline."""
+    for version, row, popped in rows:
+        core.receipts.put_copy(receipt_key(key, version), row)
+        if popped:
+            core.engine.put(popped_key(key, decode_receipt(row).request_ids[0], version), popped)
+
+
 class ReceiptCopies:
     """Both sides of copying receipts, for all timelines of one replica."""
 
@@ -60,13 +68,10 @@ class ReceiptCopies:
         has_gap = receipts.after > known  # it answers an earlier life, which had more
         new = [] if has_gap else [(version, row, popped) for version, row, popped in receipts.rows if version > known]
         assert not new or receipts.after <= known, "A replica has all receipts up to its version"
-        for version, row, popped in new:
-            core.receipts.put_copy(receipt_key(key, version), row)
-            if popped:
-                core.engine.put(popped_key(key, decode_receipt(row).request_ids[0], version), popped)
+        put_receipts(core, key, new)
         if new:
             core.receipts.copied[key], _, _ = new[-1]
-            core.counters.add("catch_up_bytes", receipts.nbytes())
+            core.note_copied(key, receipts.nbytes())
         is_last = not (has_gap or receipts.more)
         # Only one request is kept under way: the answer to a repeated one brings nothing new.
         if not is_last and (new or now >= self._due.get(key, now)):

@@ -11,7 +11,6 @@ less than making the state, so the replica does that first, and sends no more if
 
 from __future__ import annotations
 
-import copy
 import hashlib
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Set
@@ -133,15 +132,6 @@ def _split(fingerprints: bytes) -> set[bytes]:
     return {fingerprints[at : at + FINGERPRINT_BYTES] for at in range(0, len(fingerprints), FINGERPRINT_BYTES)}
 
 
-def _with_accepted(timeline: Timeline) -> Timeline:
-    """Return a timeline as if its open entry were chosen. The replica's own object stays as it is."""
-    if (record := timeline.record) is not None:
-        timeline = copy.copy(timeline)
-        timeline.chosen += 1
-        timeline.delete_older(record)
-    return timeline
-
-
 class _Fingerprint:
     """Hashes a timeline's facts, and its rows as they are read. `size`: their bytes so far."""
 
@@ -233,7 +223,7 @@ class _Piece:
         """Return False to be restarted. `whole`: read without a pause, but only up to the limit."""
         core = self._core
         stored = core.timeline(self._key)
-        timeline = _with_accepted(stored) if self._is_alone else stored
+        timeline = stored.with_open_entry() if self._is_alone else stored
         if not (version := self._begin(timeline)):
             return True
         pinned = PinnedTimeline(core, stored, core.timeline(system_timeline(bucket_of(self._key))), version)
@@ -256,7 +246,7 @@ class _Piece:
     def read_remains(self, damaged: DamagedTimelines) -> None:
         """Read what is left of the state, without a pause."""
         stored = damaged.timeline(self._key)
-        timeline = _with_accepted(stored)
+        timeline = stored.with_open_entry()
         if not (version := self._begin(timeline)):
             return
         self.system_version, self.last_write_batch = (

@@ -10,14 +10,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 from typing import Annotated
 
 from ...messages import ACCEPTED_LOSSES, Unmended
+from ...support.key_ranges import KeyRange
 from .core import Core
 from .engine import NAME, Engine
-from .row_kinds import ACCEPTED_LOSS, FACT, end_of
-from .rows import VERSION_BYTES
+from .row_kinds import ACCEPTED_LOSS, FACT, META, end_of
+from .rows import VERSION_BYTES, chosen_in
 
 UNMENDED_KEY: Annotated[bytes, ACCEPTED_LOSSES] = FACT + b"unmended"
 UNSAVED_KEY: Annotated[bytes, ACCEPTED_LOSSES] = FACT + b"unsaved"
@@ -34,6 +36,25 @@ def has_unsaved_rows(engine: Engine) -> bool:
 def forget_unsaved_rows(engine: Engine) -> None:
     """Record in the pending batch that no file is set aside any more."""
     engine.delete(UNSAVED_KEY)
+
+
+def record_again(engine: Engine, ranges: Sequence[KeyRange]) -> None:
+    """Replace the `Y` rows of some timelines, which were in a damaged block. An old fence must not come back."""
+    for low, high in ranges:
+        for name, _ in engine.scan_once(ACCEPTED_LOSS + low, ACCEPTED_LOSS + high):
+            engine.delete(name)
+        for name, row in engine.scan_once(META + low, META + high):
+            if chosen_in(row) >= LEAST_FENCE:
+                engine.put(ACCEPTED_LOSS + name[1:], NO_FENCE)
+    _note_whether_any(engine)
+
+
+def _note_whether_any(engine: Engine) -> bool:
+    """Return whether there are `Y` rows, and remove the fact that says so if not."""
+    has_any = next(engine.scan(ACCEPTED_LOSS, end_of(ACCEPTED_LOSS)), None) is not None
+    if not has_any:
+        engine.delete(UNMENDED_KEY)
+    return has_any
 
 
 class AcceptedLosses:
@@ -76,6 +97,4 @@ class AcceptedLosses:
         for key in keys:
             if not self._core.quarantine.has_lost(key):
                 engine.delete(ACCEPTED_LOSS + key)
-        if next(engine.scan(ACCEPTED_LOSS, end_of(ACCEPTED_LOSS)), None) is None:
-            engine.delete(UNMENDED_KEY)
-            self.has_any = False
+        self.has_any = _note_whether_any(engine)

@@ -184,6 +184,7 @@ class ReplicaState:
         self._timelines = Timelines()  # of the owned buckets
         self._guests: dict[bytes, Timeline] = {}  # of the coming buckets
         self.relearned: dict[bytes, Timeline] = {}  # lost ones that are being copied from peers
+        self.relearned_bytes = 0  # that peers have sent of these
         self.unsaved: dict[bytes, Timeline] = {}  # those whose meta row is behind their state
         self._held: OrderedDict[bytes, tuple[Timeline, int]] = OrderedDict()  # those with `held`, and its bytes
         self._held_bytes = 0  # the sum
@@ -445,6 +446,12 @@ class ReplicaState:
     def to_catch_up(self, key: bytes) -> Timeline:
         """Do the same as `timeline`, also for one that is being relearned."""
         return self.relearned.get(key) or self.timeline(key)
+
+    def note_copied(self, key: bytes, size: int) -> None:
+        """Count bytes of a timeline that a peer has sent."""
+        self.counters.add("catch_up_bytes", size)
+        if key in self.relearned:
+            self.relearned_bytes += size
 
     def read_absent(self, keys: Sequence[bytes]) -> list[Timeline]:
         """Do the same as `read_only` for many timelines; skip those that `load` would skip, and all after an error."""

@@ -6,6 +6,7 @@ it.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -364,6 +365,15 @@ class Timeline:
             for kind, key in zip(record.kinds, record.keys, strict=True):
                 if kind == ERASE:
                     self.deleted_spans = with_span(self.deleted_spans, DeletedSpan(*span_of(key), before))
+
+    def with_open_entry(self) -> Timeline:
+        """Return a timeline to read from as if the open entry, if any, were chosen. This one stays as it is."""
+        if (record := self.record) is None:
+            return self
+        applied = copy.copy(self)
+        applied.chosen += 1
+        applied.delete_older(record)
+        return applied
 
     def all_waiters(self) -> list[Waiter | SettleWaiter]:
         """Return the write and settle requests that have no answer yet."""

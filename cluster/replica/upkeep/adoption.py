@@ -10,6 +10,7 @@ learner that has not asked anybody yet, and the argument of `paxos/learning.py` 
 | other rows of buckets | kept: they follow from chosen entries |
 | staged rows and their redirects | kept, as after a crash: together they hold chosen items |
 | facts | deleted, except how far the visits of all timelines have come |
+| accepted losses | deleted: a fence says what the peer has not voted on |
 | journal | deleted, and marked as cut; or a peer that lags would find nothing to fetch here |
 | queue of visits | moved before all lives of this folder: a purge ends at the last row of its own life |
 
@@ -32,7 +33,7 @@ from ..state.core import Core
 from ..state.engine import Engine
 from ..state.journal import JOURNAL_KEY, cut_journal
 from ..state.replica_state import MAX_ENTRY
-from ..state.row_kinds import FACT, JOURNAL, TRIM_QUEUE, end_of
+from ..state.row_kinds import ACCEPTED_LOSS, FACT, JOURNAL, TRIM_QUEUE, end_of
 from ..state.rows import task_key
 from ..state.settings import ReplicaSettings
 from ..state.trim_queue import SWEPT_KEY, visit_key
@@ -70,6 +71,8 @@ def adopt_rows(engine: CopiedEngine, record: CopyRecord, buckets: int, wall_us: 
     for name, _ in engine.scan_once(FACT, end_of(FACT)):
         if name != SWEPT_KEY:
             engine.delete(name)
+    for name, _ in engine.scan_once(ACCEPTED_LOSS, end_of(ACCEPTED_LOSS)):
+        engine.delete(name)
     engine.delete_range(JOURNAL, end_of(JOURNAL))
     engine.put(JOURNAL_KEY, cut_journal())
     record.save(engine)

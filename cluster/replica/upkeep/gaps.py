@@ -13,6 +13,7 @@ derive by itself. No life begins between the two.
 | bounds for the sink, directories of links | deleted for their buckets, and derived again when they are needed |
 | journal | cut: peers compare all timelines, and so do clients |
 | queue of visits | all timelines are visited |
+| accepted losses | each timeline there whose version has jumped counts as not yet mended |
 | facts | taken from their spare copy, except for those of journal and queue |
 | archive | none: nothing depends on its presence |
 """
@@ -29,12 +30,13 @@ from ...keys import is_system
 from ...messages import ABOVE_ALL, DAMAGED_BLOCKS, ERASE, WIPE
 from ...support.key_ranges import KeyRange, covers, only, union, within
 from ..state import row_kinds as kinds
+from ..state.accepted_losses import UNMENDED_KEY, record_again
 from ..state.core import Core
 from ..state.engine import NAME
 from ..state.journal import cut_journal_below
 from ..state.lost_timelines import LOST_KEY, also_lost, decode_lost, read_lost, save_lost, timeline_in
 from ..state.receipts import KEYED_KEY
-from ..state.row_kinds import end_of
+from ..state.row_kinds import Damage, end_of
 from ..state.rows import TimelineMeta, log_key, prefix_end, rows_prefix, task_key, version_of
 from ..state.timeline import Timeline
 from ..state.trim_queue import SWEPT_KEY
@@ -42,30 +44,35 @@ from .adoption import CopiedEngine, core_between_lives
 
 GAPS_KEY: Annotated[bytes, DAMAGED_BLOCKS] = kinds.FACT + b"gaps"
 ROWS_AT_ONCE = 1_000
+OWN_RULES = [kinds.JOURNAL, kinds.TRIM_QUEUE, kinds.ACCEPTED_LOSS, kinds.FACT]
+assert kinds.with_damage(Damage.OWN_RULE) == OWN_RULES, "damage to a kind of row would be ignored"
 
 _BUCKET_END = 5  # in the key of a row, after its kind
-_OF_RECEIPTS = (kinds.RECEIPT, kinds.RECEIPT_INDEX, kinds.POPPED)
-_OF_TASKS = (kinds.TASK, kinds.SUMMARY, kinds.WIPED, kinds.HELD, kinds.EXPIRY)
-_OF_STAGING = (kinds.STAGED, kinds.REDIRECT)
+_OF_TASKS = kinds.with_damage(Damage.REPEATS_TASKS)
+_OF_STAGING = kinds.with_damage(Damage.LOSES_STAGED)
+_DERIVED = kinds.with_damage(Damage.DROPS_DERIVED)
 _decoder = msgspec.msgpack.Decoder(list[KeyRange])
 
 
 def note_gaps(engine: CopiedEngine, gaps: Sequence[KeyRange], facts: Mapping[bytes, bytes]) -> None:
     """Record gaps in the pending batch, without a read. `facts`: the spare copy of the facts and of the redirects."""
-    items = _timelines(gaps, kinds.ITEM)
+    items = _lost(gaps, Damage.LOSES_ITEMS)
     if KEYED_KEY in facts:  # else there were none, and a block may well reach across all their keys
-        items += [keys for kind in _OF_RECEIPTS for keys in _timelines(gaps, kind)]
+        items += _lost(gaps, Damage.LOSES_RECEIPTS)
     if _hit(gaps, *_OF_STAGING):
         items += [only(name[2:]) for name in facts if name.startswith(kinds.REDIRECT)]
     if _hit(gaps, kinds.FACT):
         engine.delete_range(kinds.FACT, end_of(kinds.FACT))
         for name in [name for name in facts if name.startswith(kinds.FACT)]:
             engine.put(name, facts[name])
-    votes, names = _timelines(gaps, kinds.LOG), _timelines(gaps, kinds.META)
+    votes = _lost(gaps, Damage.LOSES_VOTES)
+    names = _lost(gaps, Damage.LOSES_NAMES)
     save_lost(engine, also_lost(decode_lost(facts.get(LOST_KEY)), items=items, votes=votes, names=names))
     open_gaps = _hit(gaps, kinds.JOURNAL)
+    if UNMENDED_KEY in facts:
+        open_gaps += _hit(gaps, kinds.ACCEPTED_LOSS)
     open_gaps += [(kind, end_of(kind)) for kind in (*_OF_STAGING, kinds.TRIM_QUEUE, kinds.FACT) if _hit(gaps, kind)]
-    for kind in (kinds.SINK_BOUNDS, kinds.DIRECTORY, *_OF_TASKS):
+    for kind in (*_DERIVED, *_OF_TASKS):
         whole_buckets = [(low[:_BUCKET_END], prefix_end(high[:_BUCKET_END])) for low, high in _hit(gaps, kind)]
         open_gaps += within(whole_buckets, kind, end_of(kind))
     earlier = _decoder.decode(facts[GAPS_KEY]) if GAPS_KEY in facts else []
@@ -80,10 +87,12 @@ def close_gaps(engine: CopiedEngine, buckets: int, wall_us: Callable[[], int]) -
     again = union(keys for kind in _OF_TASKS for keys in _timelines(gaps, kind))
     for low, high in again:  # without its summary, a bucket's horizons count as new, and are swept for
         _delete(engine, kinds.SUMMARY + low, kinds.SUMMARY + high)
-    for low, high in _hit(gaps, kinds.SINK_BOUNDS, kinds.DIRECTORY, kinds.WIPED, kinds.HELD):
+    for low, high in _hit(gaps, *_DERIVED, kinds.WIPED, kinds.HELD):
         _delete(engine, low, high)
     if _hit(gaps, *_OF_STAGING):
         _delete(engine, kinds.REDIRECT, end_of(kinds.REDIRECT))
+    if of_accepted := _timelines(gaps, kinds.ACCEPTED_LOSS):
+        record_again(engine, of_accepted)
     if _hit(gaps, kinds.TRIM_QUEUE):
         engine.delete(SWEPT_KEY)
     if of_journal := _hit(gaps, kinds.JOURNAL, kinds.FACT):
@@ -130,6 +139,11 @@ def _entries_with_tasks(core: Core, timeline: Timeline) -> set[int]:
 def _hit(gaps: Sequence[KeyRange], *of_kinds: bytes) -> list[KeyRange]:
     """Return the parts of gaps that lie among the rows of some kinds."""
     return [part for kind in of_kinds for part in within(gaps, kind, end_of(kind))]
+
+
+def _lost(gaps: Sequence[KeyRange], damage: Damage) -> list[KeyRange]:
+    """Return the timelines for which gaps may have a consequence."""
+    return [keys for kind in kinds.with_damage(damage) for keys in _timelines(gaps, kind)]
 
 
 def _timelines(gaps: Sequence[KeyRange], kind: bytes) -> list[KeyRange]:

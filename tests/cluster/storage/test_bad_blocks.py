@@ -37,7 +37,7 @@ from clusters.clocked_cluster import ClockedCluster, play
 from support.waiting import until, wait_for
 from timetier import OutcomeUnknown, Unavailable
 from timetier.cluster.admin.verify import verify_replicas
-from timetier.cluster.keys import bucket_of
+from timetier.cluster.keys import bucket_of, is_system
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.storage import scrubber
@@ -82,12 +82,12 @@ def is_whole(cluster: ClockedCluster) -> bool:
     return all_vote(cluster) and not any(alarm_of(cluster, node) for node in cluster.storage)
 
 
-async def each_is_whole(cluster: ClockedCluster, truth: Truth) -> None:
-    """Check that the replicas are equal and right, and that nothing is left of the damage."""
+async def each_is_whole(cluster: ClockedCluster, truth: Truth, *, is_accepted: bool = False) -> None:
+    """Check that the replicas are equal and right. Unless a loss `is_accepted`, nothing is left of the damage."""
     assert await readable(cluster, truth) == set(truth)
     assert (await drive(verify_replicas(Routing(cluster.topology)), cluster.client)).ok
     assert not cluster.alarms()
-    assert not list(cluster.folder.glob("*/engine*/damaged")), "erasure would not reach them"
+    assert is_accepted or not list(cluster.folder.glob("*/engine*/damaged")), "erasure would not reach them"
 
 
 @pytest.mark.parametrize("files_from_mb", [0, None])
@@ -177,7 +177,7 @@ def test_votes_that_two_replicas_have_lost_in_different_blocks_come_back(
 
 
 @pytest.mark.parametrize("second", ["bad block", "lost disk"])
-def test_timelines_with_one_good_copy_are_named_hold_up_no_other_and_can_be_accepted(
+def test_timelines_whose_meta_rows_two_replicas_lack_are_named_and_hold_up_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: str
 ) -> None:
     configure(monkeypatch, scrub_every=60.0)
@@ -204,11 +204,9 @@ def test_timelines_with_one_good_copy_are_named_hold_up_no_other_and_can_be_acce
             await cluster.table.put("o100", 7, b"no replica may vote where it has forgotten")
 
         report = await losses(cluster, accepts=True)
-        assert report.ok
-        assert owners_in(report.accepted) >= named
-        await cluster.table.put("o100", 7, b"next")
-        truth["o100"].append(b"next")
-        await each_is_whole(cluster, truth)
+        assert "--from-survivors" in report.refusal, "the third may never have heard of some timelines"
+        assert owners_in(report.lost[A].timelines) == named
+        assert not report.unmended
 
     play(tmp_path, steps)
 
@@ -229,7 +227,7 @@ def test_what_is_left_of_a_timeline_without_a_good_copy_can_be_accepted(
         assert 30 <= len(left) < 40, "only the block is lost"
         assert set(left) < set(truth["o002"])
         await cluster.table.put("o002", 99, b"next")
-        await each_is_whole(cluster, truth | {"o002": [*left, b"next"]})
+        await each_is_whole(cluster, truth | {"o002": [*left, b"next"]}, is_accepted=True)
 
     play(tmp_path, steps)
 
@@ -310,8 +308,12 @@ def test_no_answer_is_wrong_wherever_bits_flip(
         spared = {one for one in set(truth) - owners_in(lost) if bucket_of(key_of(cluster, one)) not in unnamed}
         assert await readable(cluster, truth) >= spared
         if len(nodes) < 3:  # the third replica has all
-            assert report.ok or (len(nodes) == 2 and (await losses(cluster, accepts=True)).ok)
-            await each_is_whole(cluster, truth)
+            assert report.ok or len(nodes) == 2
+            if report.refusal:
+                assert unnamed or any(map(is_system, lost))
+            else:
+                assert (await losses(cluster, accepts=True)).ok
+                await each_is_whole(cluster, truth, is_accepted=not report.ok)
         record_property("outcome", f"{len(nodes)} damaged, {len(set(lost))} timelines named")
 
     play(tmp_path, steps)

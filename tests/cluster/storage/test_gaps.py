@@ -7,14 +7,18 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
-from clusters.bad_blocks import alarm_of, key_of, losses, owners_in
+from clusters.bad_blocks import alarm_of, key_of, lose, losses, owners_in, rows_of
 from clusters.clocked_cluster import ClockedCluster, play
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT, Value
 from timetier.cluster.replica.state import row_kinds as kinds
+from timetier.cluster.replica.state.accepted_losses import UNMENDED_KEY
+from timetier.cluster.replica.state.lost_timelines import read_lost
+from timetier.cluster.replica.state.receipts import KEYED_KEY
 from timetier.cluster.replica.state.row_kinds import end_of
-from timetier.cluster.replica.upkeep.gaps import note_gaps
+from timetier.cluster.replica.upkeep.gaps import GAPS_KEY, note_gaps
 from timetier.cluster.storage import relearner
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.version import CLUSTER_VERSION
@@ -25,28 +29,10 @@ A, B, C = (f"storage-0-{number}" for number in range(3))
 HEALED_S = 5.0
 
 
-async def lose(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> None:
-    """Stop a node, and leave its database as a cut does that has taken all rows of some kinds."""
-    await cluster.stop_nodes(node)
-    (folder,) = (cluster.folder / node).glob("engine*")
-    with closing(RocksEngine(folder, create=False, cache_mb=8, write_buffer_mb=4)) as engine:
-        facts, gaps = engine.spare.rows, [(kind, end_of(kind)) for kind in sorted(of_kinds)]
-        assert facts is not None
-        for gap in gaps:
-            engine.delete_range(*gap)
-        note_gaps(engine, gaps, facts)
-
-
 async def heal(cluster: ClockedCluster, node: str) -> None:
     await cluster.start(node)
     await asyncio.sleep(HEALED_S)
     assert not alarm_of(cluster, node)
-
-
-def rows_of(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> dict[bytes, bytes]:
-    engine = cluster.storage[node]._life.engine
-    assert engine is not None
-    return {name: row for kind in of_kinds for name, row in engine.scan(kind, end_of(kind))}
 
 
 def test_summaries_and_marks_of_wipes_are_derived_again(tmp_path: Path) -> None:
@@ -120,6 +106,36 @@ def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Pa
         assert await cluster.values("o") == [b"first", b"chosen", b"last"]
 
     play(tmp_path, steps)
+
+
+def test_only_what_peers_send_of_lost_timelines_counts_as_relearned(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        cluster.change_topology(cluster_version=CLUSTER_VERSION)
+        for _ in range(20):
+            await cluster.table.put("o", 1, b"x")
+        await asyncio.sleep(2)
+        await lose(cluster, A, kinds.META)
+        await heal(cluster, A)
+        sent = sum(len(name) + len(row) for name, row in rows_of(cluster, B, kinds.ITEM).items())
+        assert 0 < cluster.storage[A].counters.totals["catch_up_bytes"] < sent, "the deleted log is no part of it"
+
+        await cluster.stop_nodes(A)
+        await cluster.table.put("other", 1, b"x")
+        await heal(cluster, A)
+        assert cluster.storage[A].counters.totals["catch_up_bytes"]
+        replica = cluster.storage[A]._life.replica
+        assert replica is not None
+        assert not replica.core.relearned_bytes, "it would hide a peer that sends nothing"
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.parametrize("kind", kinds.TRAITS)
+def test_damage_to_each_kind_of_row_is_recorded_unless_nothing_depends_on_it(tmp_path: Path, kind: bytes) -> None:
+    with closing(RocksEngine(tmp_path / "engine", create=True, cache_mb=8, write_buffer_mb=4)) as engine:
+        note_gaps(engine, [(kind, end_of(kind))], {KEYED_KEY: b"", UNMENDED_KEY: b""})
+        is_recorded = bool(read_lost(engine) or msgspec.msgpack.decode(engine.get(GAPS_KEY) or b""))
+    assert is_recorded == (kind != kinds.ARCHIVE)
 
 
 def test_a_learner_has_lost_what_its_peer_has_lost(tmp_path: Path) -> None:

@@ -11,9 +11,12 @@ from timetier import TimeTierError
 from timetier.cluster.admin.losses import LossReport, find_losses, mark_mended
 from timetier.cluster.keys import split_timeline, timeline_key
 from timetier.cluster.replica.state.engine import RowsUnreadable
+from timetier.cluster.replica.state.row_kinds import end_of
 from timetier.cluster.replica.state.rows import meta_key
+from timetier.cluster.replica.upkeep.gaps import note_gaps
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.support.key_ranges import KeyRange
 from timetier.cluster.version import CLUSTER_VERSION
 
 from clusters.clocked_cluster import ClockedCluster
@@ -70,6 +73,30 @@ async def damage_votes(cluster: ClockedCluster, node: str, owner: str) -> None:
     else:
         raise AssertionError("no block has the row")
     await cluster.start(node)
+
+
+async def lose_rows(cluster: ClockedCluster, node: str, *gaps: KeyRange) -> None:
+    """Stop a node, and leave its database as a cut does that has taken some ranges of rows."""
+    if node in cluster.storage:
+        await cluster.stop_nodes(node)
+    (folder,) = (cluster.folder / node).glob("engine*")
+    with closing(RocksEngine(folder, create=False, cache_mb=8, write_buffer_mb=4)) as engine:
+        facts = engine.spare.rows
+        assert facts is not None
+        for gap in gaps:
+            engine.delete_range(*gap)
+        note_gaps(engine, sorted(gaps), facts)
+
+
+async def lose(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> None:
+    """Do the same with all rows of some kinds."""
+    await lose_rows(cluster, node, *((kind, end_of(kind)) for kind in of_kinds))
+
+
+def rows_of(cluster: ClockedCluster, node: str, *of_kinds: bytes) -> dict[bytes, bytes]:
+    engine = cluster.storage[node]._life.engine
+    assert engine is not None
+    return {name: row for kind in of_kinds for name, row in engine.scan(kind, end_of(kind))}
 
 
 async def readable(cluster: ClockedCluster, truth: Truth) -> set[str]:
