@@ -17,6 +17,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `reuse.py` | takes unchanged timelines from the backup before |
 | `survivors.py` | finds and reads the last replica of a group without a majority (script) |
 | `salvage.py` | makes a backup from survivors consistent, and says what it lacks |
+| `dependents.py` | does the same for a running cluster whose losses were accepted (script) |
 | `unlinked_files.py` | finds the items of cold files that a survivor does not know |
 | `writer.py` | keeps a copy of a cluster from the original's backups |
 | `destinations.py` | notices a folder that has lost its backups |

@@ -63,6 +63,17 @@ def record_backup(view: View, target: Target, last: LastBackup, *, replaces: boo
             return
 
 
+def expect_any_backup(view: View) -> Script[None]:
+    """Let any backup do in each folder: an outdated record names some that are pruned. Raises the store's errors."""
+    while True:
+        folders, version = yield from _read(view)
+        value = msgspec.msgpack.encode({digest: LastBackup("", last.began_us) for digest, last in folders.items()})
+        request = WriteRequest(_timeline(view), bytes((PUT,)), [_KEY], [value], version)
+        with suppress(VersionConflict):
+            yield from write_one(view, request, view.settings.timeout_s)
+            return
+
+
 def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
     """Return "" if the folder has that backup, or an earlier one of the cluster; else what is wrong. Blocks."""
     if last.name and target.size(f"{last.name}/{MANIFEST}") is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import count
+from operator import attrgetter
 
 import msgspec
 
@@ -17,11 +18,12 @@ from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, timeline_key
-from ..messages import PUT
+from ..messages import PUT, AskLives, Lives
+from ..node_names import in_tiers
 from ..placement.rebalancing import Rebalancing, checked_rate, moving_buckets
 from ..placement.routing import Routing
 from ..placement.static_map.map import StaticMap
-from ..scripting.effects import Script, Sleep
+from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
 
 TIMEOUT_S = 30.0
@@ -92,6 +94,25 @@ def change(view: View, to: Callable[[Rebalancing | None], Rebalancing]) -> Scrip
         yield Sleep(SEAL_POLL_S)
         waited_s += SEAL_POLL_S
     raise Unavailable("buckets are being handed over, and whoever does so has stopped: start it again to finish that")
+
+
+def catch_up_with_nodes(view: View) -> Script[None]:
+    """Write the latest state that anybody has applied, if the log has lost it. Raises Unavailable, ProtocolError."""
+    topology = view.routing.topology
+    nodes, states = in_tiers(topology.node_names(), "storage"), [topology.growth]
+    for node, answer in zip(nodes, (yield [Call(node, AskLives(), TIMEOUT_S) for node in nodes]), strict=True):
+        if not isinstance(answer, Lives):
+            raise Unavailable(f"{node} has not told where the buckets are: {reason_of(answer)}")
+        states.append(answer.growth)
+    # A state that only lists new groups is the Router's own, and never in the log.
+    logged = [state for state in states if state is not None and (state.done or state.is_under_way)]
+    latest = max(logged, key=attrgetter("version"), default=None)
+    while latest is not None:
+        last, version = yield from read_rebalancing(view)
+        if (last is not None and last.version >= latest.version) or (
+            yield from write_rebalancing(view, latest, version)
+        ):
+            return
 
 
 # ---------------------------------------------------------------- changes

@@ -131,6 +131,13 @@ def folders_token(view: View, settings: SinkSettings) -> Script[str]:
     raise Unavailable(f"whether this cluster is a copy is unknown: {failure}")
 
 
+def has_folders_token(view: View, settings: SinkSettings) -> Script[bool]:
+    """Return whether `folders_token` would return a recorded name, and not a new one. Raises Unavailable."""
+    claims, _ = yield from _read_claims(view, settings)
+    stamps = yield from _read_stamps(view, settings)
+    return _is_majority(_matches(claims.get(_FOLDERS, _Claim()).stamps, stamps), stamps)
+
+
 def follow_folders(view: View, settings: SinkSettings) -> Script[bool]:
     """Record the stamps of replaced folders. Return whether all nodes told theirs. Raises Unavailable."""
     claims, version = yield from _read_claims(view, settings)

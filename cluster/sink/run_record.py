@@ -26,6 +26,7 @@ The record also lists what the next run has to check, so that it need not compar
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -34,6 +35,7 @@ from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds
 from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
+from ..client.transport.single_calls import read_version, write_one
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..gates import Gate
 from ..messages import MERGED_WINDOWS, PUT, SINK_TURNS
@@ -291,3 +293,19 @@ def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_sear
         yield from epoch.take()
         due = {"erasure": ErasureRounds(), "turns": msgspec.UNSET, "merges": msgspec.UNSET}
         yield from epoch.write(state=CLEAN, full=True, lost=[], chunk_search=chunk_search, **due)
+
+
+def begin_anew(view: View, settings: SinkSettings, now_us: int) -> Script[None]:
+    """Replace a record that may be lost or outdated by one that leaves everything to the next run.
+
+    None of its verdicts on files is kept, and its epoch fences all earlier runs. Raises Unavailable.
+    """
+    timeline = run_timeline(view.routing.topology.buckets)
+    while True:  # a round is lost only to a write of a run
+        version = yield from read_version(view, timeline, settings.write_timeout_s)
+        # Each epoch has taken a version of its own, and no version is given twice. So no cold node knows a later epoch.
+        record = RunRecord(epoch=version + 1, overflowed=True, leaks=Leaks(doubt_us=now_us))
+        request = WriteRequest(timeline, bytes((PUT,)), [RECORD_KEY], [msgspec.json.encode(record)], if_version=version)
+        with suppress(VersionConflict):
+            yield from write_one(view, request, settings.write_timeout_s)
+            return

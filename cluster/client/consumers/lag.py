@@ -24,6 +24,9 @@ from .positions import OtherGeneration, Place
 MOST_OWNERS = 200_000  # that one measurement of a group looks up
 NAMED_OWNERS = 10
 _PAGE_COST, _SPAN_COST, _MOVE_COST = 10, 200, 10_000  # in owners
+# When its loss is accepted, a timeline's version jumps to the time in microseconds. No count of writes gets that far.
+_JUMPED_VERSION = 10**15
+_LEAST_JUMP = 10**6
 
 Bookmarks = dict[str, tuple[str | None, str, dict[bytes, int]]]
 """By generation: a stored cursor, a later one, and the versions of the owners between them that were behind."""
@@ -70,6 +73,7 @@ class _Measurement:
     def __init__(self, view: View, group: Group, membership: Membership, lag: GroupLag) -> None:
         self._view, self._positions, self._membership, self._lag = view, group.positions, membership, lag
         self._behind: dict[bytes, int] = {}  # by owner: the version that it has to reach
+        self._has_jump = False
         self._since_us = float("inf")
         self._budget = MOST_OWNERS
 
@@ -88,7 +92,7 @@ class _Measurement:
             _name_owners(lag, pending, min((worker.takeover_s for worker in alive), default=0.0))
             yield from self._add({note.owner: note.wanted for note in pending})
             yield from self._follow(bookmarks)
-            lag["is_exact"] = True
+            lag["is_exact"] = not self._has_jump
         except Unavailable as error:
             lag["unknown"] = error.message
         if self._since_us <= membership.created_us:  # nothing has waited for the group before it existed
@@ -127,12 +131,19 @@ class _Measurement:
             places = [place for place in places if place.position < versions[place.owner]]
             new = [place for place in places if place.owner not in self._behind]
             for owner, _, position, _ in places:
-                lag["versions"] += versions[owner] - self._behind.get(owner, position)
+                lag["versions"] += self._versions_between(self._behind.get(owner, position), versions[owner])
                 self._behind[owner] = versions[owner]
             lag["owners"] = len(self._behind)
             yield from self._date(new)
             if problems:
                 raise Unavailable(min(problems.values()))
+
+    def _versions_between(self, low: int, high: int) -> int:
+        """Return how many versions follow `low` up to `high`. Across a jump, only the last one is known to exist."""
+        if high < _JUMPED_VERSION or high - low < _LEAST_JUMP:
+            return high - low
+        self._has_jump = True
+        return 1
 
     def _date(self, places: list[Place]) -> Script[None]:
         """Find out when the first change after each of these positions was written."""

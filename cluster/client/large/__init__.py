@@ -2,5 +2,5 @@
 
 Start with `upload.py`, which says why no head is ever left without its parts. `manifests.py` is the record that it
 shares with `collector.py`, which deletes parts. `reading.py` reads them. These four are scripts; `whole_values.py` runs
-them for the calls of a store. `explanation.py` adds the parts to `explain`.
+them for the calls of a store. `explanation.py` adds the parts to `explain`. `mending.py` is for accepted losses.
 """

@@ -145,5 +145,10 @@ class Revocations:
                     self._revoked_at.pop(subject, None)
 
 
+def revoke_all_request(timeline: bytes, version: int) -> WriteRequest:
+    """Return the write after which a log refuses all tokens that were issued before this version of it."""
+    return WriteRequest(timeline, bytes((APPEND,)), [_INSTANT], [msgspec.msgpack.encode(_Row(floor=version))])
+
+
 def hash_of(subject: str) -> bytes:
     return hashlib.sha256(subject.encode()).digest()[:16]

@@ -1,0 +1,269 @@
+"""Mends what depends on the timelines whose loss was accepted (`admin/losses.py`). *Pure* (scripts, see `effects.py`).
+
+Such a timeline has a version above all earlier ones. It may lack any item, or have an older one in its place. This is
+for a running cluster what `salvage.py` is for a backup. Each step may be repeated, and needs no other to succeed.
+
+| timeline | what is done |
+|---|---|
+| an application's, or its parts | `client/large/mending.py`; erased items that are back are deleted again |
+| of consumer groups | `client/consumers/mending.py` |
+| the others of the store | see `OWN_TIMELINES`, to which each new one has to be added |
+
+Leases of backups are files, and policies are the Router's, so they depend on no timeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ..client.consumers.groups import Group
+from ..client.consumers.mending import delete_erased_items, group_of, mend_group, mend_list
+from ..client.consumers.positions import STATE_TABLE
+from ..client.large.mending import mend_large_values
+from ..client.spans import TimelineSpan, read_span
+from ..client.transport.single_calls import read_version, write_one
+from ..client.transport.write_requests import WriteRequest
+from ..client.watches.restore_record import distrust_versions_request, restore_record_timeline
+from ..errors import TimeTierError, Unavailable
+from ..http.gateway.revocations import revoke_all_request
+from ..keys import (
+    decode_token,
+    is_internal,
+    is_parts_table,
+    is_system,
+    main_timeline,
+    parts_timeline,
+    split_item_key,
+    split_timeline,
+    table_in,
+)
+from ..messages import DELETE
+from ..scaling.placement_log import catch_up_with_nodes
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..sink.ownership import check_prefix, has_folders_token
+from ..sink.run_record import begin_anew, compare_all_next, read_record
+from ..sink.settings import SinkSettings
+from ..timelines.fences import NO_ITEM_KEY
+from .destinations import expect_any_backup
+
+_PAGE_ITEMS = 1_000
+
+
+class LostItem(NamedTuple):
+    """An item that was deleted, since its large value lacked parts."""
+
+    timeline: bytes
+    timestamp: int
+    id: bytes
+
+
+@dataclass(slots=True)
+class Mending:
+    """What `mend_dependents` has done.
+
+    `mended`: the accepted timelines that need nothing more. `failed`: by each of the others, why; a later run may
+    succeed. `erased_again`: timelines. `notes`: consequences that need no step. `advice`: steps that only an operator
+    can take.
+    """
+
+    mended: list[bytes] = field(default_factory=list)
+    failed: dict[bytes, str] = field(default_factory=dict)
+    lost_items: list[LostItem] = field(default_factory=list)
+    erased_again: list[bytes] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    advice: list[str] = field(default_factory=list)
+
+    @property
+    def ok(self) -> bool:
+        return not (self.failed or self.advice)
+
+
+def mend_dependents(view: View, accepted: Iterable[bytes]) -> Script[Mending]:
+    """Mend all that depends on some timelines, which are in service again. Errors are in the result."""
+    mending = Mending()
+    for timelines in _belonging_together(view, accepted):
+        try:
+            yield from _mend(view, timelines, mending)
+        except TimeTierError as error:
+            mending.failed.update(dict.fromkeys(sorted(timelines), error.message))
+        else:
+            mending.mended += sorted(timelines)
+    mending.notes = list(dict.fromkeys(mending.notes))
+    return mending
+
+
+def _belonging_together(view: View, accepted: Iterable[bytes]) -> list[set[bytes]]:
+    """Return sets of timelines that are mended together. Those of the store come first: the others need them."""
+    sets: dict[bytes, set[bytes]] = {}
+    for timeline in accepted:
+        table, first = table_in(timeline), timeline
+        if is_parts_table(table):
+            first = main_timeline(timeline)
+        elif table == STATE_TABLE and (group := group_of(view, timeline)) is not None:
+            first = group.membership_timeline
+        sets.setdefault(first, set()).add(timeline)
+    return [sets[first] for first in sorted(sets, key=lambda first: (not is_internal(table_in(first)), first))]
+
+
+def _mend(view: View, timelines: Set[bytes], mending: Mending) -> Script[None]:
+    timeline = min(timelines)
+    _, table, owner = split_timeline(timeline)
+    if is_system(timeline):
+        return  # links are never taken on trust, so these are whole
+    if not is_internal(table):
+        yield from _mend_owner(view, main_timeline(timeline) if is_parts_table(table) else timeline, timelines, mending)
+    elif table == STATE_TABLE:
+        group = group_of(view, timeline)
+        yield from (mend_list(view) if group is None else _mend_group(view, group, timelines, mending))
+    elif (own := own_timeline(timeline)) is None:
+        raise Unavailable(f"{owner!r} belongs to a later release: run the command of that release")
+    else:
+        if own.mend is not None:
+            yield from own.mend(view, timeline, mending)
+        mending.notes += [own.note] if own.note else []
+        mending.advice += [own.advice] if own.advice else []
+
+
+def _mend_owner(view: View, timeline: bytes, accepted: Set[bytes], mending: Mending) -> Script[None]:
+    if timeline in accepted and (yield from delete_erased_items(view, timeline)):
+        mending.erased_again.append(timeline)
+    parts = parts_timeline(timeline)
+    if parts in accepted or (yield from read_version(view, parts, view.settings.timeout_s)):
+        yield from mend_large_values(
+            view, timeline, lambda key: mending.lost_items.append(LostItem(timeline, *split_item_key(key)))
+        )
+
+
+def _mend_group(view: View, group: Group, accepted: Set[bytes], mending: Mending) -> Script[None]:
+    title = f"group {group.name!r} of table {group.table!r}"
+    if (yield from mend_group(view, group, accepted)):
+        mending.notes.append(f"{title} may get work again that it has done or skipped")
+    elif group.membership_timeline in accepted:
+        mending.notes.append(f"{title} was removed, or is lost: consume(start='all') creates it without skipping work")
+
+
+# ---------------------------------------------------------------- the store's own timelines
+
+
+def _now_us(view: View) -> int:
+    return int(view.wall_s() * 1e6)
+
+
+def _mend_sink_record(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    yield from begin_anew(view, SinkSettings(), _now_us(view))
+
+
+def _find_dropped_files(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    record, _ = yield from read_record(view, SinkSettings())
+    yield from compare_all_next(view, SinkSettings(), _now_us(view), record.chunk_search)
+
+
+def _search_chunks(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    # The sink trusts the notes, and searches nothing, as long as the record of restores has no version.
+    restores = restore_record_timeline(view.routing.topology.buckets)
+    yield from write_one(view, WriteRequest(restores, bytes((DELETE,)), [NO_ITEM_KEY], [b""]), view.settings.timeout_s)
+    yield from compare_all_next(view, SinkSettings(), _now_us(view))
+
+
+def _check_claims(view: View, _timeline: bytes, mending: Mending) -> Script[None]:
+    """Only the operator can rule out that another copy of the cluster is the owner. Raises NotOwner, which says so."""
+    topology = view.routing.topology
+    if topology.goal_prefix is not None:
+        yield from check_prefix(view, SinkSettings(), topology.goal_cold_groups.start)
+    if not (yield from has_folders_token(view, SinkSettings())):
+        mending.advice.append(
+            "the folders of backups may take this cluster for a copy: take the next backup in each with --take-over"
+        )
+
+
+def _mend_placement_log(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    yield from catch_up_with_nodes(view)
+
+
+def _mend_destinations(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    yield from expect_any_backup(view)
+
+
+def _distrust_versions(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    request = distrust_versions_request(view.routing.topology.buckets, "unknown")
+    yield from write_one(view, request, view.settings.timeout_s)
+
+
+def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
+    """No other record tells which were revoked, and to remove them all would shut out every client."""
+    names, span = [], TimelineSpan(timeline, b"", b"")
+    while True:
+        page = yield from read_span(view, span, _PAGE_ITEMS, view.settings.timeout_s)
+        names += [item.id.decode() for item in page.items]
+        if page.next is None:
+            break
+        span = span.beyond(decode_token(page.next))
+    mending.advice.append("tokens may be missing: compare `timetier token list` with your own, and create those again")
+    if names:
+        mending.advice.append(
+            "revoked tokens and replaced secrets may be VALID again: repeat `timetier token revoke` or `timetier token "
+            f"rotate --grace 0s` for those that had one, among {', '.join(sorted(names))}"
+        )
+
+
+def _revoke_subjects(view: View, timeline: bytes, _mending: Mending) -> Script[None]:
+    version = yield from read_version(view, timeline, view.settings.timeout_s)
+    yield from write_one(view, revoke_all_request(timeline, version), view.settings.timeout_s)
+
+
+class OwnTimeline(NamedTuple):
+    """A timeline of the table `_timetier`. `title`: for people. `note`, `advice`: see `Mending`."""
+
+    title: str
+    mend: Callable[[View, bytes, Mending], Script[None]] | None = None
+    note: str = ""
+    advice: str = ""
+
+
+OWN_TIMELINES: Mapping[bytes, OwnTimeline] = {
+    b"sink": OwnTimeline(
+        "the record of the sink's runs",
+        _mend_sink_record,
+        "the next run of the sink compares all files with all links, and begins a round of erasure",
+    ),
+    b"dropped": OwnTimeline("the list of the files of dropped tables", _find_dropped_files),
+    b"chunks": OwnTimeline("the list of large values of earlier releases", _search_chunks),
+    b"prefixes": OwnTimeline("the record of the prefixes and backups that the cluster owns", _check_claims),
+    b"placement": OwnTimeline("the log of moving buckets", _mend_placement_log),
+    b"backups": OwnTimeline("the record of the folders of backups", _mend_destinations),
+    b"restore": OwnTimeline("the record of a restore", _distrust_versions),
+    b"tokens": OwnTimeline("the tokens", _name_tokens),
+    b"revoked": OwnTimeline(
+        "the revocations of a token's subjects",
+        _revoke_subjects,
+        "where revocations may be missing, all tokens of subjects are revoked: their users have to sign in again",
+    ),
+    b"rates": OwnTimeline(
+        "the rates of a token's subjects", note="links may not obey their subject's rates until it gets a new token"
+    ),
+    b"erased": OwnTimeline(
+        "the record of erased owners",
+        advice="records of erased owners may be missing, so a restore may bring such owners back: take a backup now "
+        "and remove the earlier ones, or repeat `timetier erase` after restoring one of those",
+    ),
+    b"batches": OwnTimeline(
+        "the record of writes with an idempotency key",
+        note="a `write` that is repeated with its earlier idempotency key may fail, or store rows twice",
+    ),
+    b"drops": OwnTimeline(
+        "the record of drops with an idempotency key",
+        note="a `drop_table` that is repeated with its earlier idempotency key may drop the table again",
+    ),
+    b"leases": OwnTimeline("the leases of former consumer groups"),  # they have run out while it was lost
+    b"tables": OwnTimeline("the names of tables that gateways have reserved"),  # they reserve them again
+}
+"""By the name of the owner, up to its first hyphen."""
+
+
+def own_timeline(timeline: bytes) -> OwnTimeline | None:
+    """Return what a timeline is, if it is one of `OWN_TIMELINES`."""
+    _, table, owner = split_timeline(timeline)
+    return OWN_TIMELINES.get(owner.partition(b"-")[0]) if table == b"_timetier" else None
