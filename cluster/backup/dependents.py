@@ -32,7 +32,6 @@ from ..keys import (
     decode_token,
     is_internal,
     is_parts_table,
-    is_system,
     main_timeline,
     parts_timeline,
     split_item_key,
@@ -111,8 +110,7 @@ def _belonging_together(view: View, accepted: Iterable[bytes]) -> list[set[bytes
 def _mend(view: View, timelines: Set[bytes], mending: Mending) -> Script[None]:
     timeline = min(timelines)
     _, table, owner = split_timeline(timeline)
-    if is_system(timeline):
-        return  # links are never taken on trust, so these are whole
+    assert table, "the loss of links is never accepted"
     if not is_internal(table):
         yield from _mend_owner(view, main_timeline(timeline) if is_parts_table(table) else timeline, timelines, mending)
     elif table == STATE_TABLE:

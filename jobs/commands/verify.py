@@ -106,7 +106,8 @@ def repair(
     them back, and those in which a read or `timetier scrub --now` has found damage.
 
     --accept-loss may lose acknowledged writes of the timelines that --dry-run names with it, and undo deletions in
-    them. It also serves a local store. The exit status is 0 if no replica lacks a timeline afterwards.
+    them. It mends what depends on them, and keeps the damaged files. It also serves a local store. The exit status is 0
+    if no replica lacks a timeline afterwards, all is mended, and no step is left to you. Repeating it is safe.
     """
     if accept_loss:
         if (from_backup, trust, table) != (None, None, None):
