@@ -3,8 +3,9 @@
     python -m tests.helpers.programs.flipped_bits --seeds 200
     python -m tests.helpers.programs.flipped_bits --first 17 --seeds 1 --verbose   # with each command and its output
 
-The store has large values, sunk items, a consumer group, tokens and an erased owner. Scrubbing finds the damage. The
-steps are those of "Too few good copies" in docs/reference/replicas.md. Exit status 1 if any seed fails.
+The store has large values, sunk items, a consumer group, tokens and an erased owner. Scrubbing finds the damage, but
+may not correct it. The steps are those of "Too few good copies" in docs/reference/replicas.md.
+Exit status 1 if any seed fails.
 """
 
 from __future__ import annotations
@@ -35,17 +36,18 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.sink import script
 from timetier.cluster.storage import life_cycle, scrubber
+from timetier.cluster.storage.rocksdb.file_checks import TableCheck
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
-BUCKETS = 8
+BUCKETS = 64
 CONFIG = {"buckets": BUCKETS, "tables": {"t": {"timestamp_unit": "s"}}}
 OWNERS = [f"o{number}" for number in range(24)]
 ERASED = "erased"
 NODE = "storage-0-0"
 OLD_S, RECENT_S = 1_000_000_000, 1_700_000_000
 _TAIL_BYTES = 1_500  # of a table file: its filter, index and footer
-_PATIENCE_S = 60.0
+_PATIENCE_S = 30.0
 
 Values = dict[int, bytes]  # by timestamp
 
@@ -100,6 +102,7 @@ def _short_waits() -> Iterator[None]:
     with (
         mock.patch.multiple(life_cycle, DAMAGED_FOR_S=0.05, REOPEN_S=0.05),
         mock.patch.multiple(scrubber, AFTER_START_S=0.0, LOOK_S=0.1, LEAST_BYTES_PER_S=1 << 30),
+        mock.patch.object(TableCheck, "correct_bits"),  # as if a reader had met the damage first
         _short_purges(),
     ):
         yield
@@ -295,8 +298,9 @@ class Trial:
         """Search all files for the beginnings of their values, which are random, and so not compressed."""
         pieces = [value[:32] for owner in owners for _, value in self._prepared.written[owner]]
         for path in self.terminal.folder.rglob("*"):
-            with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-                data = path.read_bytes()
+            with contextlib.suppress(FileNotFoundError):
+                # Lock files are empty, and to close one would release this process's lock.
+                data = path.read_bytes() if path.is_file() and path.stat().st_size else b""
                 assert not any(piece in data for piece in pieces), f"{path} has an erased value"
 
 
