@@ -7,10 +7,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from clusters.bad_blocks import Truth, alarm_of, cuts_of, damage_value, fill, losses, readable
+from clusters.bad_blocks import Truth, alarm_of, cuts_of, damage_value, fill, losses
 from clusters.clocked_cluster import ClockedCluster, play
 from support.waiting import wait_for
-from timetier.cluster.admin.kept_files import find_kept_files
+from timetier.cluster.keys import bucket_prefix
+from timetier.cluster.messages import Dump
+from timetier.cluster.scripting.effects import Call, Script
 from timetier.cluster.sink.script import SinkReport
 from timetier.cluster.storage.set_aside import keep_waiting_files, kept_files, remove_waiting_files
 
@@ -21,8 +23,18 @@ def set_aside(cluster: ClockedCluster, node: str) -> list[Path]:
     return sorted((cluster.folder / node).glob("**/damaged*/*.sst"))
 
 
+def in_status(cluster: ClockedCluster) -> dict[str, list[str]]:
+    spaces = {name: node.status()["space"] for name, node in cluster.storage.items()}
+    return {name: space["kept_files"] for name, space in spaces.items() if "kept_files" in space}
+
+
 async def purge(cluster: ClockedCluster) -> SinkReport:
     return await cluster.sink(purge=True, erase_within_s=86_400.0)
+
+
+def dump_of(node: str) -> Script[None]:
+    """Have a replica read all its rows."""
+    yield [Call(node, Dump(bucket_prefix(0), 1 << 20), 5.0)]
 
 
 async def cut(cluster: ClockedCluster, truth: Truth, owner: str, *nodes: str) -> None:
@@ -31,17 +43,19 @@ async def cut(cluster: ClockedCluster, truth: Truth, owner: str, *nodes: str) ->
     for node in nodes:
         damage_value(cluster, node, truth[owner][2])
     await cluster.start(*nodes)
-    while not all(cuts_of(cluster, node) for node in nodes):
-        await readable(cluster, {owner: truth[owner]})
-        await asyncio.sleep(2.0)
-    await asyncio.sleep(5.0)
+    for _ in range(30):
+        await asyncio.gather(*(cluster.run(dump_of(node)) for node in nodes))
+        await asyncio.sleep(6.0)
+        if all(cuts_of(cluster, node) for node in nodes):
+            return
+    raise AssertionError("nothing was cut out")
 
 
 async def lose_and_accept(cluster: ClockedCluster) -> Truth:
     truth = await fill(cluster, owners=8)
     await cut(cluster, truth, "o002", *cluster.names)
     await wait_for(lambda: all("--accept-loss" in alarm_of(cluster, node) for node in cluster.names), "the alarms")
-    assert await cluster.run(find_kept_files(cluster.topology)) == {}
+    assert in_status(cluster) == {}
     assert (await losses(cluster, accepts=True)).ok
     return truth
 
@@ -54,11 +68,11 @@ def test_a_file_outlasts_the_acceptance_restarts_and_purges_until_it_is_removed(
         (file,) = set_aside(cluster, A)
         report = await purge(cluster)
         assert (report.purged, report.errors, report.kept_files) == (True, [], {A: [str(file)]})
-        assert await cluster.run(find_kept_files(cluster.topology)) == report.kept_files
+        assert in_status(cluster) == report.kept_files
         assert truth["o002"][2][200:] in file.read_bytes()
 
         file.unlink()
-        assert await cluster.run(find_kept_files(cluster.topology)) == {}
+        assert in_status(cluster) == {}
         assert (await purge(cluster)).kept_files == {}
         assert not file.parent.exists()
 
@@ -71,7 +85,9 @@ def test_it_outlasts_a_later_cut_and_a_rejoin_while_the_healed_file_goes(tmp_pat
         truth = await lose_and_accept(cluster)
         (file,) = set_aside(cluster, A)
         content = file.read_bytes()
-        owner = next(one for one in truth if cluster.first_replica(one) == 0 and one != "o002")
+        whole = [owner for owner in truth if await cluster.values(owner) == truth[owner]]
+        owner = next(one for one in whole if cluster.first_replica(one) == 0)
+        await cluster.restart(A)  # which writes the saved rows to a table file
         await cut(cluster, truth, owner, A)
         await wait_for(lambda: not alarm_of(cluster, A), "the second cut to heal")
         assert set_aside(cluster, A) == [file]
