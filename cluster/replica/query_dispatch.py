@@ -41,18 +41,22 @@ from ..messages import (
     AskMoving,
     AskOverlay,
     AskOwners,
+    AskRemainingRows,
+    AskRemains,
     AskRestored,
     AskRows,
     AskSame,
     AskTableChanges,
     AskTables,
     AskTimeline,
+    AskUnmended,
     AskVersions,
     Check,
     Checked,
     CopyEntries,
     Dump,
     DumpSurvivor,
+    MarkMended,
     Message,
     Pong,
     RepairTimelines,
@@ -62,6 +66,7 @@ from ..messages import (
     unpack_i64,
 )
 from .paxos.member import JOINING
+from .paxos.remains import read_remaining_rows
 from .queries.chunk_search import search_rows
 from .queries.later_changes import later_entries, later_rows
 from .queries.owners import OwnerLists
@@ -246,6 +251,11 @@ def _mend(replica: Replica, message: RepairTimelines, now: float) -> Answer:
     return Pong(), 0
 
 
+def _mark_mended(replica: Replica, message: MarkMended, now: float) -> Answer:
+    replica.relearning.accepted.mark_mended(message.timelines)
+    return Pong(), replica.core.engine.commit()
+
+
 def _timeline(replica: Replica, message: AskTimeline) -> Slices[Answer]:
     replica.require_owned([message.timeline])
     replica.core.set_subject(message.timeline)
@@ -333,6 +343,13 @@ QUERIES: dict[type[Message], QueryHandler] = {
     AskJournals: QueryHandler(lambda r, *_: (r.core.journal.positions(), 0), in_restore=True),
     AskDigests: QueryHandler(slices=_digests, in_restore=True),
     RepairTimelines: QueryHandler(_mend),
+    # accepting a loss
+    AskRemains: QueryHandler(lambda replica, message, _: replica.relearning.remains(message)),
+    AskRemainingRows: QueryHandler(
+        lambda replica, message, _: (read_remaining_rows(replica.core, message), 0), priority=Priority.BACKGROUND
+    ),
+    AskUnmended: QueryHandler(lambda replica, message, _: (replica.relearning.accepted.unmended(message.cursor), 0)),
+    MarkMended: QueryHandler(_mark_mended),
     # the sink, and datasets
     AskTables: QueryHandler(_tables, priority=Priority.BACKGROUND),
     Scan: QueryHandler(slices=_scan),
