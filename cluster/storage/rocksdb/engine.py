@@ -11,7 +11,6 @@ from __future__ import annotations
 import gc
 import logging
 import re
-import shutil
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -195,12 +194,6 @@ class RocksEngine:
     def save_scrub_progress(self) -> None:
         """Save `scrub_progress` for the next start."""
         write_progress(self._own.anchor, self.scrub_progress)
-
-    def forget_damaged_tables(self) -> None:
-        """Remove the files that `excision.py` has set aside. Raises EngineFailed."""
-        if (self._own.anchor / DAMAGED_FOLDER).exists():
-            with _as_transient(f"can't remove the damaged files in {self.folder}"):
-                shutil.rmtree(self._own.anchor / DAMAGED_FOLDER)
 
     def is_in_place(self) -> bool:
         """Return False if the next start would not find this database. One file stands for all folders above it."""
