@@ -33,7 +33,8 @@ def main() -> int:
 
 
 def _run(plan: Plan, work: Path, *, keep_going: bool = False) -> int:
-    return run_plan(plan, prelude=ROOT / ".ci/steps.sh", variables={"work": str(work)}, keep_going=keep_going)
+    variables = {"work": str(work), "keep_going": "yes" if keep_going else ""}
+    return run_plan(plan, prelude=ROOT / ".ci/steps.sh", variables=variables, keep_going=keep_going)
 
 
 def _kept_folder() -> Path:

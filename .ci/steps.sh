@@ -11,6 +11,11 @@ export PYTHONPYCACHEPREFIX=$work/bytecode
 machines_python=$(command -v python3)
 export PATH=$work/tests/bin:$PATH:$work/unpacked/usr/bin:$work/unpacked/usr/sbin:$work/minio/bin:$work/garage/bin
 
+# With --keep-going one run shows several failures of a step.
+pytest() {
+  command pytest "$@" ${keep_going:+--maxfail=20}
+}
+
 # The dashboard is tested in a real browser, and the metrics with a real Prometheus. The latter is only unpacked, since
 # its package starts a service; so are etcd, beside which the gateway is measured, and nginx, behind which it is tested.
 install_from_debian() {
