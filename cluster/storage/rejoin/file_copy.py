@@ -65,14 +65,14 @@ class FileCopy:
         self._disk = disk
         self._wall_us = wall_us
         self._progress = RejoinProgress()
-        self._make_room: Callable[[], Awaitable[None]]
+        self._make_room: Callable[[int], Awaitable[None]]
         self.is_donor_busy = False  # whether it had clients at the last piece
         self._table_bytes = 0  # of all whole tables that have come from the present donor
 
-    async def run(self, progress: RejoinProgress, make_room: Callable[[], Awaitable[None]]) -> CopyRecord | None:
+    async def run(self, progress: RejoinProgress, make_room: Callable[[int], Awaitable[None]]) -> CopyRecord | None:
         """Prepare a learner's database, for `files.install`. None if no peer gives one. Raises OSError.
 
-        `make_room`: removes the replica's former databases, if it has any.
+        `make_room`: removes the replica's former databases, if it has any, while room for so many bytes is lacking.
         """
         self._make_room = make_room
         node, self._progress = self._node, progress
@@ -138,7 +138,7 @@ class FileCopy:
     async def _require_room(self, size: int) -> None:
         self._disk.measure()
         if self._disk.lacks_for_rejoin(size):
-            await self._make_room()
+            await self._make_room(size)
         if lacking := self._disk.lacks_for_rejoin(size):
             mib = math.ceil(lacking / (1 << 20))
             raise Unavailable(f"they don't fit on its own disk beside storage.disk_reserve_mb, by {mib:,} MiB")

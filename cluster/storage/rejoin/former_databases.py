@@ -42,22 +42,30 @@ class FormerDatabases:
         if self._disk.lacks_for_rejoin() and not self._is_making_room and self._can_make_room(incarnation):
             self._node.tasks.spawn(TASK, self.make_room(incarnation))
 
-    async def make_room(self, incarnation: int) -> None:
-        """Remove those before an incarnation that does not vote yet, once the peers have all that they had."""
-        if self._can_make_room(incarnation):
-            self._is_making_room = True
-            try:
-                await drive(until_peers_agree(self._node.peers()), self._node.carrier)
+    async def make_room(self, incarnation: int, size: int = 0) -> None:
+        """Remove those before an incarnation that does not vote yet, once the peers have all that they had.
+
+        They stay if room for `size` further bytes is freed elsewhere meanwhile.
+        """
+        if not self._can_make_room(incarnation):
+            return
+        self._is_making_room = True
+        try:
+            agreement = until_peers_agree(self._node.peers(), lambda: self._disk.lacks_for_rejoin(size) > 0)
+            if await drive(agreement, self._node.carrier):
                 logger.warning("%s removes its old database to make room for the copy", self._node.name)
                 await self._remove_before(incarnation)
                 self._disk.measure()
-            finally:
-                self._is_making_room = False
+        finally:
+            self._is_making_room = False
 
     def why_short_of_room(self) -> str:
         """Return what a rejoin waits for, if it is short of disk space."""
         if self._is_making_room:
-            return "it needs the room of its old database, and waits until its peers have caught up with each other"
+            return (
+                "it needs the room of its old database, and waits until its peers have caught up with each other and "
+                "have no lost timelines, or until you free room on its disk"
+            )
         if not (lacking := self._disk.lacks_for_rejoin()):
             return ""
         return (

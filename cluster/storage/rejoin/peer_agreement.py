@@ -1,26 +1,38 @@
 """Finds out when a replica's former database is no longer worth keeping, as a script.
 
 Two voting peers have all of it together, but a write that one of them has missed would be left with a single copy. So
-each has to catch up with the other first, which their journals show (`replica/state/journal.py`).
+each has to catch up with the other first, which their journals show (`replica/state/journal.py`). Nor may
+a damaged block have taken timelines from one of them: the former database may have the last good rows of these.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import permutations
 
-from ...messages import AskJournals, Journals, Position
+from ...messages import AskJournals, AskLosses, Journals, LossList, Position
 from ...scripting.effects import Call, Script, Sleep
 from .script import ASK_S, RETRY_S
 
 
-def until_peers_agree(nodes: dict[int, str]) -> Script[None]:
-    """Wait until all peers vote, and each has durably all that the others had when they first responded."""
+def until_peers_agree(nodes: dict[int, str], is_needed: Callable[[], bool]) -> Script[bool]:
+    """Wait until all peers vote, are whole, and each has durably all that the others had when they first responded.
+
+    Return False if it is no longer needed before that.
+    """
     ends: dict[int, Position] = {}
-    while True:
+    while is_needed():
         answers = yield [Call(node, AskJournals(), ASK_S) for node in nodes.values()]
         if all(isinstance(answer, Journals) for answer in answers):
             journals: dict[int, Journals] = dict(zip(nodes, answers, strict=True))
             ends = ends or {peer: journal.end for peer, journal in journals.items()}
-            if all(journals[peer].compared[other] >= ends[other] for peer, other in permutations(nodes, 2)):
-                return
+            has_caught_up = all(journals[peer].compared[other] >= ends[other] for peer, other in permutations(nodes, 2))
+            if has_caught_up and (yield from _are_whole(nodes)):
+                return True
         yield Sleep(RETRY_S)
+    return False
+
+
+def _are_whole(nodes: dict[int, str]) -> Script[bool]:
+    answers = yield [Call(node, AskLosses(), ASK_S) for node in nodes.values()]
+    return all(answer == LossList() for answer in answers)

@@ -8,7 +8,7 @@ import pytest
 from clusters.rejoining_group import B, C, RejoiningGroup, play
 from support.waiting import wait_for
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import AskChanged, failure
+from timetier.cluster.messages import AskChanged, AskLosses, LossList, failure
 
 pytestmark = pytest.mark.medium
 
@@ -57,6 +57,25 @@ def test_the_old_database_goes_only_when_each_peer_has_what_the_other_has(tmp_pa
 
     group = RejoiningGroup(tmp_path)
     group.config = group.config.model_copy(update={"rejoin_files_from_mb": 0 if by_files else None})
+    play(group, scenario)
+
+
+def test_the_old_database_stays_while_a_peer_has_lost_timelines_and_room_from_elsewhere_ends_the_wait(tmp_path):
+    async def scenario(group):
+        await group.fill(range(20))
+        await group.stop_nodes(C)
+        next((tmp_path / C / "engine").glob("*.sst")).unlink()
+        disk = group.free = Crowded(tmp_path, (group.config.disk_reserve_mb << 20) * 5 // 4 + 1_000)
+        group.hook = lambda _, message, __: LossList(is_busy=True) if isinstance(message, AskLosses) else None
+        await group.start_storage_node(C, may_format=False, may_learn=True)
+        await asyncio.sleep(60)
+        assert disk.old.exists() and "have no lost timelines" in reason(group)
+        disk.free = 1 << 40
+        await group.finish()
+        assert group.count("rejoins_by_files") == 1
+
+    group = RejoiningGroup(tmp_path)
+    group.config = group.config.model_copy(update={"rejoin_files_from_mb": 0})
     play(group, scenario)
 
 
