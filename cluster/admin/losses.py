@@ -55,7 +55,6 @@ class LossReport:
     items: ItemCounts | None = None
     unmended: list[bytes] = field(default_factory=list)
     accepted: list[bytes] = field(default_factory=list)
-    stale_caches: dict[str, str] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:

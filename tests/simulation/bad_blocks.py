@@ -6,12 +6,13 @@ from itertools import combinations
 from random import Random
 from typing import TYPE_CHECKING
 
-from timetier.cluster.keys import timeline_key
+from timetier.cluster.keys import is_system, timeline_key
 from timetier.cluster.messages import ABOVE_ALL
 from timetier.cluster.replica.state.lost_timelines import timeline_in, with_their_buckets
-from timetier.cluster.replica.state.row_kinds import end_of
+from timetier.cluster.replica.state.row_kinds import ITEM, LOG, end_of
 from timetier.cluster.support.key_ranges import KeyRange, common, covers, only, union, within, without
 
+from .checks.version_cache import EFFECTS
 from .plan import BUCKETS, TABLE
 
 if TYPE_CHECKING:
@@ -40,6 +41,24 @@ class BadBlockFaults:
         first = random.choice([at for at, one in enumerate(names) if one[:1] == kind] or [0])
         last = min(first + random.choice([0, 1, 3, 10]), len(names) - 1)
         block = names[first - 1] + b"\0" if first and random.random() < 0.3 else names[first], names[last] + b"\0"
+        self._add(name, block, found_after_s, may_overlap=may_overlap)
+
+    def damage_copies(self, names: list[str], lagging: str, random: Random) -> None:
+        """Make rows of the same few timelines unreadable on several replicas, mostly where another one lags."""
+        world = self._world
+        rows = sorted(name for name in world.nodes[names[0]].disk.engine.synced if name.startswith(ITEM))
+        rows = [name for name in rows if not is_system(key := timeline_in(name[1:])) and key != EFFECTS]
+        missed = [name for name in rows if name not in world.nodes[lagging].disk.engine.synced]
+        for key in sorted({timeline_in(random.choice(some)[1:]) for some in (rows, missed, missed) if some}):
+            for name in names:
+                prefix = random.choice([ITEM, ITEM, ITEM, LOG]) + key
+                if its := sorted(one for one in world.nodes[name].disk.engine.synced if one.startswith(prefix)):
+                    first = random.randrange(len(its))
+                    last = min(first + random.choice([0, 1, 3, 100]), len(its) - 1)
+                    self._add(name, (its[first], its[last] + b"\0"), 0.2, may_overlap=True)
+
+    def _add(self, name: str, block: KeyRange, found_after_s: float, *, may_overlap: bool) -> None:
+        world, folder = self._world, self._world.nodes[name].disk.engine
         if self._note(name, _timelines_in(block), may_overlap=may_overlap):
             world.trace.note("fault", f"{name} has a bad block from {block[0]!r} to {block[1]!r}")
             world.counters["bad blocks"] += 1

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice, permutations, product
 from random import Random
+from typing import Any
 
 from timetier.cluster.keys import timeline_hash
 from timetier.cluster.placement.rebalancing import moving_buckets
@@ -739,6 +740,40 @@ def bad_blocks_anywhere(seed: int) -> Plan:
     return _with_bad_blocks(plans[seed % len(plans)](seed), random)
 
 
+def accepted_losses(seed: int) -> Plan:
+    """Some timelines are left with one good copy that lags, or with none, and an operator accepts the loss.
+
+    That is beside merged windows, large values, consumers, watchers, idempotency keys or deletions in the cold tier.
+    """
+    random = stream(seed, "accepted losses")
+    planners: list[Planner] = [
+        lambda seed: merges(9 * seed),  # these are based on `sinks`, too
+        lambda seed: _with_shape(sinks(seed), has_large_values=True, retention_us=0),
+        lambda seed: _with_shape(sinks(seed), has_consumers=True),
+        lambda seed: _with_shape(sinks(seed), follows=True),
+        keys,
+        erasures,
+    ]
+    plan = planners[seed % len(planners)](seed)
+    shape = replace(plan.shape, has_bad_blocks=True, spares_links=True)
+    operations = plan.operations[::4] if shape.has_large_values else plan.operations
+    harmless = ("sink", "backup", "forget links", "crash", "pause", "one-way cut", "slow link", "weather")
+    faults = [fault for fault in plan.faults if fault.kind in harmless]
+    number = max(fault.number for fault in plan.faults) + 1
+    at_s = random.uniform(0.3, 0.6) * shape.duration_s
+    lasts_s = random.uniform(0.1, 0.35) * shape.duration_s
+    lagging = random.choice(shape.storage_nodes())
+    faults.append(Fault(number, at_s, "lost copies", lagging, lasts_s=lasts_s, amount=random.choice([1, 1, 2, 3])))
+    faults.append(
+        Fault(number + 1, at_s + lasts_s + 0.001, "clock jump", lagging)
+    )  # no jump; the faults last that long
+    return Plan(seed, shape, operations, faults)
+
+
+def _with_shape(plan: Plan, **changes: Any) -> Plan:
+    return replace(plan, shape=replace(plan.shape, **changes))
+
+
 def _with_bad_blocks(plan: Plan, random: Random) -> Plan:
     groups, may_overlap = range(plan.shape.most_groups), random.random() < 1 / 3
     may_overlap &= not (plan.shape.follows or plan.shape.grows)  # watches and moves would wait for an operator
@@ -1177,6 +1212,7 @@ PLANS: dict[str, Planner] = {
     "file rejoins": file_rejoins,
     "bad blocks": bad_blocks,
     "bad blocks anywhere": bad_blocks_anywhere,
+    "accepted losses": accepted_losses,
     "slowness": slowness,
     "disk caches": disk_caches,
     "slow disks": slow_disks,

@@ -392,6 +392,26 @@ class Faults:
         random = stream(self._world.plan.seed, f"bad block {fault.number}")
         self._world.bad_blocks.damage(fault.node, random, fault.lasts_s, may_overlap=bool(fault.amount))
 
+    def _lose_copies(self, fault: Fault) -> None:
+        """Stop a replica. As it returns, `amount` replicas get bad blocks; if that is one, another is wiped."""
+        world = self._world
+        random = stream(world.plan.seed, f"lost copies {fault.number}")
+        peers = [name for name in world.routing.storage_nodes(world.nodes[fault.node].group) if name != fault.node]
+        random.shuffle(peers)
+
+        def lose() -> None:
+            if self._over:
+                return
+            world.bad_blocks.damage_copies([*peers, fault.node][: int(fault.amount)], fault.node, random)
+            if fault.amount == 1:
+                world.crash(peers[1], "before it loses data")
+                world.nodes[peers[1]].disk.wipe()
+                world.lost(peers[1])
+                world.start(peers[1])
+
+        world.later(fault.lasts_s, lose)
+        self._crash(replace(fault, lasts_s=fault.lasts_s + 0.01))
+
     # ------------------------------------------------------------ errors that pass
 
     def _complain(self, fault: Fault) -> None:
@@ -544,6 +564,7 @@ _HAPPENS: dict[str, Callable[[Faults, Fault], None]] = {
     "flip log": Faults._flip_log,
     "flip row": Faults._flip_row,
     "bad block": Faults._bad_block,
+    "lost copies": Faults._lose_copies,
     "complaint": Faults._complain,
     "complaint beside a loss": Faults._complain_beside_loss,
 }

@@ -63,6 +63,7 @@ class Shape:
     has_large_values: bool = False  # see `workloads/large_values.py`
     large_values_meet: str = ""  # "backups"; or "resets" of a horizon, and then they are in `RESET_TABLE`
     has_bad_blocks: bool = False
+    spares_links: bool = False  # bad blocks hit neither links nor meta rows, so that each loss can be accepted
     kills_copies: bool = False  # each rejoin begins with files, and both sides crash at its steps
     has_disk_caches: bool = False  # and each single read has others beside it, through the same store
     has_indexer: bool = False  # a client follows the changes of the table

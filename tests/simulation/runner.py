@@ -18,6 +18,7 @@ from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client.catalog import table_changes
 from timetier.cluster.client.watches import subscriptions
 from timetier.cluster.cold import disk_lanes
+from timetier.cluster.keys import split_item_key, timeline_key
 from timetier.cluster.messages import Failure, failure
 from timetier.cluster.placement.cold_rebalancing import paused
 from timetier.cluster.replica.state.journal import Journal
@@ -27,17 +28,21 @@ from timetier.cluster.storage import context, life_cycle
 
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
+from .checks.truth import History
 from .checks.unforeseen import UNFORESEEN, check_of, is_slip
 from .environment import earlier_release
 from .environment.loop import Stuck
 from .faults import Faults
-from .histories.linearizability import check_history
+from .histories.history import Expire, key_of, text_of
+from .histories.linearizability import check_history, linearizable
+from .histories.specification import NEVER, Row, State
 from .mixed_world import MixedWorld
-from .plan import LONG_KEEP_S, Plan, stream
+from .plan import BUCKETS, LONG_KEEP_S, TABLE, Plan, stream
 from .restored_world import RestoredWorld
 from .trace import TraceLog
 from .workloads.consumers import IN_ORDER, tighten_consumers
 from .workloads.large_values import LargeValueUsers, shrink_parts
+from .workloads.loss_operator import LossOperator
 from .workloads.twin import contest
 from .workloads.watchers import tighten
 from .workloads.workload import Workload
@@ -54,6 +59,7 @@ CATCH_UP_S = 30.0  # until watchers have caught up after the last fault
 NEWS_S = 0.5  # until all nodes know a new topology
 LAST_SINKS = 6
 COMPARE_DAYS = 7  # the schedule on which the sink compares an object store with the links
+ACCEPTED = "an accepted loss leaves all working"
 CONTESTED = (ONE_OWNER, UNFORESEEN, "everything completes")
 LAST_DATASETS = 60  # even at rest the network loses frames, and a dataset takes a hundred calls
 
@@ -160,6 +166,7 @@ class _Run:
         self.first_only = first_only
         self.only_check = only_check
         self._is_over = False
+        self._before_losses = 0  # number of the operations before an operator has accepted any
         self.plan = plan
         self.world = (MixedWorld if plan.shape.upgrades else World)(plan, self.report, verbose=verbose)
         self.workload = Workload(self.world)
@@ -297,9 +304,10 @@ class _Run:
             self._check_flat()
 
     def _await_healing(self) -> bool:
-        """Check that all timelines with two good copies heal, and are served. Return whether no others are left."""
+        """Check that all timelines with two good copies heal, and are served. Return whether all are, in the end."""
         world, damage = self.world, self.world.bad_blocks
-        world.loop.run(lambda: not (damage.unhealed() or damage.has_lost() or world.unready()), HEAL_S)
+        heal_s = HEAL_S / 10 if self.plan.shape.spares_links else HEAL_S  # there a loss is the rule
+        world.loop.run(lambda: not (damage.unhealed() or damage.has_lost() or world.unready()), heal_s)
         if not world.loop.run(lambda: self._given_up() or not (damage.unhealed() or world.unready()), SETTLE_S):
             self.report("damage heals", (damage.unhealed() or world.unready()) + world.reasons())
             return False
@@ -310,7 +318,28 @@ class _Run:
             audit = self.workload.audit(spared)
             if not world.loop.run(audit.done, AUDIT_S) or audit.exception() or not audit.result():
                 self.report("damage heals", "a lost timeline holds up others")
-        return False
+        return not self._given_up() and self._accept_losses()
+
+    def _accept_losses(self) -> bool:
+        """Have an operator accept what is lost. Return False if that is refused, or fails."""
+        world = self.world
+        self.workload.lag.end()  # its check knows no jumps
+        self._before_losses = len(self.workload.history.operations)
+        world.checks.accepted_losses.begin()
+        operator = LossOperator(world, self.workload)
+        operator.accept()
+        if operator.report.refusal:
+            world.counters["refused losses"] += 1
+            if self.plan.shape.spares_links or world.counters["accepted timelines"]:
+                self.report(ACCEPTED, f"neither links nor meta rows are lost, but: {operator.report.refusal}")
+            return False
+        if operator.left:
+            self.report(ACCEPTED, f"the command leaves {operator.left}")
+            return False
+        for name in world.plan.shape.storage_nodes():
+            if (service := world.nodes[name].service) is not None and (alarms := service.status()["quarantine"]):
+                self.report(ACCEPTED, f"the command has succeeded, but {name} says: {alarms}")
+        return not self._given_up()
 
     def _finish_consumers(self) -> None:
         """Check that one worker does all that the others have left. Then end it, so that the cluster comes to rest."""
@@ -461,10 +490,27 @@ class _Run:
 
     def _check_history(self) -> None:
         self.workload.place_appends()
-        report = check_history(self.workload.history.operations, effort=CHECK_EFFORT)
+        operations = self.workload.history.operations
+        later = operations[self._before_losses :]
+        for owner in self.plan.shape.owners:
+            history = self.world.checks.truth.of(timeline_key(TABLE.encode(), owner.encode(), BUCKETS))
+            if history.jump_to:
+                its = [one for one in later if one.timeline == owner]
+                operations = [one for one in operations if one not in its]
+                if linearizable(its, start=self._state_after_loss(owner, history), effort=CHECK_EFFORT) is False:
+                    self.report("linearizable", f"timeline {owner}, after its loss was accepted: {its}")
+        report = check_history(operations, effort=CHECK_EFFORT)
         self.outcome.undecided = len(report.undecided)
         for violation in report.violations:
             self.report("linearizable", f"timeline {violation.timeline}\n{violation.witness}")
+
+    def _state_after_loss(self, owner: str, history: History) -> State:
+        earlier = self.workload.history.operations[: self._before_losses]
+        steps = [one.arguments for one in earlier if one.timeline == owner]
+        horizon = max((step.before for step in steps if isinstance(step, Expire)), default=-NEVER)
+        items = sorted(history.items(history.jump_to).items())
+        rows = (Row(key_of(*split_item_key(key)), text_of(row.value), row.version) for key, row in items)
+        return State(history.jump_to, rows=tuple(row for row in rows if row.key[0] >= horizon), horizon=horizon)
 
     def _figures(self) -> None:
         world, outcome = self.world, self.outcome

@@ -76,7 +76,8 @@ class DatasetChecks:
     def _why_hidden(self, timeline: bytes, key: bytes, found: Row, began: Instant) -> str:
         """Return why a row must not appear, "" if it may."""
         history, known = self._truth.of(timeline), began.get(timeline, 0)
-        if found.version <= history.version and history.items(found.version).get(key) != found:
+        was_written = history.is_accepted(key, found.version) or found.version > history.version
+        if not was_written and history.items(found.version).get(key) != found:
             return "nobody wrote"
         if found.version <= known and history.items(known).get(key) != found:
             return f"was hidden by version {known}"

@@ -85,7 +85,10 @@ class ErasureChecks:
         """Check, and return whether, a file has no row that was gone before the last round that has ended."""
         for timeline, key, version in _rows(name, data) if self._erased else ():
             then = self._erased.get(timeline, 0)
-            live = self._truth.of(timeline).items(then).get(key)
+            history = self._truth.of(timeline)
+            if then < history.jump_to and history.is_accepted(key, version):
+                continue
+            live = history.items(then).get(key)
             if version <= then and (live is None or live.version != version):
                 self._report(
                     "deleted means gone",

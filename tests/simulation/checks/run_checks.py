@@ -59,6 +59,7 @@ from ...helpers.groups.single_accepts import singles
 from ..environment.disk import SimDisk, SimEngine
 from ..plan import BUCKETS
 from ..trace import show_key, show_timeline
+from .accepted_losses import AcceptedLossChecks
 from .answers import watch_answers
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
@@ -90,6 +91,7 @@ class RunChecks:
         self.objects = ObjectChecks(world, report)
         self.expiry = ExpiryChecks(world, self.truth, report)
         self.datasets = DatasetChecks(self.truth, self.expiry, self.links, self._rows_written, report)
+        self.accepted_losses = AcceptedLossChecks(world, report)
         self._runs = run_timeline(BUCKETS)
         self._world = world
         self._report = report
@@ -110,7 +112,9 @@ class RunChecks:
 
         def on_chosen(timeline: Timeline, number: int, request_ids: list[bytes]) -> None:
             if number < timeline.log_low:  # a state without request ids
-                if number > max(self.truth.of(timeline.key).entries, default=0):
+                if self.accepted_losses.is_on and _is_rebuilt(replica, timeline):
+                    self.accepted_losses.rebuilt(name, engine, timeline)
+                elif number > max(self.truth.of(timeline.key).entries, default=0):
                     self._report("one value per entry", f"{name} has {show_timeline(timeline.key)} at {number} first")
                 inner(timeline, number, request_ids)
                 return
@@ -339,9 +343,13 @@ class RunChecks:
 
         The latter are needed because a replica that lags may know only links whose files have been replaced.
         """
+        return self.cold_rows(timeline, chosen_of(replica, engine, system_timeline(bucket_of(timeline))))
+
+    def cold_rows(self, timeline: bytes, *earlier: int) -> dict[tuple[bytes, int], bytes]:
+        """Return the rows of a timeline behind the latest links, and behind those of some `earlier` versions."""
         _, table, owner = split_timeline(timeline)
         system = system_timeline(bucket_of(timeline))
-        versions = {chosen_of(replica, engine, system), self.truth.of(system).version}
+        versions = {*earlier, self.truth.of(system).version}
         found: dict[tuple[bytes, int], bytes] = {}
         for link in [link for version in sorted(versions) for link in self.links(system, version)]:
             for block in link.blocks_of(owner) if link.table == table else []:
@@ -490,6 +498,11 @@ def chosen_of(replica: Replica, engine: SimEngine, timeline: bytes) -> int:
     chosen = TimelineMeta.decode(row).chosen if row is not None else 0
     entries = [log_entry(key) for key in engine.peek_range(log_key(timeline, chosen), prefix_end(b"L" + timeline))]
     return max([chosen, *(entry - 1 for entry in entries)])
+
+
+def _is_rebuilt(replica: Replica, timeline: Timeline) -> bool:
+    """Return whether a replica has made the state of a lost timeline itself, and not copied it from a peer."""
+    return replica.core.quarantine.has_lost(timeline.key) and timeline.key not in replica.core.relearned
 
 
 def _entry(engine: SimEngine, timeline: bytes, number: int, request_ids: list[bytes]) -> Entry:

@@ -7,7 +7,7 @@ An entry has one value for ever, on all replicas and over all their lives, and a
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from timetier.cluster.messages import ERASE, PUT, WIPE, Life
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_of
@@ -51,28 +51,53 @@ class Row:
 
 @dataclass
 class History:
-    """The chosen entries of one timeline, and its items at each version."""
+    """The chosen entries of one timeline, and its items at each version.
+
+    `jump_to`: the version at which it last went on after an accepted loss, 0 for none. It has an empty entry.
+    """
 
     entries: dict[int, Entry] = field(default_factory=dict)
     applied: dict[bytes, int] = field(default_factory=dict)
-    states: list[dict[bytes, Row]] = field(default_factory=lambda: [{}])
+    states: dict[int, dict[bytes, Row]] = field(default_factory=lambda: {0: {}})
+    jump_to: int = 0
 
     @property
     def version(self) -> int:
         """The last version whose content is known."""
-        return len(self.states) - 1
+        return next(reversed(self.states))
 
     def items(self, version: int) -> dict[bytes, Row]:
-        """Return items by key, as of a version up to `version`."""
+        """Return items by key, as of a version up to `version`. One that a jump has left out is as the last before."""
+        if version < self.jump_to and version not in self.states:
+            version = max(known for known in self.states if known < version)
         return self.states[version]
+
+    def is_accepted(self, key: bytes, version: int) -> bool:
+        """Return whether a row is among those with which the timeline went on after a loss, whatever it was before."""
+        row = self.states[self.jump_to].get(key)
+        return row is not None and row.version == version
 
     def up_to(self, version: int) -> History:
         """Return a copy that ends with this version."""
         return History(
             {number: entry for number, entry in self.entries.items() if number <= version},
             {request_id: number for request_id, number in self.applied.items() if number <= version},
-            [dict(items) for items in self.states[: version + 1]],
+            {number: dict(items) for number, items in self.states.items() if number <= version},
+            self.jump_to if self.jump_to <= version else 0,
         )
+
+    def note_row(self, version: int, kind: int, key: bytes, value: bytes) -> None:
+        """Let an entry have a row that an accepted loss has kept, even if nobody knew it to be chosen."""
+        entry = self.entries.get(version, Entry((), keys=()))
+        if entry.keys is not None and key not in entry.keys:
+            kinds = entry.kinds + bytes((kind,))
+            self.entries[version] = replace(entry, kinds=kinds, keys=(*entry.keys, key), values=(*entry.values, value))
+
+    def jump(self, version: int, items: dict[bytes, Row]) -> None:
+        """Go on with other items, at a version above all."""
+        self.jump_to = version
+        self.entries[version] = Entry((), keys=())
+        self.states[version] = items
 
     def keys_of_values(self) -> dict[bytes, bytes]:
         """Return the key of the item that each value was written to."""
@@ -87,7 +112,7 @@ class History:
         """Compute the states that follow from the known entries."""
         while (entry := self.entries.get(self.version + 1)) is not None and entry.keys is not None:
             version = self.version + 1
-            items = dict(self.states[-1])
+            items = dict(self.states[self.version])
             for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
                 if kind == WIPE:
                     # Within one entry a wipe hides only items older than the entry.
@@ -101,7 +126,7 @@ class History:
                     items[key] = Row(version, value)
                 else:
                     items.pop(key, None)
-            self.states.append(items)
+            self.states[version] = items
 
 
 class Truth:

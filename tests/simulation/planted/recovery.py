@@ -146,7 +146,7 @@ BUGS = [
     Bug(
         "lost timeline served by the next life",
         "the record of what is lost holds until a timeline is whole",
-        [Edit("Relearning.finish", "page.stuck = sorted([*page.stuck, *self._copies])", "page.stuck = []")],
+        [Edit("Relearning.finish", "= sorted([*batch.unrecoverable, *self._copies])", "= []")],
         plans="bad blocks",
     ),
     Bug(
@@ -169,6 +169,38 @@ BUGS = [
         [Edit("_revisit", "for entry in _entries_with_tasks(core, timeline):", "for entry in ():")],
         plans="bad blocks anywhere",
         schedule="test_summaries_and_marks_of_wipes_are_derived_again",
+    ),
+    # ---- accepted losses
+    Bug(
+        "accepted timeline goes back",
+        "an accepted timeline jumps above every version that can exist",
+        [
+            Edit("Rebuild.install", "max(self._fence, self._known + JUMP)", "self._whole_to"),
+            Edit("Rebuild.install", "accepted.fence(self._key, version)", "accepted.fence(self._key, self._fence)"),
+        ],
+        plans="accepted losses",
+        schedule="test_no_version_is_given_twice_although_the_only_good_copy_lags",
+    ),
+    Bug(
+        "old links taken on trust",
+        "no live file is removed: links are never taken from a copy that may lag",
+        [
+            Edit(
+                "Relearning._from_peers",
+                "core = self._core",
+                "core = self._core\n    if is_system(key) and peers.whole:\n"
+                "        return _anew(peers.source, peers.version, [])",
+            )
+        ],
+        plans="accepted losses",
+        schedule="test_old_links_are_refused_before_anything_is_changed_and_no_live_file_goes",
+    ),
+    Bug(
+        "fence of a rebuild ignored",
+        "no majority goes on below the version of a rebuilt timeline",
+        [Edit("Relearning._from_peers", "if len(peers.whole) < core.majority:", "if False:")],
+        plans="accepted losses",
+        schedule="test_a_replica_with_a_fence_takes_no_copy_below_it",
     ),
     # ---- damage and transient errors
     Bug(

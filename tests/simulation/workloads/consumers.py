@@ -138,11 +138,15 @@ class SimConsumers:
         return self._world.checks.truth.of(_timeline(owner))
 
     def _stored_positions(self, owner: str) -> list[int]:
-        """Return the position of an owner at each version of its partition's timeline."""
-        name = f"{TABLE}/g/{partition_of(_timeline(owner))}".encode()
-        states = self._world.checks.truth.of(timeline_key(positions.STATE_TABLE, name, BUCKETS)).states
+        """Return the position of an owner at each version of its partition's timeline, since that was last lost."""
+        partition = self._partition(owner)
         key = item_key(1, group_calls.digest_of(owner.encode()))
+        states = (state for version, state in partition.states.items() if version >= partition.jump_to)
         return [int.from_bytes(state[key].value) if key in state else 0 for state in states]
+
+    def _partition(self, owner: str) -> History:
+        name = f"{TABLE}/g/{partition_of(_timeline(owner))}".encode()
+        return self._world.checks.truth.of(timeline_key(positions.STATE_TABLE, name, BUCKETS))
 
     # ------------------------------------------------------------ a worker
 
@@ -200,11 +204,13 @@ class SimConsumers:
         world.trace.note(name, f"gets {what}")
         self.changes += len(work.changes)
         self.restarts += work.missed_deletions
-        if position < saved_at_start[owner]:
+        if position < saved_at_start[owner] and not self._partition(owner).jump_to:
             world.report(STAYS_DONE, f"{what}, but {saved_at_start[owner]} was done before the worker began")
         if version > history.version:
             world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
             return
+        if position < history.jump_to <= version and not work.missed_deletions:
+            world.report(IN_ORDER, f"{what}, but a loss was accepted in between")
         got = [(change.version, _told(change)) for change in portion.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
@@ -221,7 +227,8 @@ class SimConsumers:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
 
     def _written(self, history: History, after: int, last: int) -> list[tuple[int, Told]]:
-        return [(at, told) for at in range(after + 1, last + 1) for told in told_of(history.entries[at])]
+        versions = sorted(at for at in history.entries if after < at <= last)
+        return [(at, told) for at in versions for told in told_of(history.entries[at])]
 
     def _may_have_expired(self, owner: str, told: Told) -> bool:
         kind, place, _, _ = told

@@ -179,7 +179,7 @@ class SimWatcher:
 
     def _all_expired(self, owner: str, after: int, last: int) -> bool:
         """Return whether the versions after one, up to another, have nothing but expired items."""
-        entries = [self._world.checks.truth.of(_timeline(owner)).entries.get(at) for at in range(after + 1, last + 1)]
+        entries = map(self._world.checks.truth.of(_timeline(owner)).entries.get, range(after + 1, last + 1))
         return all(
             entry is not None
             and entry.keys is not None
