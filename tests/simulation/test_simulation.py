@@ -97,6 +97,14 @@ def test_seeds_that_have_found_a_fault_violate_nothing(plans: str, seed: int) ->
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [9, 10, 12])
+def test_all_works_again_after_an_accepted_loss(seed: int) -> None:
+    outcome = run_plan(PLANS["accepted losses"](seed))
+    assert outcome.violations == []
+    assert outcome.counters["accepted timelines"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_disk_cache_that_lies_violates_nothing(seed: int) -> None:
     assert run_plan(PLANS["disk caches"](seed)).violations == []

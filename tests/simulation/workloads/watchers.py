@@ -117,6 +117,8 @@ class SimWatcher:
             except TimeTierError as error:
                 self.errors += 1
                 self._world.trace.note(self._name, f"goes on after {type(error).__name__}: {error}")
+                if self._world.plan.shape.spares_links:  # a lost timeline fails at once, until an operator comes
+                    await asyncio.sleep(0.3)
                 continue
             self._world.trace.note(self._name, f"is told {change}")
             if random.random() < 0.1:  # a slow reader
