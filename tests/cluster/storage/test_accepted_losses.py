@@ -27,7 +27,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.replica.state import accepted_losses
 from timetier.cluster.replica.state import row_kinds as kinds
-from timetier.cluster.replica.state.accepted_losses import LEAST_FENCE, has_unsaved_rows
+from timetier.cluster.replica.state.accepted_losses import LEAST_FENCE
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
 from timetier.cluster.support.key_ranges import KeyRange
 from timetier.cluster.version import CLUSTER_VERSION
@@ -57,6 +57,15 @@ def accept_item(cluster: ClockedCluster, node: str, number: int) -> None:
     replica = replica_of(cluster, node)
     replica.acceptor.accept(replica.core.timeline(key_of(cluster, "o")), (number, life), value)
     replica.core.engine.commit()
+
+
+def set_aside(cluster: ClockedCluster, node: str) -> Path:
+    """Leave a file as a cut does."""
+    (folder,) = (cluster.folder / node).glob("engine*")
+    (folder / "damaged").mkdir()
+    file = folder / "damaged" / "000001.sst"
+    file.write_bytes(b"rows")
+    return file
 
 
 async def begin(cluster: ClockedCluster, *owners: str, version: int = CLUSTER_VERSION) -> None:
@@ -339,10 +348,11 @@ def test_accepted_timelines_are_listed_until_they_are_marked_as_mended(
         await cluster.stop_nodes(*REPLICAS)
         for node in (A, B):
             await lose_rows(cluster, node, *((kinds.LOG + key, kinds.LOG + key + b"\xff") for key in keys))
+        files = [set_aside(cluster, node) for node in (A, B)]
         await start_all(cluster)
         assert (await cluster.run(find_losses(cluster.topology, accepts=True))).accepted == keys
         await cluster.restart(*REPLICAS)
-        assert [has_unsaved_rows(replica_of(cluster, node).core.engine) for node in REPLICAS] == [True, True, False]
+        assert all(file.exists() for file in files), "also on the replica that has only copied the new states"
         for node in (A, B):
             await lose(cluster, node, kinds.ACCEPTED_LOSS)
         await start_all(cluster)
@@ -363,8 +373,9 @@ def test_a_loss_that_is_healed_from_peers_leaves_no_unsaved_rows(tmp_path: Path)
     async def steps(cluster: ClockedCluster) -> None:
         await begin(cluster, "o")
         await lose(cluster, A, kinds.ITEM)
+        file = set_aside(cluster, A)
         await start_all(cluster)
         assert not alarm_of(cluster, A)
-        assert not has_unsaved_rows(replica_of(cluster, A).core.engine)
+        assert not file.exists()
 
     play(tmp_path, steps)
