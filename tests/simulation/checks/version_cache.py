@@ -39,7 +39,10 @@ class VersionCacheChecks:
         own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
         own += [
             notes_timeline(BUCKETS),
-            *(timeline_key(b"_timetier", name, BUCKETS) for name in (b"prefixes", b"chunks", b"drops", b"erased")),
+            *(
+                timeline_key(b"_timetier", name, BUCKETS)
+                for name in (b"prefixes", b"chunks", b"drops", b"erased", b"leases")
+            ),
         ]
         owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too
         owners += OF_CONSUMERS
