@@ -117,6 +117,8 @@ class SimWatcher:
             except TimeTierError as error:
                 self.errors += 1
                 self._world.trace.note(self._name, f"goes on after {type(error).__name__}: {error}")
+                if self._world.plan.shape.spares_links:  # a lost timeline fails at once, until an operator comes
+                    await asyncio.sleep(0.3)
                 continue
             self._world.trace.note(self._name, f"is told {change}")
             if random.random() < 0.1:  # a slow reader
@@ -179,7 +181,7 @@ class SimWatcher:
 
     def _all_expired(self, owner: str, after: int, last: int) -> bool:
         """Return whether the versions after one, up to another, have nothing but expired items."""
-        entries = [self._world.checks.truth.of(_timeline(owner)).entries.get(at) for at in range(after + 1, last + 1)]
+        entries = map(self._world.checks.truth.of(_timeline(owner)).entries.get, range(after + 1, last + 1))
         return all(
             entry is not None
             and entry.keys is not None
