@@ -19,6 +19,8 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `salvage.py` | makes a backup from survivors consistent, and says what it lacks |
 | `dependents.py` | does the same for a running cluster whose losses were accepted (script) |
 | `unlinked_files.py` | finds the items of cold files that a survivor does not know |
+| `current_blocks.py` | tells from cold files alone which of their rows are replaced |
+| `held_up.py` | ends an ordinary backup that waits for a lost timeline |
 | `writer.py` | keeps a copy of a cluster from the original's backups |
 | `destinations.py` | notices a folder that has lost its backups |
 | `prune.py` | removes old backups, and the cold files that none needs |

@@ -15,8 +15,10 @@ import pytest
 import timetier
 from clusters.bad_blocks import flip
 from support.local_stores import local_in_this_process
+from timetier.cluster.backup import dependents
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.connection.local_stores import find_local_store
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands import erase
@@ -172,6 +174,7 @@ def test_a_store_goes_on_with_what_a_bad_block_has_left() -> None:
     config = SMALL | {"tables": {"t": {"timestamp_unit": "s"}}}
     with local_in_this_process("data", config=config) as store:
         store.table("t").put_many([(owner, at, value) for owner in values for at, value in enumerate(values[owner])])
+        store.table("t").consume("g", start="now").close()
     middle = values["o2"][20][100:140]
     (table,) = [one for one in Path("data").rglob("*.sst") if middle in one.read_bytes()]
     flip(table, table.read_bytes().index(middle))
@@ -179,13 +182,20 @@ def test_a_store_goes_on_with_what_a_bad_block_has_left() -> None:
     assert "can't read all of 'o2' in table 't'" in run("backup rest --from-survivors", status=1)
     listed = json.loads(run("repair --accept-loss --dry-run --json", status=1))
     assert [one["owner"] for one in listed["lost"]["storage-0-0"]["timelines"]] == ["o2"]
-    assert "owner 'o2' in table 't'" in run("repair --accept-loss")
+    assert 30 <= listed["items"]["stay"] < 40 and listed["refusal"] is None and listed["stale_caches"] == {}
+    assert f"{listed['items']['stay']} would stay" in run("repair --accept-loss --dry-run", status=1)
+    said = run("repair --accept-loss")
+    (kept,) = Path("data").rglob("damaged/*.sst")
+    assert "owner 'o2' in table 't'" in said and str(kept) in said
     assert "no replica lacks a timeline" in run("repair --accept-loss --dry-run")
-    assert not list(Path("data").rglob("damaged"))
+    (lag,) = json.loads(run("consumers --json"))["groups"]
+    assert (lag["owners"], lag["versions"], lag["is_exact"]) == (1, 1, False), "the jump is no backlog"
 
     with local_in_this_process("data") as store:
         appended = store.table("t").append("o2", b"next")
     assert "left the storage tier" in run("sink --before 2020-06-01 --by-event-time")
+    assert str(kept) in run("erase o1 --yes", status=1)
+    kept.unlink()
     run("erase o1 --yes")
     run("backup copies")
     local_in_this_process("restored", config=config).close()
@@ -208,3 +218,25 @@ def test_a_store_opens_without_a_table_whose_footer_is_damaged() -> None:
     report = json.loads(run("backup rest --from-survivors --json", status=1).splitlines()[-1])
     assert report["items"] >= 1 and "'early'" in [one["owner"] for one in report["losses"]["unreadable"]]
     assert [one.name for one in Path("data").rglob("damaged/*.sst")] == [table.name]
+
+
+@pytest.mark.long
+def test_the_next_run_finishes_an_acceptance_and_names_a_lost_large_value() -> None:
+    photo = Random(0).randbytes(3 << 19)
+    with local_in_this_process("data", config=SMALL) as store:
+        _, large, _ = (store.table("t").append("ann", value) for value in (b"before", photo, b"after"))
+    (table,) = [one for one in Path("data").rglob("*.sst") if photo[500_000:500_040] in one.read_bytes()]
+    flip(table, table.read_bytes().index(photo[500_000:500_040]))
+
+    with local_in_this_process("data") as store:
+        run("backup rest --from-survivors", status=1)  # which meets the damage
+        with mock.patch.object(dependents, "mend_large_values", side_effect=Unavailable("a node is away")):
+            said = run("repair --accept-loss", status=1)
+        assert "NOT mended" in said and "a node is away" in said
+        assert "is not mended" in run("repair --accept-loss --dry-run", status=1)
+
+        assert f"owner 'ann' in table 't', timestamp {large.timestamp}" in run("repair --accept-loss")
+        assert [item.value for item in store.table("t").iterate("ann")] == [b"after", b"before"]
+        assert json.loads(run("repair --accept-loss --dry-run --json"))["unmended"] == []
+        run("backup copies")
+        run("backup copies --verify")

@@ -184,12 +184,16 @@ def _await_scrubbing(store: LocalStore) -> None:
 
 @dataclass(slots=True)
 class _Said:
-    """What the commands have named: `owners`, whole `buckets`, and files that they have `kept`. `text`: all of it."""
+    """What the commands have named: `owners`, whole `buckets`, and files that they have `kept`. `text`: their advice.
+
+    `doubts_erasures`: they have said that records of erased owners may be lost.
+    """
 
     owners: set[str] = field(default_factory=set)
     buckets: set[int] = field(default_factory=set)
     kept: list[Path] = field(default_factory=list)
     text: str = ""
+    doubts_erasures: bool = False
 
     def names(self, owner: str) -> bool:
         return owner in self.owners or bucket_of(timeline_key(b"t", owner.encode(), BUCKETS)) in self.buckets
@@ -236,7 +240,8 @@ class Trial:
         assert kept and all(path.is_file() for path in kept), "the damaged file is kept"
         owners = {one["owner"] for one in report["accepted"] if one["table"] == "t"}
         assert owners >= {one["owner"] for one in report["lost_items"]}
-        return _Said(owners, kept=kept, text=" ".join(report["advice"]))
+        text = " ".join(report["advice"])
+        return _Said(owners, kept=kept, text=text, doubts_erasures="records of erased owners" in text)
 
     def _back_up_survivor(self) -> _Said:
         self.terminal.run("backup", self._folder / "rescue", "--from-survivors", allowed=(0, 1))
@@ -246,7 +251,10 @@ class Trial:
         unreadable = losses.unreadable or []
         owners = {one.owner.strip("'") for one in unreadable if one.table == "t"}
         owners |= {one.owner.strip("'") for one in losses.large_values}
-        return _Said(owners, {one.bucket for one in unreadable if not one.table})
+        buckets = {one.bucket for one in unreadable if not one.table}
+        is_record_named = any((one.table, one.owner) == ("_timetier", "'erased'") for one in unreadable)
+        is_its_bucket_named = bucket_of(timeline_key(b"_timetier", b"erased", BUCKETS)) in buckets
+        return _Said(owners, buckets, doubts_erasures=is_record_named or is_its_bucket_named)
 
     def _check(self, store: LocalStore, said: _Said) -> None:
         items = self._check_reads(store, said)
@@ -285,7 +293,7 @@ class Trial:
         for owner, values in items.items():
             assert set(values.items()) <= self._prepared.written[owner], f"{owner} has a value that nobody wrote"
             assert values == self._prepared.items[owner] or said.names(owner), f"{owner} has changed, and is not named"
-        assert not items[ERASED], "the erased owner is back"
+        assert not items[ERASED] or said.doubts_erasures, "the erased owner is back"
         return items
 
     def _check_tokens(self, said: _Said) -> None:
