@@ -222,11 +222,13 @@ def test_a_store_opens_without_a_table_whose_footer_is_damaged() -> None:
 
 @pytest.mark.long
 def test_the_next_run_finishes_an_acceptance_and_names_a_lost_large_value() -> None:
-    photo = Random(0).randbytes(3 << 19)
+    photo = Random(0).randbytes(3 << 20)
     with local_in_this_process("data", config=SMALL) as store:
         _, large, _ = (store.table("t").append("ann", value) for value in (b"before", photo, b"after"))
-    (table,) = [one for one in Path("data").rglob("*.sst") if photo[500_000:500_040] in one.read_bytes()]
-    flip(table, table.read_bytes().index(photo[500_000:500_040]))
+        # So that no block has a part together with meta rows.
+        store.table("t").append_many([(f"u{number}", photo[number : number + 300]) for number in range(500)])
+    (table,) = [one for one in Path("data").rglob("*.sst") if photo[1_500_000:1_500_040] in one.read_bytes()]
+    flip(table, table.read_bytes().index(photo[1_500_000:1_500_040]))
 
     with local_in_this_process("data") as store:
         run("backup rest --from-survivors", status=1)  # which meets the damage
