@@ -42,7 +42,8 @@ from timetier.jobs.commands.common import run_command
 
 BUCKETS = 64
 CONFIG = {"buckets": BUCKETS, "tables": {"t": {"timestamp_unit": "s"}}}
-OWNERS = [f"o{number}" for number in range(24)]
+# As in a large store, most share their bucket with many others. Else nearly each block would have a bucket's links.
+OWNERS = ["o0", "o1", "o2", *(f"u{n}" for n in range(500) if bucket_of(timeline_key(b"t", b"u%d" % n, BUCKETS)) < 3)]
 ERASED = "erased"
 NODE = "storage-0-0"
 OLD_S, RECENT_S = 1_000_000_000, 1_700_000_000
@@ -109,7 +110,7 @@ def _short_waits() -> Iterator[None]:
 
 
 def _drain(store: LocalStore) -> list[tuple[object, bytes]]:
-    found = []
+    found: list[tuple[object, bytes]] = []
     with store.table("t").consume("g", concurrency=50, drain=True, timeout_s=_PATIENCE_S) as consumer:
         for work in consumer:
             found += [(work.owner, change.value) for change in work.changes]
@@ -135,7 +136,7 @@ def prepare(folder: Path) -> Prepared:
 
     with _short_purges(), _open(folder) as store:
         for first_s in (OLD_S, RECENT_S):
-            put([(owner, first_s + at, random.randbytes(300)) for owner in [*OWNERS, ERASED] for at in range(8)])
+            put([(owner, first_s + at, random.randbytes(600)) for owner in [*OWNERS, ERASED] for at in range(8)])
         put([("o0", OLD_S + 100, large()), ("o1", RECENT_S + 100, large()), ("o2", RECENT_S + 100, large())])
         store.sink(before=OLD_S + 1_000, by_event_time=True)
         _drain(store)
