@@ -24,7 +24,7 @@ def _leave_ray(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(f"timetier.{module}.is_connected", lambda: False)
 
 
-@pytest.mark.parametrize("seed", [1, 3, 5])
+@pytest.mark.parametrize("seed", [0, 1, 3])
 def test_all_works_again_after_a_flipped_bit_and_the_steps_of_the_manual(
     prepared: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
