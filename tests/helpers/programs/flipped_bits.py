@@ -229,7 +229,7 @@ class Trial:
                 assert status and not report["accepted"] and report["lost"] == listed["lost"], (
                     "a refusal changes nothing"
                 )
-                said = self._back_up_survivor()
+                said = self._back_up_survivor(report["lost"][NODE]["buckets_with_unknown_timelines"])
             terminal.folder = self._folder / "restored"
             with _open(terminal.folder) as store:
                 terminal.run("restore", self._folder / "rescue")
@@ -244,7 +244,8 @@ class Trial:
         text = " ".join(report["advice"])
         return _Said(owners, kept=kept, text=text, doubts_erasures="records of erased owners" in text)
 
-    def _back_up_survivor(self) -> _Said:
+    def _back_up_survivor(self, unknown: list[int]) -> _Said:
+        """`unknown`: the buckets in which, by the refusal, timelines may be lost without a trace."""
         self.terminal.run("backup", self._folder / "rescue", "--from-survivors", allowed=(0, 1))
         (manifest,) = (self._folder / "rescue").glob("*/manifest.json")
         losses = read_manifest(Target.of(str(self._folder / "rescue")), manifest.parent.name).losses
@@ -254,7 +255,7 @@ class Trial:
         owners |= {one.owner.strip("'") for one in losses.large_values}
         buckets = {one.bucket for one in unreadable if not one.table}
         is_record_named = any((one.table, one.owner) == ("_timetier", "'erased'") for one in unreadable)
-        is_its_bucket_named = bucket_of(timeline_key(b"_timetier", b"erased", BUCKETS)) in buckets
+        is_its_bucket_named = bucket_of(timeline_key(b"_timetier", b"erased", BUCKETS)) in {*buckets, *unknown}
         return _Said(owners, buckets, doubts_erasures=is_record_named or is_its_bucket_named)
 
     def _check(self, store: LocalStore, said: _Said) -> None:
