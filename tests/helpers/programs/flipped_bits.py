@@ -42,7 +42,8 @@ from timetier.jobs.commands.common import run_command
 
 BUCKETS = 64
 CONFIG = {"buckets": BUCKETS, "tables": {"t": {"timestamp_unit": "s"}}}
-OWNERS = [f"o{number}" for number in range(24)]
+# As in a large store, most share their bucket with many others. Else nearly each block would have a bucket's links.
+OWNERS = ["o0", "o1", "o2", *(f"u{n}" for n in range(500) if bucket_of(timeline_key(b"t", b"u%d" % n, BUCKETS)) < 3)]
 ERASED = "erased"
 NODE = "storage-0-0"
 OLD_S, RECENT_S = 1_000_000_000, 1_700_000_000
@@ -109,7 +110,7 @@ def _short_waits() -> Iterator[None]:
 
 
 def _drain(store: LocalStore) -> list[tuple[object, bytes]]:
-    found = []
+    found: list[tuple[object, bytes]] = []
     with store.table("t").consume("g", concurrency=50, drain=True, timeout_s=_PATIENCE_S) as consumer:
         for work in consumer:
             found += [(work.owner, change.value) for change in work.changes]
@@ -135,7 +136,7 @@ def prepare(folder: Path) -> Prepared:
 
     with _short_purges(), _open(folder) as store:
         for first_s in (OLD_S, RECENT_S):
-            put([(owner, first_s + at, random.randbytes(300)) for owner in [*OWNERS, ERASED] for at in range(8)])
+            put([(owner, first_s + at, random.randbytes(600)) for owner in [*OWNERS, ERASED] for at in range(8)])
         put([("o0", OLD_S + 100, large()), ("o1", RECENT_S + 100, large()), ("o2", RECENT_S + 100, large())])
         store.sink(before=OLD_S + 1_000, by_event_time=True)
         _drain(store)
@@ -184,12 +185,16 @@ def _await_scrubbing(store: LocalStore) -> None:
 
 @dataclass(slots=True)
 class _Said:
-    """What the commands have named: `owners`, whole `buckets`, and files that they have `kept`. `text`: all of it."""
+    """What the commands have named: `owners`, whole `buckets`, and files that they have `kept`. `text`: their advice.
+
+    `doubts_erasures`: they have said that records of erased owners may be lost.
+    """
 
     owners: set[str] = field(default_factory=set)
     buckets: set[int] = field(default_factory=set)
     kept: list[Path] = field(default_factory=list)
     text: str = ""
+    doubts_erasures: bool = False
 
     def names(self, owner: str) -> bool:
         return owner in self.owners or bucket_of(timeline_key(b"t", owner.encode(), BUCKETS)) in self.buckets
@@ -224,7 +229,7 @@ class Trial:
                 assert status and not report["accepted"] and report["lost"] == listed["lost"], (
                     "a refusal changes nothing"
                 )
-                said = self._back_up_survivor()
+                said = self._back_up_survivor(report["lost"][NODE]["buckets_with_unknown_timelines"])
             terminal.folder = self._folder / "restored"
             with _open(terminal.folder) as store:
                 terminal.run("restore", self._folder / "rescue")
@@ -236,9 +241,11 @@ class Trial:
         assert kept and all(path.is_file() for path in kept), "the damaged file is kept"
         owners = {one["owner"] for one in report["accepted"] if one["table"] == "t"}
         assert owners >= {one["owner"] for one in report["lost_items"]}
-        return _Said(owners, kept=kept, text=" ".join(report["advice"]))
+        text = " ".join(report["advice"])
+        return _Said(owners, kept=kept, text=text, doubts_erasures="records of erased owners" in text)
 
-    def _back_up_survivor(self) -> _Said:
+    def _back_up_survivor(self, unknown: list[int]) -> _Said:
+        """`unknown`: the buckets in which, by the refusal, timelines may be lost without a trace."""
         self.terminal.run("backup", self._folder / "rescue", "--from-survivors", allowed=(0, 1))
         (manifest,) = (self._folder / "rescue").glob("*/manifest.json")
         losses = read_manifest(Target.of(str(self._folder / "rescue")), manifest.parent.name).losses
@@ -246,7 +253,10 @@ class Trial:
         unreadable = losses.unreadable or []
         owners = {one.owner.strip("'") for one in unreadable if one.table == "t"}
         owners |= {one.owner.strip("'") for one in losses.large_values}
-        return _Said(owners, {one.bucket for one in unreadable if not one.table})
+        buckets = {one.bucket for one in unreadable if not one.table}
+        is_record_named = any((one.table, one.owner) == ("_timetier", "'erased'") for one in unreadable)
+        is_its_bucket_named = bucket_of(timeline_key(b"_timetier", b"erased", BUCKETS)) in {*buckets, *unknown}
+        return _Said(owners, buckets, doubts_erasures=is_record_named or is_its_bucket_named)
 
     def _check(self, store: LocalStore, said: _Said) -> None:
         items = self._check_reads(store, said)
@@ -285,7 +295,7 @@ class Trial:
         for owner, values in items.items():
             assert set(values.items()) <= self._prepared.written[owner], f"{owner} has a value that nobody wrote"
             assert values == self._prepared.items[owner] or said.names(owner), f"{owner} has changed, and is not named"
-        assert not items[ERASED], "the erased owner is back"
+        assert not items[ERASED] or said.doubts_erasures, "the erased owner is back"
         return items
 
     def _check_tokens(self, said: _Said) -> None:
