@@ -203,7 +203,7 @@ def test_a_replica_that_has_missed_all_links_but_the_merged_one_evicts_by_it(tmp
     asyncio.run(body())
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_with_a_retention_windows_are_merged_and_split_again_as_they_expire(tmp_path: Path) -> None:
     for windows in (12, 24):
         expire(tmp_path / str(windows), windows)

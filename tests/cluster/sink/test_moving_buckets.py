@@ -121,7 +121,7 @@ def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
     asyncio.run(body())
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_buckets_may_move_before_any_step_of_a_run(tmp_path: Path) -> None:
     """Move a batch before every so many messages of a kind, first to the new group, then back."""
 

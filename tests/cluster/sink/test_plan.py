@@ -228,7 +228,7 @@ def random_script(rng: Random) -> list[tuple[Any, ...]]:
     return script
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("max_carried", [1, 8])
 def test_many_generations_with_cut_offs_that_rise_and_fall_lose_nothing(
     max_carried: int, monkeypatch: pytest.MonkeyPatch

@@ -84,6 +84,7 @@ def test_after_a_purge_no_file_has_a_deleted_value_and_no_read_has_failed(tmp_pa
     with_cluster(tmp_path, test)
 
 
+@pytest.mark.full
 def test_when_the_time_has_passed_no_file_has_a_deleted_value(tmp_path: Path) -> None:
     async def test(cluster: MarkedCluster) -> None:
         await delete_in_both_tiers(cluster)
@@ -145,6 +146,7 @@ def test_a_purge_that_is_not_complete_says_why(tmp_path: Path, monkeypatch: pyte
     with_cluster(tmp_path, test, buckets=128)
 
 
+@pytest.mark.full
 def test_a_purge_erases_an_object_store_with_a_node_down_and_waits_for_a_put_in_doubt(tmp_path: Path) -> None:
     async def body() -> None:
         async with MarkedCluster(tmp_path, buckets=16).use_object_store() as cluster:

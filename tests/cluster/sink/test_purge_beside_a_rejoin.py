@@ -18,6 +18,7 @@ MOST_ROUNDS = 100
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.full
 def test_a_purge_ends_while_a_replica_rejoins_and_all_timelines_are_rewritten(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         table, lost = cluster.table, cluster.names[1]

@@ -159,6 +159,7 @@ def test_a_round_is_paced_and_goes_on_after_a_restart(tmp_path: Path, monkeypatc
     play(tmp_path, steps, replicas=1)
 
 
+@pytest.mark.full
 def test_votes_that_two_replicas_have_lost_in_different_blocks_come_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +177,7 @@ def test_votes_that_two_replicas_have_lost_in_different_blocks_come_back(
     play(tmp_path, steps)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("second", ["bad block", "lost disk"])
 def test_timelines_with_one_good_copy_are_named_hold_up_no_other_and_can_be_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: str
@@ -267,6 +269,7 @@ def test_a_single_replica_serves_and_takes_writes_around_a_bad_block(tmp_path: P
     play(tmp_path, steps, replicas=1)
 
 
+@pytest.mark.full
 def test_a_sector_that_the_disk_cannot_read_is_a_bad_block(tmp_path: Path) -> None:
     helpers, library = Path(__file__).parents[2] / "helpers", tmp_path / "bad_sector.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, helpers / "programs/bad_sector.c"], check=True)
@@ -275,6 +278,7 @@ def test_a_sector_that_the_disk_cannot_read_is_a_bad_block(tmp_path: Path) -> No
     subprocess.run(program, cwd=helpers, env=variables, check=True, timeout=600)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_answer_is_wrong_wherever_bits_flip(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, str], None], seed: int

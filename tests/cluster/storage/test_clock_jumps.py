@@ -176,6 +176,7 @@ def test_a_jump_outlasts_the_data_of_all_who_saw_it(tmp_path: Path) -> None:
     through_a_jump(tmp_path, steps)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("jump_us", [JUMP_US, 10 * YEAR_US])
 def test_a_new_group_confirms_no_jump(tmp_path: Path, jump_us: int) -> None:
     async def steps(cluster: ClockedCluster) -> None:
@@ -197,6 +198,7 @@ def test_a_new_group_dates_no_write_back(tmp_path: Path) -> None:
     play(tmp_path, steps, buckets=128, **POLICY)
 
 
+@pytest.mark.full
 def test_a_group_that_was_stopped_during_a_jump_loses_nothing_by_it(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.add_group()

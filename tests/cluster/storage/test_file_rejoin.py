@@ -295,6 +295,7 @@ def test_a_damaged_block_is_not_inherited(tmp_path: Path) -> None:
     play(RejoiningGroup(tmp_path), scenario)
 
 
+@pytest.mark.full
 def test_rows_are_copied_if_no_peer_gives_good_files(tmp_path: Path) -> None:
     async def scenario(group: RejoiningGroup) -> None:
         def hook(name: str, message: Any, answer: Any) -> None:
@@ -501,6 +502,7 @@ class MovingGroups(RejoiningGroup, RebalancingCluster):
     """Two groups, of which the second is empty at first."""
 
 
+@pytest.mark.full
 def test_a_copy_that_a_move_overtakes_is_discarded_and_later_ones_are_used(tmp_path: Path) -> None:
     async def scenario(group: MovingGroups) -> None:
         keys = await group.fill(range(1))

@@ -181,6 +181,7 @@ def test_a_purge_that_cannot_go_on_says_how_much_each_node_lacks(tmp_path: Path)
     with_cluster(tmp_path, test)
 
 
+@pytest.mark.full
 def test_a_quarter_of_a_replica_is_freed_in_steps_although_the_reserve_is_far_smaller(tmp_path: Path) -> None:
     """The data are eight times the reserve, and the dropped table has rows in every file."""
     reserve = 16 * MIB

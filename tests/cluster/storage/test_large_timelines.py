@@ -28,7 +28,7 @@ async def reach(cluster, name, key, version):
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["catch-up", "rejoin", "move"])
 def test_it_arrives_whole(tmp_path, monkeypatch, way):
     monkeypatch.setattr(in_process, "small_config", lambda: CONFIG)

@@ -10,7 +10,7 @@ import pytest
 from programs.outage import measure
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_replica_that_was_killed_is_current_again_and_nobody_is_stopped() -> None:
     # A socket's path is short, so pytest's folder can't be the one.
     with TemporaryDirectory(prefix="tt-outage-") as folder:
@@ -25,7 +25,7 @@ def test_a_replica_that_was_killed_is_current_again_and_nobody_is_stopped() -> N
     assert {"read", "write"} <= found["load"]["catching_up"].keys()
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_replica_that_was_wiped_learns_everything_and_votes_again() -> None:
     with TemporaryDirectory(prefix="tt-outage-") as folder:
         found = asyncio.run(measure(Path(folder), writes=1_000, timelines=100, long=0, steady_s=0.2, wipe=True))

@@ -176,7 +176,7 @@ def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, furthe
     fast_forward.run(run())
 
 
-@pytest.mark.long
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["log", "sst"])
 def test_a_damaged_database_is_noticed_and_what_is_lost_is_copied(tmp_path: Path, kind: str) -> None:
     async def run() -> None:
@@ -284,7 +284,7 @@ def test_a_learner_votes_only_after_a_whole_comparison_with_one_peer(tmp_path: P
     play(tmp_path, steps)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path) -> None:
     async def run() -> None:
         count, limit, most = 4_000, 1_000, 0

@@ -58,7 +58,7 @@ def rows_read_by_a_restart(folder: Path, timelines: int) -> tuple[int, int]:
     return asyncio.run(work())
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_a_restart_and_the_status_read_as_many_rows_however_many_timelines_there_are(tmp_path: Path) -> None:
     few, for_status = rows_read_by_a_restart(tmp_path / "few", 20)
     many, for_status_of_many = rows_read_by_a_restart(tmp_path / "many", 1_000)
