@@ -5,7 +5,7 @@ next life begins from the durable state. A node that has lost its data begins a 
 data from its peers (`rejoin/`). `life_states.py` names the states in between.
 
 Data that looks damaged is not given up at once: what could not be read is read again for some seconds. Then a bad block
-is cut out (`bad_blocks.py`), which loses only the timelines in it. After other damage the node retries for as long as
+is cut out (`damage/`), which loses only the timelines in it. After other damage the node retries for as long as
 another replica of the group does not vote. If two replicas gave up their data at the same time, what both had could be
 lost for good.
 """
@@ -44,7 +44,7 @@ DAMAGED_FOR_S = 5.0  # until damaged data counts as lost; after that, pause betw
 
 
 class Cuts(Protocol):
-    """What the life cycle needs of `bad_blocks.py`, which has the details."""
+    """What the life cycle needs of `damage/bad_blocks.py`, which has the details."""
 
     def table_to_cut(self, error: Exception | None) -> str:
         """Return the table that an error shows to be damaged; "" if there is none, or it can't be cut out."""

@@ -40,7 +40,7 @@ from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, is_system
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.storage import scrubber
+from timetier.cluster.storage.damage import scrubber
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.engine_space import EngineSpace
 

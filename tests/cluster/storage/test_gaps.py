@@ -19,7 +19,7 @@ from timetier.cluster.replica.state.lost_timelines import read_lost
 from timetier.cluster.replica.state.receipts import KEYED_KEY
 from timetier.cluster.replica.state.row_kinds import end_of
 from timetier.cluster.replica.upkeep.gaps import GAPS_KEY, note_gaps
-from timetier.cluster.storage import relearner
+from timetier.cluster.storage.damage import relearner
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.version import CLUSTER_VERSION
 

@@ -35,7 +35,8 @@ from timetier.cluster.backup.reader import read_manifest
 from timetier.cluster.backup.target import Target
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.sink import script
-from timetier.cluster.storage import life_cycle, scrubber
+from timetier.cluster.storage import life_cycle
+from timetier.cluster.storage.damage import scrubber
 from timetier.cluster.storage.rocksdb.file_checks import TableCheck
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command

@@ -6,15 +6,15 @@ import math
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from ..errors import Unavailable
-from ..messages import AskRemains, ItemCounts, Life, Message, RemainingRows, Remains
-from ..replica.paxos.rebuilding import Rebuild, version_above
-from ..replica.paxos.remains import read_remaining_rows, read_remains
-from ..replica.replica import Replica
-from ..scripting.effects import Call, Script, Sleep, reason_of
-from .context import NodeContext
-from .rejoin.script import ASK_S, POLL_S, STUCK_S
-from .steps import Steps
+from ...errors import Unavailable
+from ...messages import AskRemains, ItemCounts, Life, Message, RemainingRows, Remains
+from ...replica.paxos.rebuilding import Rebuild, version_above
+from ...replica.paxos.remains import read_remaining_rows, read_remains
+from ...replica.replica import Replica
+from ...scripting.effects import Call, Script, Sleep, reason_of
+from ..context import NodeContext
+from ..rejoin.script import ASK_S, POLL_S, STUCK_S
+from ..steps import Steps
 
 CALL_S = 160.0  # with a peer that answers pings
 

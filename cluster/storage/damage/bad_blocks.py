@@ -7,17 +7,17 @@ import contextlib
 import logging
 from collections.abc import Callable
 
-from ..errors import Corrupt, TimeTierError, Unavailable
-from ..messages import DAMAGED_BLOCKS
-from ..replica.state.accepted_losses import forget_unsaved_rows, has_unsaved_rows
-from ..replica.state.engine import EngineDamaged, EngineFailed
-from ..replica.state.lost_timelines import read_lost
-from ..replica.upkeep.gaps import close_gaps
-from .context import NodeContext
-from .data_folder import CutOut, DataFolder
-from .rocksdb.engine import DurableEngine, RocksEngine
-from .rocksdb.excision import damaged_table
-from .set_aside import keep_waiting_files, remove_waiting_files
+from ...errors import Corrupt, TimeTierError, Unavailable
+from ...messages import DAMAGED_BLOCKS
+from ...replica.state.accepted_losses import forget_unsaved_rows, has_unsaved_rows
+from ...replica.state.engine import EngineDamaged, EngineFailed
+from ...replica.state.lost_timelines import read_lost
+from ...replica.upkeep.gaps import close_gaps
+from ..context import NodeContext
+from ..data_folder import CutOut, DataFolder
+from ..rocksdb.engine import DurableEngine, RocksEngine
+from ..rocksdb.excision import damaged_table
+from ..set_aside import keep_waiting_files, remove_waiting_files
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ import math
 
 from msgspec.structs import replace
 
-from ..errors import InvalidRequest, Unavailable
-from ..keys import bucket_prefix
-from ..messages import (
+from ...errors import InvalidRequest, Unavailable
+from ...keys import bucket_prefix
+from ...messages import (
     ACCEPT_LOSS,
     ACCEPTED_LOSSES,
     COUNT_ITEMS,
@@ -26,19 +26,19 @@ from ..messages import (
     Settle,
     pack_i64,
 )
-from ..replica.paxos.member import VOTING
-from ..replica.paxos.relearning import Batch
-from ..replica.replica import Replica
-from ..replica.state.lost_timelines import buckets_in
-from ..replica.state.quarantine import ALARMS_SHOWN, subject_of
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
-from ..support.formatting import count
-from ..support.key_ranges import KeyRange, covers, union, without
-from .context import NodeContext
-from .life_cycle import LifeCycle
+from ...replica.paxos.member import VOTING
+from ...replica.paxos.relearning import Batch
+from ...replica.replica import Replica
+from ...replica.state.lost_timelines import buckets_in
+from ...replica.state.quarantine import ALARMS_SHOWN, subject_of
+from ...scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ...support.formatting import count
+from ...support.key_ranges import KeyRange, covers, union, without
+from ..context import NodeContext
+from ..life_cycle import LifeCycle
+from ..rejoin.script import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
+from ..steps import Steps
 from .rebuilder import Rebuilder
-from .rejoin.script import ASK_S, CALL_S, FETCH_S, POLL_S, RETRY_S, STUCK_S
-from .steps import Steps
 
 logger = logging.getLogger(__name__)
 

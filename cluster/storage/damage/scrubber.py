@@ -22,21 +22,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from ..errors import Unavailable
-from ..identity.folder_identity import IDENTITY_FILE
-from ..messages import DAMAGED_BLOCKS
-from ..replica.paxos.member import VOTING
-from ..replica.state.engine import EngineDamaged
-from ..status.storage import StorageScrubStatus
-from .compactions import PIECE_WITHIN_S
-from .context import NodeContext
-from .disk_space import DiskSpace
-from .life_cycle import LifeCycle
-from .rocksdb.engine import VERSION_FILE, RocksEngine, rewrite_version
-from .rocksdb.engine_space import PADDING
-from .rocksdb.file_checks import MANIFEST, TableCheck, damaged_records
-from .rocksdb.garbage import KeyRange
-from .rocksdb.spare_facts import SPARE_FILE
+from ...errors import Unavailable
+from ...identity.folder_identity import IDENTITY_FILE
+from ...messages import DAMAGED_BLOCKS
+from ...replica.paxos.member import VOTING
+from ...replica.state.engine import EngineDamaged
+from ...status.storage import StorageScrubStatus
+from ..compactions import PIECE_WITHIN_S
+from ..context import NodeContext
+from ..disk_space import DiskSpace
+from ..life_cycle import LifeCycle
+from ..rocksdb.engine import VERSION_FILE, RocksEngine, rewrite_version
+from ..rocksdb.engine_space import PADDING
+from ..rocksdb.file_checks import MANIFEST, TableCheck, damaged_records
+from ..rocksdb.garbage import KeyRange
+from ..rocksdb.spare_facts import SPARE_FILE
 
 T = TypeVar("T")
 
