@@ -356,6 +356,7 @@ def test_a_checkpointer_from_import_knows_nothing_of_the_test_before(project: Pr
     """)
 
 
+@pytest.mark.full
 @pytest.mark.own_ray
 def test_a_temporary_cluster_serves_the_tests_without_the_fixture(project: Project) -> None:
     project.check(
