@@ -270,7 +270,7 @@ class RedirectedAsyncStore:
         if destination in self._clients:
             return self._client_of(destination)
         loop = self._own_loop
-        if asyncio._get_running_loop() is not loop and loop.is_running():
+        if _runs_in_another_thread(loop):
             return run_on(loop, self._connected())
         check_loop(loop)
         if loop.is_closed():
@@ -350,3 +350,10 @@ class RedirectedAsyncTable(AsyncTable[Any]):
         if self._connect is not None:
             await self._connect()
         return self._current()
+
+
+def _runs_in_another_thread(loop: asyncio.AbstractEventLoop) -> bool:
+    try:
+        return asyncio.get_running_loop() is not loop and loop.is_running()
+    except RuntimeError:  # this thread has none
+        return loop.is_running()

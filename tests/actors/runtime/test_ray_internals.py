@@ -116,7 +116,6 @@ def foreign_attributes(*trees: ast.Module) -> set[str]:
     return {name for name in used - defined if re.match("_[a-z]|__ray", name)}
 
 
-@pytest.mark.full
 @pytest.mark.medium
 def test_no_other_file_uses_private_names_of_ray() -> None:
     """The import contracts keep Ray out of `cluster/` and `integrations/`."""
