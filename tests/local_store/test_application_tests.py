@@ -164,6 +164,7 @@ def test_fixtures_of_any_scope_and_order_and_exit_hooks_do_not_reach_the_real_st
     """)
 
 
+@pytest.mark.full
 def test_fixtures_that_end_after_ctrl_c_still_have_the_tests_store(project: Project, real_store: None) -> None:
     project.write(
         test_app="""
@@ -183,6 +184,7 @@ def test_fixtures_that_end_after_ctrl_c_still_have_the_tests_store(project: Proj
     assert "cleaned" in project.python("-m", "pytest", "-q", "-s")
 
 
+@pytest.mark.full
 def test_what_a_test_leaves_or_an_import_opens_does_not_cross_over(project: Project, real_store: None) -> None:
     project.check("""
         import pytest, timetier
@@ -252,6 +254,7 @@ def test_an_asynchronous_store_from_import_follows_the_tests(project: Project, r
     """)
 
 
+@pytest.mark.full
 def test_child_processes_reach_the_tests_store_whatever_the_environment_names(project: Project) -> None:
     with timetier.local(config={"buckets": 64}) as real:
         url, token = real.gateway()
@@ -302,6 +305,7 @@ def test_collection_needs_no_store_and_other_tests_get_the_usual_error(project: 
     """)
 
 
+@pytest.mark.full
 def test_each_worker_of_xdist_redirects_its_stores(project: Project, real_store: None) -> None:
     project.check(ERASING_TEST, "-p", "xdist", "-n", "1")
 
@@ -310,6 +314,7 @@ def test_the_configuration_of_pytest_can_give_all_tests_a_store(project: Project
     project.check("import app\ndef test_it(): app.erase()", "-o", "usefixtures=timetier_store")
 
 
+@pytest.mark.full
 def test_a_store_that_another_plugin_has_opened_first_is_redirected(project: Project, real_store: None) -> None:
     project.check(ERASING_TEST, "-p", "app")
 
@@ -331,6 +336,7 @@ def test_without_the_plugin_a_connection_fails_at_import(project: Project) -> No
     assert "no local cluster is running" in project.python("-m", "pytest", "-q")
 
 
+@pytest.mark.full
 def test_a_checkpointer_from_import_knows_nothing_of_the_test_before(project: Project) -> None:
     project.check("""
         import os, pytest
