@@ -236,9 +236,10 @@ class RunChecks:
         """Check the pages that were ahead of what any replica had applied."""
         waiting, self._early_pages = self._early_pages, []
         for name, timeline, page in waiting:
-            if page.version > self.truth.of(timeline).version:
+            history = self.truth.of(timeline)
+            if page.version > history.version:
                 self._report("cached pages are true", f"{name}: {_page_name(timeline, page)} is of no chosen version")
-            else:
+            elif not history.was_open_at_loss(page.version):
                 self._check_page(name, timeline, page)
 
     def _check_page(self, name: str, timeline: bytes, page: CachedPage) -> None:

@@ -72,6 +72,10 @@ class History:
             version = max(known for known in self.states if known < version)
         return self.states[version]
 
+    def was_open_at_loss(self, version: int) -> bool:
+        """Return whether a version followed the last one applied before a jump. Only a reader may know its items."""
+        return version < self.jump_to and version not in self.states and version - 1 in self.states
+
     def is_accepted(self, key: bytes, version: int) -> bool:
         """Return whether a row is among those with which the timeline went on after a loss, whatever it was before."""
         row = self.states[self.jump_to].get(key)
