@@ -129,7 +129,10 @@ class AskRemains(Message):
 
 
 class OpenEntry(msgspec.Struct, array_like=True):
-    """An entry that is accepted and not known to be chosen, with the deletions of its timeline if it is."""
+    """An entry that is accepted and not known to be chosen, with the deletions of its timeline if it is.
+
+    `receipt`, `popped`: the rows that it has then, as in `CopiedReceipts`; b"" if none of its requests has a key.
+    """
 
     gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
@@ -137,6 +140,8 @@ class OpenEntry(msgspec.Struct, array_like=True):
     request_ids: list[bytes]
     wiped: int
     deleted_spans: DeletedSpans
+    receipt: bytes = b""
+    popped: bytes = b""
 
 
 class Remains(Message):

@@ -4,7 +4,8 @@ One replica that has lost it makes a new state of the remains of all (`remains.p
 
 * those of the whole copy, if there is one. It may lag, but up to its version it has all that counts;
 * those above that version which any damaged replica has left. An entry that is only accepted may have been
-  acknowledged, so it counts, unless another value is known to be chosen, or is accepted at a higher ballot.
+  acknowledged, so it counts, unless another value is known to be chosen, or is accepted at a higher ballot. It gets
+  its receipt too, or a retry with its idempotency key would be applied a second time.
 
 A row that a link covers is left out, as eviction would have it: the block has that version of the item or a later one.
 
@@ -82,6 +83,7 @@ class Rebuild:
         self._state = IncomingState(fence, forgotten=LAST_STAMP)  # nobody can tell whether a retry was applied
         for one in remains.values():
             self._add_deletions(one.wiped, one.deleted_spans)
+        self._open_receipts: dict[int, tuple[int, bytes, bytes]] = {}  # by entry, as `put_receipts` takes them
         self._add_open_entries()
         self._missing = sorted({name for one in remains.values() for name in one.missing if self._would_count(name)})
         self._cursor: bytes | None = b""  # None after the last item
@@ -103,6 +105,8 @@ class Rebuild:
         for replica, entry, value in sorted(open_entries, key=lambda found: found[2].ballot, reverse=True):
             if value.request_ids == chosen.setdefault(entry, value.request_ids):
                 self._up_to[replica] = entry
+                if value.receipt and entry > self._whole_to:
+                    self._open_receipts[entry] = entry, value.receipt, value.popped
                 if entry > self._known:  # else a replica that has applied it knows what it deletes
                     self._add_deletions(value.wiped, value.deleted_spans)
 
@@ -210,6 +214,7 @@ class Rebuild:
         assert self._fence and self._cursor is None and not self._receipts_after, "An accepted timeline jumps"
         version = self._state.version = max(self._fence, self._known + JUMP)
         accepted.fence(self._key, version)  # first, so that no crash leaves the state without it
+        put_receipts(self._core, self._key, list(self._open_receipts.values()))
         self._catch_up.install_first(self._timeline, self._state)
         assert self._timeline.floor == self._timeline.chosen == version, "An accepted timeline jumps"
 

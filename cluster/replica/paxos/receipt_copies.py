@@ -32,14 +32,14 @@ class ReceiptCopies:
         self._core = core
         self._due: dict[bytes, float] = {}  # when the next piece of a timeline should have arrived
 
-    def read(self, timeline: Timeline, message: Fetch) -> CopiedReceipts:
-        """Return the next receipts that the sender of a `Fetch` lacks."""
-        engine, key = self._core.engine, timeline.key
-        found = CopiedReceipts(min(max(message.first - 1, message.receipts_to, 0), timeline.chosen))
+    def read(self, timeline: Timeline, message: Fetch, up_to: int | None = None) -> CopiedReceipts:
+        """Return the next receipts that the sender of a `Fetch` lacks. `up_to`: another version than the timeline's."""
+        engine, key, up_to = self._core.engine, timeline.key, timeline.chosen if up_to is None else up_to
+        found = CopiedReceipts(min(max(message.first - 1, message.receipts_to, 0), up_to))
         if not self._core.receipts.may_have_any:
             return found
         size = 0
-        for name, row in engine.scan(receipt_key(key, found.after + 1), receipt_key(key, timeline.chosen + 1)):
+        for name, row in engine.scan(receipt_key(key, found.after + 1), receipt_key(key, up_to + 1)):
             if size >= self._core.settings.transfer_bytes:
                 found.more = True
                 break

@@ -13,6 +13,7 @@ from ...messages import PUT, AskRemainingRows, AskRemains, Fetch, Life, OpenEntr
 from ...support.key_ranges import covers
 from ..state.accepted_losses import LEAST_FENCE
 from ..state.core import Core
+from ..state.receipts import encode_receipt, popped_key
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
     VERSION_BYTES,
@@ -47,6 +48,10 @@ def read_remains(catch_up: CatchUp, message: AskRemains) -> Remains:
     if (record := timeline.record) is not None:
         applied = timeline.with_open_entry()
         open_entry = OpenEntry(record.ballot, record.request_ids, applied.wiped, applied.deleted_spans)
+        receipt = core.receipts.receipt_of(record)
+        if any(receipt.request_ids):
+            open_entry.receipt = encode_receipt(receipt)
+            open_entry.popped = core.engine.get(popped_key(key, receipt.request_ids[0], timeline.chosen + 1)) or b""
     is_counted = not message.fence and has_items_of_applications(key)
     missing = _missing_rows(core, timeline) if is_counted and knows_log and not is_whole else []
     request_ids = catch_up.recent_ids(timeline, timeline.chosen) if knows_log else []
@@ -76,7 +81,8 @@ def read_remaining_rows(core: Core, message: AskRemainingRows) -> RemainingRows:
     row_keys = [name for name, _ in newest.values()]
     answer = RemainingRows(timeline.chosen, links.chosen, row_keys, [row for _, row in newest.values()], following)
     if message.receipts_after is not None:
-        answer.receipts = ReceiptCopies(core).read(timeline, Fetch(timeline.key, message.receipts_after + 1))
+        # Also beyond its version, which a replica without its log knows only from an older meta row.
+        answer.receipts = ReceiptCopies(core).read(timeline, Fetch(timeline.key, message.receipts_after + 1), MAX_ENTRY)
     return answer
 
 

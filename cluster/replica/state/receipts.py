@@ -105,15 +105,19 @@ class Receipts:
         """Write the receipt of a chosen entry with keyed requests."""
         if version <= self.copied.get(timeline, 0):
             return
+        name, receipt = receipt_key(timeline, version), self.receipt_of(record)
+        self._engine.put(name, encode_receipt(receipt))
+        self._index(name, receipt.request_ids)
+
+    def receipt_of(self, record: Record) -> Receipt:
+        """Return the receipt that an entry gets if it is applied now."""
         effect = WROTE
         if record.kinds == bytes((DELETE,)):
             effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
         ids = [request_id if keyed_id_of(request_id) else b"" for request_id in record.request_ids]
         appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
-        name = receipt_key(timeline, version)
         # The later of two times, so that a proposer whose clock is behind shortens nothing.
-        self._engine.put(name, encode_receipt((max(record.written, self._wall_us()), effect, ids, appended)))
-        self._index(name, ids)
+        return Receipt(max(record.written, self._wall_us()), effect, ids, appended)
 
     def write_all(self, entries: Iterable[tuple[Timeline, PlainEntry]]) -> None:
         """Do the same as `write` for the last entries of many timelines, each of one item and without a popped one."""

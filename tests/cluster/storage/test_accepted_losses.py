@@ -10,7 +10,7 @@ import pytest
 from clusters.bad_blocks import alarm_of, key_of, lose, lose_rows, losses, owners_in, rows_of
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
-from timetier import VersionConflict
+from timetier import OutcomeUnknown, VersionConflict
 from timetier.cluster.admin.losses import find_losses, mark_mended
 from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, item_key, system_timeline
@@ -253,6 +253,30 @@ def test_a_key_is_remembered_if_any_replica_has_its_receipt(tmp_path: Path) -> N
         await start_all(cluster)
         await accept(cluster)
         await cluster.table.append("o", b"paid", idempotency_key="once")
+        assert await cluster.values("o") == [b"1", b"paid"]
+
+    play(tmp_path, steps)
+
+
+def test_the_key_of_an_entry_that_was_only_accepted_is_remembered_with_its_item(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await begin(cluster, "o")
+        proposer = REPLICAS[cluster.first_replica("o")]
+        others = [node for node in REPLICAS if node != proposer]
+        await cluster.stop_nodes(*others)
+        with pytest.raises(OutcomeUnknown):
+            await cluster.table.append("o", b"paid", idempotency_key="once")
+        await cluster.stop_nodes(proposer)
+        for node in others:
+            await lose(cluster, node, kinds.LOG)
+        await start_all(cluster)
+        await accept(cluster)
+        assert await cluster.values("o") == [b"1", b"paid"]
+        for node in REPLICAS:
+            for other in REPLICAS:
+                cluster.store.view.rest(other, 0.0 if other == node else 1.0)
+            await cluster.table.append("o", b"paid", idempotency_key="once")
+            await asyncio.sleep(2)
         assert await cluster.values("o") == [b"1", b"paid"]
 
     play(tmp_path, steps)
