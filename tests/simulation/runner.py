@@ -33,7 +33,7 @@ from .checks.unforeseen import UNFORESEEN, check_of, is_slip
 from .environment import earlier_release
 from .environment.loop import Stuck
 from .faults import Faults
-from .histories.history import Expire, key_of, text_of
+from .histories.history import Expire, Operation, Write, key_of, text_of
 from .histories.linearizability import check_history, linearizable
 from .histories.specification import NEVER, Row, State
 from .mixed_world import MixedWorld
@@ -497,12 +497,26 @@ class _Run:
             if history.jump_to:
                 its = [one for one in later if one.timeline == owner]
                 operations = [one for one in operations if one not in its]
+                its = self._still_possible(owner, history) + its
                 if linearizable(its, start=self._state_after_loss(owner, history), effort=CHECK_EFFORT) is False:
                     self.report("linearizable", f"timeline {owner}, after its loss was accepted: {its}")
         report = check_history(operations, effort=CHECK_EFFORT)
         self.outcome.undecided = len(report.undecided)
         for violation in report.violations:
             self.report("linearizable", f"timeline {violation.timeline}\n{violation.witness}")
+
+    def _still_possible(self, owner: str, history: History) -> list[Operation]:
+        """Return the writes of unknown outcome from before a loss that may be applied after it."""
+        known = [
+            version for version in history.entries if version < history.jump_to and version not in history.forgotten
+        ]
+        applied = {text_of(value) for version in known for value in history.entries[version].values if value}
+        return [
+            one
+            for one in self.workload.history.operations[: self._before_losses]
+            if one.timeline == owner and one.is_unknown and isinstance(one.arguments, Write)
+            if applied.isdisjoint(mutation.value for mutation in one.arguments.mutations)
+        ]
 
     def _state_after_loss(self, owner: str, history: History) -> State:
         earlier = self.workload.history.operations[: self._before_losses]

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 from timetier.cluster.keys import is_system, timestamp_floor
 from timetier.cluster.messages import PUT
-from timetier.cluster.replica.state.row_kinds import ITEM
+from timetier.cluster.replica.state.receipts import receipt_key
+from timetier.cluster.replica.state.row_kinds import ITEM, RECEIPT
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, prefix_end, rows_prefix, version_of
 from timetier.cluster.replica.state.timeline import Timeline
 
@@ -32,7 +33,7 @@ class AcceptedLossChecks:
         self.is_on = False
         self._world = world
         self._report = report
-        self._before: set[bytes] = set()  # names of the rows of items on any disk
+        self._before: set[bytes] = set()  # names of the rows of items and of receipts on any disk
 
     def begin(self) -> None:
         """Note what the disks have."""
@@ -40,6 +41,7 @@ class AcceptedLossChecks:
         for name, node in self._world.nodes.items():
             if node.tier == "storage" and (found := self._world.replica(name)):
                 self._before.update(found[1].peek_range(ITEM, prefix_end(ITEM)))
+                self._before.update(found[1].peek_range(RECEIPT, prefix_end(RECEIPT)))
 
     def rebuilt(self, name: str, engine: SimEngine, timeline: Timeline) -> None:
         """Check the state that a replica has just made of a timeline, and make it the truth."""
@@ -73,6 +75,9 @@ class AcceptedLossChecks:
         rows = {item: row for item, row in newest.items() if not timeline.hides(item, row[0])}
         for item, (version, kind, value) in rows.items():
             history.note_row(version, kind, item, value)
+        receipts = self._before.union(engine.peek_range(RECEIPT + key, prefix_end(RECEIPT + key)))
+        history.forget_keys(lambda version: receipt_key(key, version) not in receipts)
+        checks.sinks.rebuilt(timeline)
         history.jump(
             timeline.chosen, {item: Row(version, value) for item, (version, kind, value) in rows.items() if kind == PUT}
         )

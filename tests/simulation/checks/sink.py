@@ -13,6 +13,7 @@ from timetier.cluster.blocks.block import DecodedBlock, checksum
 from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.cold.fence import EPOCH_FILE
 from timetier.cluster.keys import timeline_key
+from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.sink.run_record import decode_record, run_timeline
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, last_version
 
@@ -162,6 +163,14 @@ class SinkChecks:
         """Record the deletions of many items in a chosen entry of a timeline."""
         for erasure in deletions_of(self._truth.of(timeline).entries[number], number):
             self._wiped.setdefault(timeline, []).append((self._world.loop.now, erasure))
+
+    def rebuilt(self, timeline: Timeline) -> None:
+        """Forget the deletions that an accepted loss has taken."""
+        self._wiped[timeline.key] = [
+            (at_s, one)
+            for at_s, one in self._wiped.get(timeline.key, [])
+            if one.version <= timeline.wiped or one in timeline.deleted_spans
+        ]
 
     def _no_wiped_rows(self, link: Link, read: Callable[[Link, Block], DecodedBlock | None]) -> None:
         """Check that a run does not copy rows that were wiped before it began."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from timetier.cluster.messages import ERASE, PUT, WIPE, Life
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_of
+from timetier.cluster.timelines.request_stamps import keyed_id_of
 
 from ..trace import show_key, show_timeline
 
@@ -54,12 +55,14 @@ class History:
     """The chosen entries of one timeline, and its items at each version.
 
     `jump_to`: the version at which it last went on after an accepted loss, 0 for none. It has an empty entry.
+    `forgotten`: the versions whose idempotency keys such a loss has taken.
     """
 
     entries: dict[int, Entry] = field(default_factory=dict)
     applied: dict[bytes, int] = field(default_factory=dict)
     states: dict[int, dict[bytes, Row]] = field(default_factory=lambda: {0: {}})
     jump_to: int = 0
+    forgotten: set[int] = field(default_factory=set)
 
     @property
     def version(self) -> int:
@@ -96,6 +99,12 @@ class History:
         if entry.keys is not None and key not in entry.keys:
             kinds = entry.kinds + bytes((kind,))
             self.entries[version] = replace(entry, kinds=kinds, keys=(*entry.keys, key), values=(*entry.values, value))
+
+    def forget_keys(self, is_lost: Callable[[int], bool]) -> None:
+        """Let the requests with an idempotency key be applied again whose version has lost its receipt."""
+        lost = {request_id: at for request_id, at in self.applied.items() if keyed_id_of(request_id) and is_lost(at)}
+        self.forgotten.update(lost.values())
+        self.applied = {request_id: at for request_id, at in self.applied.items() if request_id not in lost}
 
     def jump(self, version: int, items: dict[bytes, Row]) -> None:
         """Go on with other items, at a version above all."""
