@@ -507,10 +507,12 @@ class _Run:
 
     def _still_possible(self, owner: str, history: History) -> list[Operation]:
         """Return the writes of unknown outcome from before a loss that may be applied after it."""
-        known = [
-            version for version in history.entries if version < history.jump_to and version not in history.forgotten
-        ]
-        applied = {text_of(value) for version in known for value in history.entries[version].values if value}
+        values = {version: set(map(text_of, filter(None, entry.values))) for version, entry in history.entries.items()}
+        later = {value for version, its in values.items() if version > history.jump_to for value in its}
+        remembered = values.keys() - history.forgotten
+        applied = {value for version in remembered if version < history.jump_to for value in values[version]}
+        # A value that a reader has seen would date its write, although it is only from the state after the loss.
+        applied |= {text_of(row.value) for row in history.items(history.jump_to).values()} - later
         return [
             one
             for one in self.workload.history.operations[: self._before_losses]
