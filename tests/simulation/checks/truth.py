@@ -104,6 +104,7 @@ class History:
         """Let the requests with an idempotency key be applied again whose version has lost its receipt."""
         lost = {request_id: at for request_id, at in self.applied.items() if keyed_id_of(request_id) and is_lost(at)}
         self.forgotten.update(lost.values())
+        self.forgotten.update(at for at, entry in self.entries.items() if not entry.request_ids and is_lost(at))
         self.applied = {request_id: at for request_id, at in self.applied.items() if request_id not in lost}
 
     def jump(self, version: int, items: dict[bytes, Row]) -> None:
