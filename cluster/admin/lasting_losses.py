@@ -23,21 +23,26 @@ def lasting_loss(topology: Topology) -> Script[str]:
     if not DAMAGED_BLOCKS.is_open(topology.cluster_version):
         return ""
     began = now = yield Sleep(0)
-    while found := (yield from _stuck_replicas(topology)):
+    known: dict[str, LossList] = {}
+    while found := (yield from _stuck_replicas(topology, known)):
         if topology.storage_replicas == 1 or now >= began + CONFIRMED_S:
             return _describe(*next(iter(found.items())))
         now = yield Sleep(POLL_S)
     return ""
 
 
-def _stuck_replicas(topology: Topology) -> Script[dict[str, LossList]]:
-    """Return the lists of the replicas that have asked all peers in vain, where they leave no majority."""
+def _stuck_replicas(topology: Topology, known: dict[str, LossList]) -> Script[dict[str, LossList]]:
+    """Return the lists of the replicas that have asked all peers in vain, where they leave no majority.
+
+    `known` has the last answer of each: one that is missed does not mean that the loss is over.
+    """
     replicas = topology.storage_replicas
     nodes = [topology.storage_node(group, at) for group in range(topology.storage_groups) for at in range(replicas)]
     answers = yield [Call(node, AskLosses(), CALL_S) for node in nodes]
+    known |= {node: left for node, left in zip(nodes, answers, strict=True) if isinstance(left, LossList)}
     for first in range(0, len(nodes), replicas):
-        of_group = zip(nodes[first : first + replicas], answers[first : first + replicas], strict=True)
-        stuck = {node: left for node, left in of_group if isinstance(left, LossList) and _is_stuck(left)}
+        of_group = nodes[first : first + replicas]
+        stuck = {node: known[node] for node in of_group if node in known and _is_stuck(known[node])}
         if 2 * len(stuck) >= replicas:
             return stuck
     return {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from timetier.cluster.backup.held_up import unless_held_up
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import AskAccepted, Message
+from timetier.cluster.messages import AskAccepted, AskLosses, Message
 
 pytestmark = pytest.mark.long
 
@@ -82,5 +83,14 @@ def test_a_loss_counts_only_when_all_peers_were_asked_in_vain(tmp_path: Path) ->
         cluster.intercept = lambda _node, _message: None
         await asyncio.sleep(12.0)
         assert "the links to the cold files of bucket 1" in await cluster.run(lasting_loss(cluster.topology))
+
+        asked = itertools.count()
+
+        def misses_some(_: str, message: Message) -> None:
+            if isinstance(message, AskLosses) and next(asked) % 15 >= 12:
+                raise Unavailable("no answer")
+
+        cluster.intercept = misses_some
+        assert "bucket 1" in await cluster.run(lasting_loss(cluster.topology)), "a missed answer ends no loss"
 
     play(tmp_path, steps)

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pyarrow.fs
 from timetier.cluster.backup.format import Manifest
+from timetier.cluster.backup.held_up import unless_held_up
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.take import BackupSettings, take_backup
@@ -54,8 +55,11 @@ class Backups:
         calls = SinkSettings(scan_bytes=random.choice([1, 1, 1_000, 1 << 20]), call_timeout_s=0.3, back_off_s=0.05)
         carrier: Any = _SlowBeforeParts(store.carrier, random)
         before = {key: history.version for key, history in world.checks.truth.timelines.items()}
+        taking = take_backup(store.view, carrier, self._target, name, settings=BackupSettings(calls=calls))
+        if world.plan.shape.spares_links:  # losses last until an operator accepts them, and the command does not wait
+            taking = unless_held_up(taking, store.view, store.carrier)
         try:
-            report = await take_backup(store.view, carrier, self._target, name, settings=BackupSettings(calls=calls))
+            report = await taking
         except Unavailable as error:
             world.trace.note(name, f"gives up: {error}")
             return
