@@ -74,6 +74,7 @@ __all__ = [
     "OwnerFacts",
     "OwnersPage",
     "Page",
+    "PartialFeed",
     "Put",
     "Rejected",
     "Store",
@@ -107,7 +108,7 @@ if TYPE_CHECKING:
     from .cluster.client.catalog.table_listing import TableFacts
     from .cluster.client.changes import Change
     from .cluster.client.consumers.consumer import AsyncConsumer, AsyncWork, Consumer, Work
-    from .cluster.client.feeds import Feed, FeedItem
+    from .cluster.client.feeds import Feed, FeedItem, PartialFeed
     from .cluster.client.keyed_writes import OnceKey
     from .cluster.client.store import AsyncStore
     from .cluster.client.sync_store import Store, Table
@@ -140,6 +141,7 @@ else:
         "OwnerFacts": "cluster.client.catalog.owner_pages",
         "OwnersPage": "cluster.client.catalog.owner_pages",
         "Page": "cluster.client.types",
+        "PartialFeed": "cluster.client.feeds",
         "Put": "cluster.client.types",
         "Store": "cluster.client.sync_store",
         "Table": "cluster.client.sync_store",

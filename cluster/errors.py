@@ -50,14 +50,19 @@ def _rebuild(kind: type[TimeTierError], message: str, fields: dict[str, Any]) ->
 class Unavailable(TimeTierError):
     """No majority, no node or no capacity at the moment. Surely not applied: retry.
 
-    `retry_after_s`: a hint in seconds, or None.
+    `retry_after_s`: a hint in seconds, or None. `group`: such as "storage group 2" if the cause is a group that is
+    down, else "". If the call requested several items or timelines, `results` has the result or error of each.
     """
 
     retry_after_s: float | None = None
+    group: str = ""
+    results: Sequence[Any] = ()
 
 
 class OutcomeUnknown(TimeTierError):
-    """A write was sent, but its outcome is not known in time. It may still be applied."""
+    """A write was sent, but its outcome is not known in time. It may still be applied. `group`: see `Unavailable`."""
+
+    group: str = ""
 
 
 class Rejected(TimeTierError):
@@ -153,6 +158,11 @@ class Corrupt(TimeTierError):
     file: str = ""
     offset: int = -1
     results: Sequence[Any] = ()
+
+
+def with_results(error: Corrupt | Unavailable, results: Sequence[Any]) -> Corrupt | Unavailable:
+    """Return the error of a call that reads many items or timelines, given that of one of them."""
+    return type(error)(error.message, **error.fields | {"results": results})
 
 
 class BadValue(TimeTierError):

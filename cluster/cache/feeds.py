@@ -10,13 +10,17 @@ Each timeline's part comes from one read that began after the request, so it is 
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
 from typing import NamedTuple
+
+import msgspec
 
 from ..errors import InvalidRequest
 from ..keys import MAX_BATCH_ITEMS
-from ..messages import OK, FeedPart, ReadFeed, pack_u32, unpack_u32
+from ..messages import ITEM_BYTES, OK, FeedPart, ReadFeed, pack_u32, unpack_u32
+from ..timelines.packed_items import Item
 from .client_reads import ClientRead, checked_count
 from .lookups import NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
 from .pages.native import newest_of_all
@@ -31,6 +35,8 @@ _TIMELINES_AT_ONCE = 256
 _FIRST_COLD_TIMELINES = 16  # timelines whose older items are read at once; doubles each round
 _PARTS_BYTES = 16 << 20  # of the parts of all timelines, unless single items are larger than their share
 _MAX_HELD_BYTES = 40 << 20  # beyond that, further timelines fail: the client asks for them in another message
+
+_decode_items = msgspec.msgpack.Decoder(list[Item]).decode
 
 
 class _Merged(NamedTuple):
@@ -56,7 +62,7 @@ class FeedRead(ClientRead):
         self.lookup = FeedLookup(cache, message.timelines)
         self._before, self._name, self._limit = message.before, message.name, message.limit
         self._after, self._after_name = message.after, message.after_name
-        self._deadline = deadline
+        self._deadline, self._max_bytes = deadline, message.max_bytes
         self._first_items = max(_MIN_FIRST_ITEMS, 2 * message.limit // max(1, len(message.timelines)))
         self._held_bytes = 0  # of the parts
         self._pages = self.lookup.pages
@@ -137,7 +143,7 @@ class FeedRead(ClientRead):
         places, items, more, _ = self._merged
         outcomes = self.outcomes
         failed = [index for index, outcome in enumerate(outcomes) if outcome != OK] if any(outcomes) else []
-        return FeedPart(
+        part = FeedPart(
             places,
             raw(items),
             more,
@@ -145,3 +151,15 @@ class FeedRead(ClientRead):
             bytes([outcomes[index] for index in failed]),
             damages_of(self._damaged),
         )
+        if 0 < self._max_bytes < len(items) + ITEM_BYTES * len(places) // 4:
+            _cut(part, _decode_items(items), self._max_bytes)
+        return part
+
+
+def _cut(part: FeedPart, items: list[Item], max_bytes: int) -> None:
+    """End a part with the first of its items that does not fit, if there is one."""
+    fitting = bisect_right(list(accumulate(len(item.id) + len(item.value) + ITEM_BYTES for item in items)), max_bytes)
+    if fitting < len(items):
+        part.items = [*items[:fitting], items[fitting]._replace(value=b"")]
+        part.places = part.places[: 4 * len(part.items)]
+        part.more = part.is_cut = True

@@ -172,7 +172,7 @@ class BulkWrite:
         backoff, deadline = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), now() + RETRY_S
         while True:
             try:
-                size = await self._table._agree_on_batch(self._key, self._written, len(rows))
+                size = await self._table._agree_on_batch(self._key, self._written, rows)
                 break
             except TimeTierError as error:
                 if not isinstance(error, self._retried) or now() >= deadline:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ..carriers.base import Carrier
+from ..errors import Unavailable
 from ..messages import AwaitTableChanges, Message, Pong, Position
 from ..scripting.view import View
 from ..support.backoff import Backoff
@@ -29,12 +30,20 @@ async def first_with_news(
     cursor: str | None,
     wait_s: float,
 ) -> ChangesPage:
-    """Return the first page that is not empty, or an empty one after `wait_s`. `wait`: see `ChangeWaits.wait`."""
+    """Return the first page that is not empty, or an empty one after `wait_s`. `wait`: see `ChangeWaits.wait`.
+
+    While a storage group is down, the others are waited for just the same. Its error takes the empty page's place.
+    """
     now = asyncio.get_running_loop().time
     deadline, backoff = now() + wait_s, Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
     is_first = True
     while True:
-        page = await read(cursor)
+        try:
+            page = await read(cursor)
+        except Unavailable as error:
+            if not error.group or cursor is None or now() >= deadline:
+                raise
+            page = ChangesPage([], cursor, False, False)
         if page.changed or page.more or page.restart or now() >= deadline:
             return page
         if not is_first:

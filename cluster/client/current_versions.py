@@ -31,6 +31,8 @@ def current_versions(view: View, timelines: Sequence[bytes], call_timeout_s: flo
     found = CurrentVersions({}, {})
     replicas = view.routing.topology.storage_replicas
     for group, part in _parts(view, timelines):
+        if group in view.read_outages.down:
+            continue
         nodes = sorted(view.routing.storage_nodes(group), key=view.is_suspect)[: replicas // 2 + 1]
         query, settings = AskVersions(part), view.settings
         calls = [

@@ -64,6 +64,8 @@ def _object(fields: Mapping[str, Any]) -> dict[str, Any]:
     for name, one in fields.items():
         if isinstance(one, bytes | bytearray | memoryview):
             plain |= text_fields(name, bytes(one))
+        elif name == "missing":
+            plain[name] = [_object({"owner": owner}) for owner in one]
         elif name == "value":
             plain |= {"value_error": one.message} if isinstance(one, BadValue) else {name: _as_stored(one)}
         else:

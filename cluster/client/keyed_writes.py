@@ -133,6 +133,7 @@ class IdempotencyKey(str):
             f"this attempt failed ({_cause_in(error)}), but another one with its idempotency key may have been "
             "applied: retry with the same key",
             retry_after_s=error.retry_after_s,
+            **_group_in(error),
         )
 
 
@@ -185,7 +186,13 @@ def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
     is_passed = isinstance(error, VersionConflict) and error.version > if_version
     if is_passed or isinstance(error, ItemExists | OutcomeUnknown):
         return error
-    return OutcomeUnknown(f"{_cause_in(error)}. The write may or may not have been applied: read before you retry")
+    advice = "The write may or may not have been applied: read before you retry"
+    return OutcomeUnknown(f"{_cause_in(error)}. {advice}", **_group_in(error))
+
+
+def _group_in(error: TimeTierError) -> dict[str, str]:
+    """Return the field that names a group that is down, if the error has it."""
+    return {"group": group} if (group := error.fields.get("group")) else {}
 
 
 def _cause_in(error: TimeTierError) -> str:

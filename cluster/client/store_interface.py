@@ -269,16 +269,18 @@ class TableStore(Protocol):
         """Apply a request that deletes one item, if that exists. Returns the item."""
 
     @abstractmethod
-    async def agree_on_batch(self, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int | None:
+    async def agree_on_batch(
+        self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes
+    ) -> int | None:
         """See `batch_sizes.agree_on_size`. Returns None if a gateway is too old for it."""
 
     @abstractmethod
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:
-        """Read pages, in the order of the queries. Raises the first error, if any."""
+        """Read pages, in the order of the queries. Raises the first error, if any: see `errors.with_results`."""
 
     @abstractmethod
     async def read_all_items(self, queries: ReadQueries) -> ReadResults[Item[Any] | None]:
-        """Read items, in the order of the queries. Raises the first error, if any."""
+        """Read items, in the order of the queries. Raises the first error, if any: see `errors.with_results`."""
 
     @abstractmethod
     async def read_item(self, timeline: bytes, key: bytes) -> ReadResults[Item[Any] | None]:

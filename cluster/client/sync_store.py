@@ -37,7 +37,7 @@ from .catalog.table_drop import DroppedTable
 from .catalog.table_listing import TableFacts
 from .changes import BaseWatch, Change, OwnersLike
 from .consumers.consumer import Consumer
-from .feeds import Feed
+from .feeds import Feed, PartialFeed
 from .loop_thread import LoopThread
 from .store_interface import TableStore
 from .table import AsyncTable, access_to, dataset_of_table
@@ -568,11 +568,47 @@ class Table(Generic[V]):
     ) -> list[Page[V]]:
         return self.store.run(self._table.timelines(owners, limit=limit, before=before))
 
+    @overload
+    def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: Literal[False] = ...,
+    ) -> Feed[V]: ...
+    @overload
+    def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: Literal[True],
+    ) -> PartialFeed[V]: ...
+    @overload
+    def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: bool,
+    ) -> Feed[V] | PartialFeed[V]: ...
     @documented_by(AsyncTable.feed)
     def feed(
-        self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
-    ) -> Feed[V]:
-        return self.store.run(self._table.feed(owners, limit=limit, before=before, after=after))
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = 20,
+        before: Bound | None = None,
+        after: Bound | None = None,
+        partial: bool = False,
+    ) -> Feed[V] | PartialFeed[V]:
+        return self.store.run(self._table.feed(owners, limit=limit, before=before, after=after, partial=partial))
 
     @documented_by(AsyncTable.iterate)
     def iterate(

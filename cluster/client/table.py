@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Literal, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, cast, overload
 from uuid import UUID
 
 from msgspec.structs import astuple
@@ -38,7 +38,7 @@ from .changes import BaseWatch, OwnersLike, checked_timeout, checked_wait, watch
 from .consumers.consumer import AsyncConsumer, checked_options
 from .consumers.state import Options
 from .consumers.worker import Worker
-from .feeds import Feed, FeedQuery, to_feed
+from .feeds import Feed, FeedQuery, PartialFeed, to_feed
 from .idempotency.call_digests import append_rows, batch_rows, delete_rows, put_rows, remembered, with_digest
 from .item_conditions import item_exists, write_if
 from .keyed_writes import IdempotencyKey
@@ -51,7 +51,7 @@ from .transport.batch import version_conflict
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import are_versions
 from .typed.codec import Codec
-from .types import AddressLike, Appended, AppendLike, Item, Page, PutLike, to_pages
+from .types import AddressLike, Appended, AppendLike, Item, Page, Put, PutLike, to_pages
 from .watch_marks import After, condition_of, mark_of, starts_of
 
 if TYPE_CHECKING:
@@ -198,9 +198,10 @@ class AsyncTable(Generic[V]):
         """
         return await BulkWrite(self, idempotency_key, sort=sort).on_loop(data)
 
-    async def _agree_on_batch(self, key: IdempotencyKey, first: int, rows: int) -> int | None:
+    async def _agree_on_batch(self, key: IdempotencyKey, first: int, rows: list[Put]) -> int | None:
         """See `TableStore.agree_on_batch`."""
-        return await self.store.agree_on_batch(self._raw, key, first, rows)
+        timeline = arguments.timeline_of(self._raw, rows[0].owner, self._buckets)
+        return await self.store.agree_on_batch(self._raw, key, first, len(rows), timeline)
 
     async def append(
         self,
@@ -453,8 +454,8 @@ class AsyncTable(Generic[V]):
     async def get_many(self, keys: Iterable[AddressLike]) -> list[Item[V] | None]:
         """Return the item, or None, for each of at most 10,000 `keys`, in their order.
 
-        A key is `(owner, timestamp)` or `(owner, timestamp, id)`. If an item is damaged in every copy, `Corrupt` is
-        raised with the other items in `results`.
+        A key is `(owner, timestamp)` or `(owner, timestamp, id)`. If some can't be read, `Unavailable` or
+        `Corrupt` is raised with the item or error of each key in `results`.
         """
         return await (self._items(keys) if self.codec is None else self.codec.read_items(keys, self._items))
 
@@ -517,8 +518,8 @@ class AsyncTable(Generic[V]):
         """Return the newest page of each of at most 10,000 `owners`, in their order.
 
         `limit`: items per page. `before`: as for `timeline`; one bound for all, or a list with one for each owner
-        (None: no bound). Each page is consistent in itself; two pages may be from different instants. If an item is
-        damaged in every copy, `Corrupt` is raised with the other pages in `results`.
+        (None: no bound). Each page is consistent in itself; two pages may be from different instants. If some can't
+        be read, `Unavailable` or `Corrupt` is raised with the page or error of each owner in `results`.
         """
         read = partial(self._pages, limit, before)
         return await (read(owners) if self.codec is None else self.codec.read_pages(owners, read))
@@ -541,9 +542,45 @@ class AsyncTable(Generic[V]):
             raise InvalidRequest(f"before has another length than owners ({count}): pass one bound for each, or one")
         return bounds
 
+    @overload
     async def feed(
-        self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | None = None, after: Bound | None = None
-    ) -> Feed[V]:
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: Literal[False] = ...,
+    ) -> Feed[V]: ...
+    @overload
+    async def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: Literal[True],
+    ) -> PartialFeed[V]: ...
+    @overload
+    async def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = ...,
+        before: Bound | None = ...,
+        after: Bound | None = ...,
+        partial: bool,
+    ) -> Feed[V] | PartialFeed[V]: ...
+    async def feed(
+        self,
+        owners: Iterable[str | bytes],
+        *,
+        limit: int = 20,
+        before: Bound | None = None,
+        after: Bound | None = None,
+        partial: bool = False,
+    ) -> Feed[V] | PartialFeed[V]:
         """Return the newest items of at most 10,000 `owners`, merged into one list, newest first, across all tiers.
 
         `before`, `after`: as for `timeline`. A `FeedItem` or `next` is an exact position, even among other owners'
@@ -553,24 +590,31 @@ class AsyncTable(Generic[V]):
         The items of each timeline are consistent in themselves; two timelines may be read at different instants. Cache
         nodes do the merging: a call costs little more than a check of each timeline's version, and transfers no more
         items than it returns. Items of one instant come in a fixed order of their owners.
+
+        `partial`: where an owner can't be read at present, don't raise `Unavailable`, but return a `PartialFeed` that
+        names it as `missing`. The page is that of the other owners, and `next` goes on behind it for all. So an owner
+        who is back by then lacks the items that belonged on this page.
         """
+        if not isinstance(partial, bool):
+            raise InvalidRequest(f"partial={partial!r:.80}: pass True or False")
         position, limit = feed_position(before, self.policy.per_second), arguments.checked_limit(limit)
         end = feed_end(after, self.policy.per_second)
         if not isinstance(owners, str | bytes | list | tuple) and isinstance(owners, Iterable):
             owners = list(islice(owners, MAX_BATCH_ITEMS + 1))
         timelines = arguments.page_queries(self._raw, self._buckets, owners, limit).timelines
         if not timelines or b"" < position.key < end.key:
-            return Feed([], None)
+            return PartialFeed([], None, []) if partial else Feed([], None)
         names: list[Any] = list(owners)
         if len(set(timelines)) < len(timelines):  # an owner is listed twice
             first = dict(zip(reversed(timelines), reversed(names), strict=True))
             timelines = list(dict.fromkeys(timelines))
             names = [first[timeline] for timeline in timelines]
-        query = FeedQuery(timelines, position, limit, end)
-        feed: Feed[Any] = to_feed(await self.store.read_feed(query), query, names)
+        query = FeedQuery(timelines, position, limit, end, partial)
+        merged = await self.store.read_feed(query)
+        feed: Feed[Any] = to_feed(merged, query, names)
         if self.codec is not None:
             feed = feed._replace(items=[self.codec.decode(item.owner, item) for item in feed.items])
-        return feed
+        return PartialFeed(*feed, [names[index] for index in merged.missing]) if partial else feed
 
     async def iterate(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
@@ -11,6 +11,8 @@ from .base import Message
 from .clients import Damage
 
 BATCHED_SPANS = Gate(5)  # the spans and counts of several callers share a message
+FEED_BUDGETS = Gate(6)  # the nodes of a feed share a budget of bytes
+ITEM_BYTES: Annotated[int, FEED_BUDGETS] = 300  # memory and JSON of an item, apart from its id and value
 
 
 class ReadFeed(Message):
@@ -20,6 +22,8 @@ class ReadFeed(Message):
     items below the position (`before`, `name`) are wanted: older ones, and those with the item key `before` whose name
     is less. `before` b"" = no bound, `name` b"" = only older ones. Likewise only items above (`after`, `after_name`):
     newer ones, and those with the item key `after` whose name is greater, which is any name if `after_name` is b"".
+
+    `max_bytes`: if not 0, of the ids and values in the response, and `ITEM_BYTES` for each item. See `FeedPart.is_cut`.
     """
 
     epoch: int
@@ -30,6 +34,7 @@ class ReadFeed(Message):
     timeout_ms: int
     after: bytes = b""
     after_name: bytes = b""
+    max_bytes: Annotated[int, FEED_BUDGETS] = 0
 
 
 class ReadSpan(Message):
@@ -98,6 +103,8 @@ class FeedPart(Message):
     `items`: newest first, packed by the node. `places`: uint32, the index of the timeline of each item. `more`: older
     items than these may exist; if not, these are all. `failed`: uint32, indices of timelines that could not be read,
     and `outcomes` says why. `damages`: for some of those that are CORRUPT or UNAVAILABLE.
+
+    `is_cut`: the last item is beyond `max_bytes`. It lacks its value, and only tells whether a page needs more.
     """
 
     places: bytes
@@ -106,3 +113,4 @@ class FeedPart(Message):
     failed: bytes = b""
     outcomes: bytes = b""
     damages: list[Damage] = []
+    is_cut: Annotated[bool, FEED_BUDGETS] = False

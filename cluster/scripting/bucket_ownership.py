@@ -27,6 +27,7 @@ from ..messages import (
     pack_i64,
     unpack_i64,
 )
+from ..node_names import group_of
 from ..placement.rebalancing import Rebalancing, moving_buckets, owners_during
 from ..placement.routing import Routing
 from ..support.backoff import doubled_s
@@ -158,7 +159,7 @@ def served_versions(
         tally = _Tally(timelines, current(answers).values())
     votes, floors = tally.votes, tally.floors
     if tally.answers < majority:
-        raise Unavailable("no majority of the replicas reports its versions")
+        raise Unavailable(f"no majority of storage group {group_of(nodes[0])[1]} reports its versions")
     opened = {timeline for timeline in tally.opened if votes[timeline] >= majority}
     if opened:
         floors.update((yield from _settle(view, nodes, sorted(opened), floors, call_timeout_s)))

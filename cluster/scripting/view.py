@@ -15,11 +15,14 @@ from struct import Struct
 from typing import TYPE_CHECKING
 
 from ..config import defaults
+from ..errors import Unavailable
+from ..node_names import group_of
 from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..support.adaptive_timeout import AdaptiveTimeout
 from ..support.backoff import doubled_s
 from ..timelines.request_stamps import stamp_at
+from .health.outages import Outages, storage_group_name, why_refused
 from .health.suspicion import Suspicion
 
 if TYPE_CHECKING:
@@ -120,6 +123,7 @@ class View:
             probed=False,
         )
         self.suspicion.set_topology(topology)
+        self.read_outages, self.write_outages = Outages(now), Outages(now)
         self._joined: dict[str, float] = {}  # nodes that later topologies have added, and when
         own = random.randbytes(8)
         self._id_prefix = own[:2]
@@ -170,6 +174,37 @@ class View:
     def suspect(self, node: str) -> None:
         """Record that the node did not respond: try it last for a while."""
         self.suspicion.suspect(node)
+        if self.has_several_groups:
+            tier, group = group_of(node)
+            if tier == "storage" and group < self.routing.topology.storage_groups:
+                replicas = self.routing.storage_nodes(group)
+                if 2 * sum(map(self.suspicion.is_down, replicas)) > len(replicas):
+                    self.doubt(group)
+
+    @property
+    def has_several_groups(self) -> bool:
+        """With one storage group, calls that wait for it are in nobody's way. So it is never doubted."""
+        return self.routing.topology.storage_groups > 1
+
+    def doubt(self, group: int) -> None:
+        """Record that a storage group may be down."""
+        self.read_outages.doubt(group)
+        self.write_outages.doubt(group)
+
+    def timed_out(self, group: int) -> None:
+        """Record that a call for a storage group has timed out."""
+        self.read_outages.timed_out(group, self.settings.timeout_s / 2)
+        self.write_outages.timed_out(group, self.settings.timeout_s / 2)
+
+    def refusal(self, group: int) -> Unavailable:
+        """Return the error of a call that needs a storage group that is down."""
+        name = storage_group_name(group)
+        return Unavailable(why_refused(name), retry_after_s=self.settings.back_off_max_s, group=name)
+
+    def require_all_groups(self) -> None:
+        """Raise Unavailable if a storage group is down."""
+        if self.read_outages.down:
+            raise self.refusal(min(self.read_outages.down))
 
     def rest(self, node: str, seconds: float) -> None:
         """Record that the node asked for a pause of `seconds`: try it last until then."""

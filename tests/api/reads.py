@@ -95,6 +95,7 @@ class Reads(BadValues):
         for _ in range(pages):
             with self._costs(table, owners, min(limit * len(names), len(left)), limit=limit):
                 page = self._reader(table).feed(owners, **options)
+            assert not options.get("partial") or page.missing == []
             assert len(page.items) == min(limit, len(left)) or (is_large and 0 < len(page.items) < limit)
             told, left = left[: len(page.items)], left[len(page.items) :]
             assert [item.owner for item in page.items] == [names[name] for _, _, name in told]
@@ -104,7 +105,7 @@ class Reads(BadValues):
             if page.next is None:
                 assert not left, "a feed ends early"
                 return
-            options["before"] = page.next
+            options |= {"before": page.next, "partial": not options.get("partial")}
 
     def owners(self, table: str, **options: Any) -> None:
         """Read all pages."""

@@ -8,6 +8,7 @@ event loop. A response with a smaller block, or with the whole one, is valid too
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import google_crc32c
@@ -15,7 +16,7 @@ import google_crc32c
 from ...blocks.block import DecodedBlock, OwnerRows, decode_block
 from ...blocks.block_cache import BlockCache
 from ...errors import Corrupt, Unavailable
-from ...messages import BlockBytes, BlockRead, Failure, LinkRef, Message
+from ...messages import SILENT_GROUPS, BlockBytes, BlockRead, Failure, LinkRef, Message
 from ...messages.cold import DISK_REASON
 from ...object_stores.store import STORE_REASON
 from ...placement.routing import Routing
@@ -24,6 +25,7 @@ from ...scripting.health.suspicion import Suspicion
 from ...support.counters import Counters
 from .merged_range import StartOver
 from .read_timeouts import ReadTimeouts
+from .silent_groups import FORGOTTEN_AFTER_S, Silence, SilentGroups
 
 NOT_SENT = "timed out in this node's queue of block reads"
 """Reason of a failed call for which no other node is to blame (see `shared_block_reads.py`)."""
@@ -31,6 +33,7 @@ NOT_SENT = "timed out in this node's queue of block reads"
 MAX_PARALLEL_BLOCKS = 16
 _AHEAD_BYTES = 4 << 20  # encoded, of the blocks that are read at once, unless they are surely needed
 _LARGE_BYTES = 256 << 10  # a block of this size is slow to decode
+_PROBE_S, _PROBE_PAUSE_S = 4.0, 0.25  # how long one probe of a silent group may take, and the pause between two
 _MISSING = "missing"  # `reason` of a cold node's Corrupt: the file does not exist there
 
 
@@ -54,6 +57,7 @@ class _Attempt:
     block: DecodedBlock | None = None
     ahead: bool = False
     trouble: str = ""
+    began: float = 0.0
 
     @property
     def node(self) -> str:
@@ -86,6 +90,8 @@ class BlockReader:
         self._clock = clock
         self._timeouts = timeouts
         self._back_off_s = back_off_s
+        self._silent = SilentGroups(clock)
+        self._answered_at: dict[int, float] = {}  # by cold group
 
     def kept(self, ref: LinkRef, owner: bytes) -> DecodedBlock | None:
         """Return a block with the owner's rows if it is in memory; it may include rows of others."""
@@ -95,7 +101,7 @@ class BlockReader:
     def first_call(self, ref: LinkRef, owner: bytes, left_s: float) -> Call | None:
         """Return the call with which a `read` of a block would begin, None if the block is in memory."""
         attempt = self._attempt(ref, owner)
-        if attempt.block is not None or left_s <= 0:
+        if attempt.block is not None or left_s <= 0 or self._group_of(ref) in self._silent.silences:
             return None
         return self._timeouts.call(attempt.node, attempt.query(left_s), left_s)
 
@@ -127,7 +133,8 @@ class BlockReader:
         `wanted`: whether a caller still waits for them. `ahead`: blocks that may be needed next: as many as there is
         room for are requested once, in parallel, and returned if that succeeds. `on_delay`: gets the reason
         whenever a block has to be requested again. Raises StartOver if a file is missing on all replicas, Corrupt if
-        every copy is damaged, Unavailable at the deadline (monotonic seconds), or if no caller waits any more.
+        every copy is damaged, Unavailable at the deadline (monotonic seconds), or if no caller waits any more;
+        ColdGroupSilent without waiting for the deadline.
         """
         blocks = []
         for first in range(0, len(refs), MAX_PARALLEL_BLOCKS):
@@ -145,6 +152,9 @@ class BlockReader:
             open_attempts = [a for a in attempts if a.block is None and not (a.ahead and a.tried)]
             if all(attempt.ahead for attempt in open_attempts):
                 return
+            for attempt in open_attempts if self._silent.silences else ():
+                if not attempt.ahead and (refusal := self._silent.refusal(*self._place_of(attempt))):
+                    raise refusal
             left_s = deadline - self._clock()
             if left_s <= 0:
                 raise Unavailable(self._why_late(next(attempt for attempt in open_attempts if not attempt.ahead)))
@@ -163,12 +173,47 @@ class BlockReader:
                     yield Sleep(0.0)  # decoding was slow: let other tasks run before the next step
                 if attempt.block is None and not attempt.ahead:
                     on_delay(self._why_late(attempt))
+                    if attempt.tried == len(attempt.order) or self._clock() >= deadline:
+                        self._note_silence(attempt)
                     if attempt.tried == len(attempt.order):
                         self._restart_or_raise(attempt)
                         needs_pause = True
             if needs_pause:
                 yield Sleep(pause_s)
                 rounds, pause_s = rounds + 1, pause_s * 2
+
+    def _note_silence(self, attempt: _Attempt) -> None:
+        """Record that a read has failed, unless its group has answered this or any other one meanwhile."""
+        group, ref, owner = self._place_of(attempt)
+        is_silent = self._answered_at.get(group, -1.0) < attempt.began
+        if is_silent and SILENT_GROUPS.is_open(self.routing.topology.cluster_version):
+            self._silent.failed(group, ref, owner, attempt.began, self._why_late(attempt))
+
+    def probes(self) -> list[Script[None]]:
+        """Return a probe for each silent group that has none yet."""
+        due = {group: silence for group, silence in self._silent.silences.items() if not silence.is_probed}
+        for silence in due.values():
+            silence.is_probed = True
+        return [self._probe(group, silence) for group, silence in due.items()]
+
+    def _probe(self, group: int, silence: Silence) -> Script[None]:
+        """Ask for the block that was wanted last, until the group answers or nobody wants any."""
+        rounds = 0
+        try:
+            while self._silent.silences.get(group) is silence and self._clock() < silence.asked_at + FORGOTTEN_AFTER_S:
+                attempt = self._attempt(silence.ref, silence.owner)
+                calls = [self._timeouts.call(node, attempt.query(_PROBE_S), _PROBE_S, rounds) for node in attempt.order]
+                for reply in (yield calls):
+                    with suppress(Corrupt):
+                        self._record_reply(attempt, reply, _PROBE_S)
+                rounds += 1
+                yield Sleep(_PROBE_PAUSE_S)
+        finally:  # also after an error, as for a group that was removed: no refusal may outlast its probe
+            if self._silent.silences.get(group) is silence:
+                self._silent.answered(group)
+
+    def _place_of(self, attempt: _Attempt) -> tuple[int, LinkRef, bytes]:
+        return self._group_of(attempt.ref), attempt.ref, attempt.owner
 
     def _why_late(self, attempt: _Attempt) -> str:
         ref = attempt.ref
@@ -182,7 +227,7 @@ class BlockReader:
 
     def _attempt(self, ref: LinkRef, owner: bytes, *, ahead: bool = False) -> _Attempt:
         order = self._suspicion.last(self.routing.cold_order(ref.bucket, ref.window_start, ref.cold_group))
-        return _Attempt(ref, owner, order, block=self.kept(ref, owner), ahead=ahead)
+        return _Attempt(ref, owner, order, block=self.kept(ref, owner), ahead=ahead, began=self._clock())
 
     def _record_reply(self, attempt: _Attempt, reply: Message | CallFailed, left_s: float) -> None:
         """Process the response of one replica. Without a good block, the next one will be tried.
@@ -192,6 +237,9 @@ class BlockReader:
         node, ref = attempt.node, attempt.ref
         self._counters.add("cold_reads")
         attempt.tried += 1
+        if _shows_service(reply):
+            self._answered_at[group := self._group_of(ref)] = self._clock()
+            self._silent.answered(group)
         if isinstance(reply, BlockBytes):
             self._suspicion.trust(node)
             kept = self.kept(ref, attempt.owner)  # decoded by another script that shared the same read
@@ -251,6 +299,13 @@ class BlockReader:
             if not attempt.away:
                 raise damaged(attempt.ref)
         attempt.tried = attempt.dead = attempt.away = attempt.missing = attempt.damaged = 0
+
+
+def _shows_service(reply: Message | CallFailed) -> bool:
+    """Return whether a reply has the block, or a reason that concerns only its file or its disk."""
+    if isinstance(reply, Failure):
+        return reply.kind == Corrupt.__name__ or reply.fields.get("reason") == DISK_REASON
+    return isinstance(reply, BlockBytes)
 
 
 def read_together(needed: Sequence[LinkRef], ahead: Sequence[LinkRef]) -> list[LinkRef]:

@@ -47,6 +47,7 @@ from ...messages import (
     unpack_i64,
 )
 from ...messages.owners import MAX_UNREAD, UNREAD_TIMELINES
+from ...node_names import group_of
 from ...placement.rebalancing import Rebalancing, moving_buckets
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
@@ -152,7 +153,7 @@ class _Round:
     places: dict[str, _Place]
     seen: dict[str, list[_Seen]] = field(default_factory=dict)
     more: bool = False
-    problem: str = ""
+    problem: Unavailable | None = None
     is_moving: bool = False
 
 
@@ -194,10 +195,10 @@ def read_changes(
                 raise Unavailable("the journals are too short to be followed: raise storage.journal_mb")
             told = yield from _chosen_versions(view, found.seen)
             if found.problem and not (found.more or any(told.values())):
-                raise Unavailable(found.problem)
-        except Unavailable:
+                raise found.problem
+        except Unavailable as error:
             failures += 1
-            if failures == MOVE_ATTEMPTS or view.closing:
+            if failures == MOVE_ATTEMPTS or view.closing or error.group:
                 raise
             yield from await_move(view, failures)
             continue
@@ -255,20 +256,25 @@ def _round(
     majority, growth = topology.storage_replicas // 2 + 1, topology.growth
     groups = [view.routing.storage_nodes(group) for group in range(groups_in_use(view))]
     found = _Round({node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes})
-    asked = [node for node in found.places if failures or not view.is_suspect(node)]
+    down = set(view.read_outages.down)
+    up = [node for group, nodes in enumerate(groups) if group not in down for node in nodes]
+    # While a group is down, no second attempt follows that would ask the suspected replicas of the others.
+    asked = [node for node in up if failures or not view.is_suspect(node) or (down and _is_needed(view, node))]
     limit = max(1, limit // len(groups))
     calls = [patient_call(view, node, _query(view, cursor, found.places[node], partitions, limit)) for node in asked]
     replies = dict(zip(asked, (yield calls), strict=True))
-    for nodes in groups:
+    for group, nodes in enumerate(groups):
+        if group in down:
+            found.problem = view.refusal(group)
+            continue
         try:
-            answers = _counting(
-                view, {node: replies[node] for node in nodes if node in replies}, placed, cursor.move[0]
-            )
+            its_replies = {node: replies[node] for node in nodes if node in replies}
+            answers = _counting(view, group, its_replies, placed, cursor.move[0])
         except Unavailable as error:
             if not cursor.places and failures < _PATIENT_ATTEMPTS:  # without positions, its return means a restart
                 raise
             view.on_stale()
-            found.problem = error.message
+            found.problem = error
             continue
         whole = sum(answer.is_whole for answer in answers.values())
         if whole < majority and cursor.places and placed is not None:
@@ -279,6 +285,12 @@ def _round(
         if growth is not None:
             found.is_moving |= growth.sealed or any(answer.placed > growth.version for answer in answers.values())
     return found
+
+
+def _is_needed(view: View, node: str) -> bool:
+    """Return whether the replicas of a node's group that are not suspected are less than a majority."""
+    replicas = view.routing.storage_nodes(group_of(node)[1])
+    return 2 * sum(map(view.is_suspect, replicas)) >= len(replicas)
 
 
 def _query(view: View, cursor: _Cursor, place: _Place, partitions: int, limit: int) -> AskTableChanges:
@@ -309,10 +321,13 @@ def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int
     if sum(not (node in unfinished or places[node].unread) for node in answers) < majority:
         found.more |= bool(unfinished)
         if blocked := [node for node in answers if places[node].unread]:
-            found.problem = f"{blocked[0]} has a changed timeline in quarantine: `timetier status` names it"
+            why = f"{blocked[0]} has a changed timeline in quarantine: `timetier status` names it"
+            found.problem = Unavailable(why)
 
 
-def _counting(view: View, replies: dict[str, object], placed: int | None, least: int) -> dict[str, TableChanges]:
+def _counting(
+    view: View, group: int, replies: dict[str, object], placed: int | None, least: int
+) -> dict[str, TableChanges]:
     """Return the answers of a group's replicas that count. Raises Unavailable unless they are a majority.
 
     `least`: the placement version from which a replica has all buckets that its scan is for.
@@ -329,7 +344,7 @@ def _counting(view: View, replies: dict[str, object], placed: int | None, least:
             reason = f"{node}: buckets have moved"
     answers = current(answers)
     if len(answers) <= view.routing.topology.storage_replicas // 2:
-        raise Unavailable(f"no majority of a storage group lists its changes ({reason})")
+        raise Unavailable(f"no majority of storage group {group} lists its changes ({reason})")
     return answers
 
 

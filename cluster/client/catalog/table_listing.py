@@ -94,15 +94,16 @@ def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = (), 
     """Like `written_tables`, with parts tables under their own names. `only`, `ever`: see `AskTables`."""
     asked = [one.encode() for name in only for one in (name, parts_table(name))]
     names: set[bytes] = set()
+    view.require_all_groups()
     for group in groups_to_list(view):
         bucket = failures = 0
         while bucket >= 0 and group < view.routing.topology.storage_groups:  # else it was removed
             try:
                 query = AskTables(bucket, asked, ever and PAST_TABLES.is_open(view.routing.topology.cluster_version))
                 answer = yield from (_ask_majority(view, group, query) if ever else _ask(view, group, query, Tables))
-            except Unavailable:
+            except Unavailable as error:
                 failures += 1
-                if failures == _ATTEMPTS:
+                if failures == _ATTEMPTS or error.group:
                     raise
                 yield from await_move(view, failures)
                 if group >= groups_in_use(view):
@@ -201,9 +202,9 @@ class _SizeSums:
             part = next(buckets_at_once(its))
             try:
                 answer = yield from self._ages(view, group, part)
-            except Unavailable:
+            except Unavailable as error:
                 failures += 1
-                if failures == _ATTEMPTS:
+                if failures == _ATTEMPTS or error.group:
                     raise
                 yield from await_move(view, failures)
                 continue
@@ -269,6 +270,8 @@ def _ask_several(view: View, group: int, message: Message, want: type[M], count:
     first = view.random.randrange(len(nodes))
     reason = ""
     for node in sorted(nodes[first:] + nodes[:first], key=view.is_suspect):
+        if group in view.read_outages.down:
+            raise view.refusal(group)
         (answer,) = yield [patient_call(view, node, message)]
         if isinstance(answer, want):
             answers.append(answer)

@@ -94,9 +94,9 @@ def list_timelines(
         query = AskOwners(table, prefix, cursor, b"", limit - len(found), is_brief=brief)
         try:
             part = yield from _part(view, query, width, end)
-        except Unavailable:
+        except Unavailable as error:
             failures += 1
-            if failures == MOVE_ATTEMPTS:
+            if failures == MOVE_ATTEMPTS or error.group:
                 raise
             yield from await_move(view, failures)
             continue
@@ -237,6 +237,8 @@ def _part(view: View, query: AskOwners, width: int, end_bucket: int) -> Script[T
     last = min(first + width, end_bucket)
     owners = routing.storage_owners(first, last)
     present = np.unique(owners).tolist()
+    if down := view.read_outages.down.intersection(present):
+        raise view.refusal(min(down))
     share = query.limit if len(present) == 1 else query.limit * 5 // (4 * len(present)) + _SPARE
     groups = []
     for group in present:

@@ -5,22 +5,47 @@ size, under an id that depends only on the key, the table and the batch's first 
 
 A proposal appends an item whose timestamp is the size, and deletes it in the same entry. The receipt answers later
 proposals with that timestamp, and expires with the key. Nothing else is left.
+
+The proposal goes to the bucket of the batch's first owner, so that a write needs no other group than its owners'.
+Release 0.7 knows only one timeline for all. As far as that can be reached, it is asked first, and its answer proposed.
 """
 
 from __future__ import annotations
 
-from ...errors import TimeTierError
-from ...keys import timeline_key, timestamp_floor
+from contextlib import suppress
+
+from ...errors import OutcomeUnknown, TimeTierError, Unavailable
+from ...gates import Gate
+from ...keys import bucket_of, timeline_key, timestamp_floor
 from ...messages import APPEND, WIPE
+from ...placement.bucket_timelines import timeline_in_bucket
+from ...placement.topology import Topology
 from ..arguments import appended_items
 from ..keyed_writes import IdempotencyKey, WriteOne
 from ..transport.write_requests import WriteRequest
 
+SIZES_IN_BUCKETS = Gate(6)
 
-async def agree_on_size(write: WriteOne, buckets: int, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
-    """Propose that the batch which begins with row `first` has that many `rows`. Return the number that holds."""
+
+async def agree_on_size(
+    write: WriteOne, topology: Topology, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes
+) -> int:
+    """Propose that the batch which begins with row `first` has that many `rows`. Return the number that holds.
+
+    `timeline`: of that row; b"" if the caller does not say.
+    """
+    shared = timeline_key(b"_timetier", b"batches", topology.buckets)
+    if not (timeline and SIZES_IN_BUCKETS.is_open(topology.cluster_version)):
+        return await _propose(write, shared, table, key, first, rows)
+    with suppress(Unavailable, OutcomeUnknown):
+        rows = await _propose(write, shared, table, key, first, rows)
+    own = timeline_in_bucket(b"batches", bucket_of(timeline), topology.buckets)
+    return await _propose(write, own, table, key, first, rows)
+
+
+async def _propose(write: WriteOne, record: bytes, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
     request = WriteRequest(
-        timeline_key(b"_timetier", b"batches", buckets),
+        record,
         bytes((APPEND, WIPE)),
         [timestamp_floor(rows), b""],
         [b"", b""],

@@ -12,12 +12,14 @@ from typing import NamedTuple
 
 import xxhash
 
-from ...errors import Corrupt
-from ...keys import parts_timeline, split_item_key
+from ...errors import Corrupt, Unavailable
+from ...keys import main_timeline, parts_timeline, split_item_key
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.heads import PART_BYTES, Head, head_of
 from ..transport.batch import describe_timeline
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_items
 from ..transport.single_calls import read_stored
 
 READ_BYTES = 2 << 20  # of the parts in one request: other reads wait while a node sends them
@@ -35,7 +37,7 @@ class _Part(NamedTuple):
 def read_values(view: View, heads: Sequence[tuple[bytes, Head]], timeout_s: float) -> Script[list[bytes | None]]:
     """Return the value of each head, given with its item's timeline; None if its parts are gone.
 
-    Raises Unavailable or Corrupt.
+    Raises Corrupt, or Unavailable with the field `timeline`.
     """
     buffers = {index: (BytesIO(), xxhash.xxh3_128()) for index in range(len(heads))}
     for parts in _requests([part for index, one in enumerate(heads) for part in _parts_of(index, *one)]):
@@ -99,5 +101,11 @@ def _requests(parts: list[_Part]) -> Iterator[list[_Part]]:
 
 
 def _read(view: View, parts: list[_Part], timeout_s: float) -> Script[list[bytes | None]]:
-    found = yield from read_stored(view, [part.timeline for part in parts], [part.key for part in parts], timeout_s)
+    queries = ReadQueries([part.timeline for part in parts], [part.key for part in parts])
+    found = yield from read_items(view, queries, timeout_s, own=True)
+    if found.errors:
+        error = found.errors[first := min(found.errors)]
+        if isinstance(error, Unavailable):
+            raise Unavailable(error.message, **error.fields, timeline=main_timeline(parts[first].timeline))
+        raise error
     return [None if item is None else item.value for item in found.items]

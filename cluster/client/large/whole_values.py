@@ -11,14 +11,14 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from ...errors import Corrupt, TimeTierError
+from ...errors import Corrupt, TimeTierError, Unavailable
 from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, parts_timeline
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.heads import head_of, length_of
 from ..chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from ..columns import has_head
-from ..feeds import MergedItems
+from ..feeds import FeedQuery, MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.single_calls import write_one
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
@@ -217,11 +217,22 @@ class WholeValues:
             return page._replace(items=items)
         return Page(items, page.version, encode_token(item_key(items[-1].timestamp, items[-1].id))) if items else None
 
-    async def join_feed(self, timelines: list[bytes], feed: MergedItems) -> MergedItems | None:
-        """Return a feed with whole values, which may be shorter."""
-        items = await self.join([(timelines[index], item) for index, item in feed.rows])
-        rows = [(index, item) for (index, _), item in zip(feed.rows, items, strict=False)]
-        return MergedItems(rows, feed.more or len(rows) < len(feed.rows)) if rows else None
+    async def feed(self, query: FeedQuery, read: Callable[[FeedQuery], Awaitable[MergedItems]]) -> MergedItems:
+        """Return a feed with whole values, which may be shorter. `read`: reads it as it is stored."""
+        while True:
+            feed = await read(query)
+            if not has_head([item for _, item in feed.rows]):
+                return feed
+            try:
+                items = await self.join([(query.timelines[index], item) for index, item in feed.rows])
+            except Unavailable as error:
+                if not (query.is_partial and "timeline" in error.fields):
+                    raise
+                unreadable = query.timelines.index(error.fields["timeline"])
+                query = query._replace(left_out=frozenset((*feed.missing, unreadable)))
+                continue
+            if rows := [(index, item) for (index, _), item in zip(feed.rows, items, strict=False)]:
+                return MergedItems(rows, feed.more or len(rows) < len(feed.rows), feed.missing)
 
     async def join_pages(
         self, queries: ReadQueries, results: PageResults, read: Callable[[ReadQueries], Awaitable[PageResults]]
@@ -257,7 +268,7 @@ class WholeValues:
 
 
 async def _join_each(results: PageResults | ItemResults, join_one: Callable[[int], Awaitable[None]]) -> None:
-    """Join the results that have heads, a few at a time. Damage fails one result, any other error is raised."""
+    """Join the results that have heads, a few at a time. Damage and outages fail only those that they concern."""
     left = iter([index for index, found in enumerate(results.items) if has_head([found])])
     errors = results.errors = dict(results.errors)
 
@@ -267,6 +278,10 @@ async def _join_each(results: PageResults | ItemResults, join_one: Callable[[int
                 await join_one(index)
             except Corrupt as error:
                 errors[index] = error
+            except Unavailable as error:
+                errors[index] = error
+                if not error.group:  # each of the others might take a time-out of its own
+                    errors.update(dict.fromkeys(left, error))
 
     workers = [asyncio.ensure_future(work()) for _ in range(min(len(results), _READS_AT_ONCE))]
     try:

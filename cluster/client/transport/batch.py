@@ -2,7 +2,8 @@
 
 In each round, every pending request picks a node, requests for the same node are sent in one message (split
 below the limits of a message), and all messages are sent in parallel. Requests without a final result go into the next
-round, after a pause where an immediate retry would not help. Requests still pending at the deadline get an error.
+round, after a pause where an immediate retry would not help. Requests still pending at the deadline get an error, and
+so do those of a storage group that is down (`scripting/health/outages.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from ...errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionCon
 from ...keys import MAX_BATCH_ITEMS, is_system, main_table, owner_text, split_timeline
 from ...messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, UNKNOWN, Failure, Message
 from ...scripting.effects import Call, CallFailed, Script, Sleep
+from ...scripting.health.outages import Outages, storage_group_name
 from ...scripting.health.suspicion import hint_s
 from ...scripting.view import View
 from ...support.formatting import seconds
@@ -66,6 +68,8 @@ class RequestBatch(ABC, Generic[Q, R]):
 
     slack_s = 0.0
     stays = False
+    is_probe = False
+    has_timed_out = False
     unavailable = "no majority of the replicas responded in time, or the node is overloaded"
 
     def __init__(self, view: View, requests: Sequence[Q], timeout_s: float) -> None:
@@ -73,6 +77,7 @@ class RequestBatch(ABC, Generic[Q, R]):
         self.requests = requests
         self.timeout_s = timeout_s
         self.progress_at = view.now()  # last sign of progress, or the start
+        self._began = view.now() - max(0.0, view.settings.timeout_s - timeout_s)  # it may have waited before
         self.end = view.now() + MAX_TIMEOUT_FACTOR * timeout_s
         self.results: list[R | TimeTierError | None] = [None] * len(requests)
         self.pending = list(range(len(requests)))
@@ -94,9 +99,11 @@ class RequestBatch(ABC, Generic[Q, R]):
 
     def run(self, first: Sequence[Response] = ()) -> Script[list[R | TimeTierError]]:
         """Run the batch. `first`: the responses of a round in which all requests were already sent."""
-        view = self.view
+        view, outages = self.view, self.outages
         while self.pending:
             if not first:  # a response counts however late it is: it may report a write that was applied
+                if outages.down and not self.is_probe and not self._refuse_groups_that_are_down():
+                    break
                 left_s = self._left_s()
                 if left_s <= 0 or view.closing:
                     self._give_up()
@@ -111,11 +118,16 @@ class RequestBatch(ABC, Generic[Q, R]):
             for (node, indices), answer in zip(plan, answers, strict=True):
                 if not isinstance(answer, CallFailed) or any(self.results[index] is None for index in indices):
                     self._take(node, indices, answer)
+            if outages.doubted:
+                self._note_served_groups()
             if None not in self.results:
                 self.pending = []
                 break
             waited = len(self.pending)
             self.pending = [index for index in self.pending if self.results[index] is None]
+            if view.has_several_groups and view.now() >= self._began + view.attempt_timeout_s():
+                for group in sorted(set(self._groups_of(self.pending))):
+                    view.doubt(group)
             at_work = any(isinstance(answer, CallFailed) and answer.alive for answer in answers)
             self._late_rounds += at_work
             self._silent_rounds += any(
@@ -143,6 +155,11 @@ class RequestBatch(ABC, Generic[Q, R]):
 
     # defined by the kinds of batch
 
+    @property
+    def outages(self) -> Outages:
+        """The states of the storage groups for this kind of request."""
+        return self.view.read_outages
+
     @abstractmethod
     def candidates(self, index: int) -> list[str]:
         """Return the nodes that can serve the request, first choice first."""
@@ -166,9 +183,9 @@ class RequestBatch(ABC, Generic[Q, R]):
     def mark_unknown(self, indices: Sequence[int]) -> None:
         """Note that an attempt of these requests may have been applied, or may still be."""
 
-    def timeout_error(self, index: int, message: str, retry_after_s: float) -> TimeTierError:
+    def timeout_error(self, index: int, message: str, retry_after_s: float, **fields: str) -> TimeTierError:
         """Return the error of a request that timed out. `retry_after_s`: hint for the caller."""
-        return Unavailable(message, retry_after_s=retry_after_s)
+        return Unavailable(message, retry_after_s=retry_after_s, **fields)
 
     def reject(self, index: int, error: TimeTierError) -> None:
         """Fail a request that can't succeed as it is."""
@@ -342,15 +359,41 @@ class RequestBatch(ABC, Generic[Q, R]):
         why = "is in quarantine after an error, or its rows are damaged: see `timetier status`"
         self.results[index] = self.timeout_error(index, f"{what} {why}", self.view.settings.back_off_max_s)
 
+    def _groups_of(self, indices: Sequence[int]) -> list[int]:
+        return self.view.routing.storage_groups([self.requests[index].timeline for index in indices])
+
+    def _note_served_groups(self) -> None:
+        served = [index for index in self.pending if not isinstance(self.results[index], TimeTierError | None)]
+        for group in set(self._groups_of(served)):
+            self.outages.answered(group)
+
+    def _refuse_groups_that_are_down(self) -> bool:
+        """Fail the pending requests of these groups. Return whether others are left."""
+        refusals = {group: self.view.refusal(group) for group in self.outages.down}
+        for index, group in zip(self.pending, self._groups_of(self.pending), strict=True):
+            if (refusal := refusals.get(group)) is not None:
+                message = f"{describe_timeline(self.requests[index].timeline)}: {refusal.message}"
+                self.results[index] = self.timeout_error(index, message, **refusal.fields)
+        self.pending = [index for index in self.pending if self.results[index] is None]
+        return bool(self.pending)
+
     def _give_up(self) -> None:
+        self.has_timed_out = True
         remark = self.view.remark_on_silence() if self.pending and not self.view.closing else ""
-        for index in self.pending:
+        groups = self._groups_of(self.pending)
+        # Less than half is left only for a call that has waited in a queue, or that is not meant to wait.
+        if self.view.has_several_groups and self.timeout_s >= self.view.settings.timeout_s / 2:
+            for group in sorted(set(groups)):
+                self.view.timed_out(group)
+        for index, group in zip(self.pending, groups, strict=True):
             what = describe_timeline(self.requests[index].timeline)
             last = ": ".join(self._reasons[index]) if index in self._reasons else "no answer yet"
             detail = self._causes.get(index) or f"last: {last}"
             why = "the store was closed" if self.view.closing else f"no answer within {seconds(self.timeout_s)}"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
-            self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail}){remark}", hint_s)
+            down = {"group": storage_group_name(group)} if group in self.outages.down else {}
+            why += f" from {down['group']}" if down else ""
+            self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail}){remark}", hint_s, **down)
 
 
 def call_patience_s(view: View, now: float, timeout_s: float) -> float:

@@ -23,7 +23,7 @@ READ_SLACK_S = 0.001  # additional time-out for each read in a message
 def ask_first_choices(
     view: View, timelines: Sequence[bytes], message: Callable[[Sequence[int], int], Message], timeout_s: float
 ) -> Script[list[Response]]:
-    """Send each cache node one message, and return the responses; none if one of these nodes is not well.
+    """Send each cache node one message, and return the responses; none if a node is not well, or a group down.
 
     `message`: takes the indices of a node's timelines, and its time-out in milliseconds.
     """
@@ -31,6 +31,8 @@ def ask_first_choices(
         return []
     by_node = view.routing.by_first_cache_node(timelines)
     if not (view.all_well or all(map(view.is_well, by_node))):
+        return []
+    if view.read_outages.down and not view.read_outages.down.isdisjoint(view.routing.storage_groups(timelines)):
         return []
     work_s = WORK_TIMEOUT_FACTOR * view.attempt_timeout_s() + READ_SLACK_S * max(map(len, by_node.values()), default=0)
     attempt_s, node_ms = attempt_times(work_s, MAX_TIMEOUT_FACTOR * timeout_s, stays=False)

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -472,7 +472,7 @@ class Lane(Generic[Q, R]):
 
 
 class Lanes(Generic[Q, R]):
-    """The lanes of a client, one per storage group."""
+    """The lanes of a client, one per storage group. `down`: the groups whose batches fail at once, at present."""
 
     def __init__(
         self,
@@ -481,7 +481,9 @@ class Lanes(Generic[Q, R]):
         limits: LaneLimits | None = None,
         *,
         shape: BatchShape[Any, Any] = ROWS,
+        down: Container[int] = (),
     ) -> None:
+        self._down = down
         self._run_batch = run_batch
         self._size_bytes = size_bytes
         self._shape = shape
@@ -508,6 +510,8 @@ class Lanes(Generic[Q, R]):
 
     def lane(self, group: int) -> Lane[Q, R]:
         """Return the lane of one group, for callers with requests of that group only."""
+        if group in self._down:  # the refusal must not wait behind batches that hang
+            return Lane(self._run_batch, self._limits, shape=self._shape)
         lane = self._lanes.get(group)
         if lane is None:
             lane = self._lanes[group] = Lane(self._run_batch, self._limits, shape=self._shape)

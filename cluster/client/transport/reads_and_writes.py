@@ -9,6 +9,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | none, but to pings | next node after a longer time-out | the same node once more, which merges the two |
 | Unavailable, with a hint | next node at once; after the hint if the node is overloaded, or all gave one | the same |
 | UNAVAILABLE | next node, after a pause | the same: this attempt was surely not applied |
+| UNAVAILABLE, for a cold group that has been silent for the time-out | Unavailable | |
 | UNKNOWN | next node, after a pause | next node, after a pause; the outcome is unknown |
 | CONFLICT | | VersionConflict |
 | STALE | | retry with the current version; next node if the outcome of an earlier attempt is unknown |
@@ -74,12 +75,21 @@ from ...messages import (
 )
 from ...node_names import tier_of
 from ...scripting.effects import Call, CallFailed, Script
+from ...scripting.health.outages import Outages, why_refused
 from ...scripting.view import View
 from ...support.formatting import instant
 from ...timelines.deleted_spans import MAX_DELETED_SPANS
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import is_keyed
-from .batch import MAX_MESSAGE_BYTES, MAX_MESSAGE_ITEMS, RequestBatch, Response, describe_timeline, version_conflict
+from .batch import (
+    MAX_MESSAGE_BYTES,
+    MAX_MESSAGE_ITEMS,
+    RequestBatch,
+    Response,
+    call_patience_s,
+    describe_timeline,
+    version_conflict,
+)
 from .first_round import READ_SLACK_S, ask_first_choices, column_part, time_left_s
 from .read_requests import (
     ITEM_SHAPE,
@@ -130,14 +140,14 @@ def write(
 
     Requests of one call to the same timeline are applied in any order. `any_time`: see `messages.Write`.
     """
-    return _WriteBatch(view, requests, timeout_s, any_time).run()
+    return WriteBatch(view, requests, timeout_s, any_time).run()
 
 
 def write_with_doubt(
     view: View, request: WriteRequest, timeout_s: float, *, any_time: bool = False
 ) -> Script[tuple[int, bool]]:
     """Apply a request. Return its version, and whether another attempt may still be on its way. Raises its error."""
-    batch = _WriteBatch(view, [request], timeout_s, any_time)
+    batch = WriteBatch(view, [request], timeout_s, any_time)
     (outcome,) = yield from batch.run()
     if isinstance(outcome, TimeTierError):
         raise outcome
@@ -176,7 +186,7 @@ def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool
         responses = yield from ask_first_choices(view, requests.timelines, message, timeout_s)
     if responses and all(map(_settles_items, responses)):
         return _gathered(ITEM_SHAPE, len(requests), responses, item_results)
-    batch = _ItemBatch(view, requests, time_left_s(view, responses, began, timeout_s), own)
+    batch = ItemBatch(view, requests, time_left_s(view, responses, began, timeout_s), own)
     batch.may_defer = may_defer
     yield from batch.run(responses)
     return batch.columns()
@@ -258,7 +268,9 @@ def query_status(nodes: Sequence[str], timeout_s: float) -> Script[dict[str, Mes
     return found
 
 
-class _WriteBatch(RequestBatch[WriteRequest, int]):
+class WriteBatch(RequestBatch[WriteRequest, int]):
+    """A batch of writes."""
+
     stays = True
 
     def __init__(self, view: View, requests: Sequence[WriteRequest], timeout_s: float, any_time: bool = False) -> None:
@@ -284,6 +296,10 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
                 self.has_pops |= bool(request.popped)
             if request.if_version > self.seen[index]:
                 self.seen[index] = request.if_version
+
+    @property
+    def outages(self) -> Outages:
+        return self.view.write_outages
 
     def candidates(self, index: int) -> list[str]:
         return self.view.routing.storage_order(self.timelines[index])
@@ -346,10 +362,11 @@ class _WriteBatch(RequestBatch[WriteRequest, int]):
     def mark_unknown(self, indices: Sequence[int]) -> None:
         self.unknown.update(indices)
 
-    def timeout_error(self, index: int, message: str, retry_after_s: float) -> TimeTierError:
+    def timeout_error(self, index: int, message: str, retry_after_s: float, **fields: str) -> TimeTierError:
         if index in self.unknown:
-            return OutcomeUnknown(f"{message}; the write may have been applied, or may still be: read before you retry")
-        return Unavailable(f"{message}; the write was not applied", retry_after_s=retry_after_s)
+            advice = "the write may have been applied, or may still be: read before you retry"
+            return OutcomeUnknown(f"{message}; {advice}", **fields)
+        return Unavailable(f"{message}; the write was not applied", retry_after_s=retry_after_s, **fields)
 
     def reject(self, index: int, error: TimeTierError) -> None:
         if index in self.unknown:
@@ -536,8 +553,17 @@ class ReadBatch(RequestBatch[ReadQuery, bool]):
             self.results[index] = InvalidRequest(f"{node} rejected the read of {what} as invalid")
         elif outcome == CORRUPT:
             self.results[index] = _corrupt(what, damage)
+        elif damage is not None and damage.silent_ms and self._is_too_long(damage.silent_ms / 1_000):
+            name, hint_s = f"cold group {damage.cold_group}", self.view.settings.back_off_max_s
+            cause = f" ({damage.reason})" if damage.reason else ""
+            self.results[index] = Unavailable(f"{what}: {why_refused(name)}{cause}", retry_after_s=hint_s, group=name)
         else:
             self.retry_outcome(node, index, outcome, "" if damage is None else damage.reason)
+
+    def _is_too_long(self, silent_s: float) -> bool:
+        """Return whether a call that began when a cold group fell silent would have timed out by now."""
+        view = self.view
+        return silent_s >= call_patience_s(view, view.now(), view.settings.timeout_s)
 
 
 class _PageBatch(ReadBatch):
@@ -593,7 +619,7 @@ class _PageBatch(ReadBatch):
         return True
 
 
-class _ItemBatch(ReadBatch):
+class ItemBatch(ReadBatch):
     """A batch of item reads."""
 
     def __init__(self, view: View, requests: ReadQueries, timeout_s: float, own: bool) -> None:

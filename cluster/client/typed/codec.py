@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
-from ...errors import BadValue, Corrupt, InvalidRequest
+from ...errors import BadValue, Corrupt, InvalidRequest, Unavailable, with_results
 from ...keys import MAX_BATCH_ITEMS
 from ..batches import Batch
 from ..keyed_writes import IdempotencyKey
@@ -115,17 +115,17 @@ class Codec:
         return await self._each(read(owners), lambda: owners)
 
     async def _each(self, reading: Awaitable[Iterable[Any]], owners: Callable[[], list[Any]]) -> list[Any]:
-        """Decode the results of a read of many, also those that come with `Corrupt`."""
+        """Decode the results of a read of many, also those that come with an error."""
         try:
             results = await reading
-        except Corrupt as error:
+        except (Corrupt, Unavailable) as error:
             decoded = []
             for owner, result in zip(owners(), error.results, strict=False):
                 try:
                     decoded.append(self.decoded(owner, result))
                 except BadValue as bad:
                     decoded.append(bad)
-            raise Corrupt(error.message, **error.fields | {"results": decoded}) from None
+            raise with_results(error, decoded) from None
         return list(map(self.decoded, owners(), results))
 
 

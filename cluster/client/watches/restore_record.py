@@ -7,8 +7,10 @@ The record is an item of an internal timeline, which backups leave out.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from weakref import WeakSet
 
+from ...errors import Unavailable
 from ...keys import item_key, timeline_key
 from ...messages import DELETE, PUT
 from ..store_interface import TableStore
@@ -39,12 +41,13 @@ async def marked_by_this_cluster(store: TableStore, marks: Mapping[bytes, WatchM
     """Return the timelines whose marks come from the store's cluster. The timelines must have reached these versions.
 
     So a plain version above 0 proves that the cluster has data. No restore can start then, and the result of the check
-    can be kept.
+    can be kept. While the record can't be read they are not trusted, so that nothing depends on its storage group.
     """
     topology = store.view.routing.topology
     if store not in _trusting and any(mark.version and not mark.cluster for mark in marks.values()):
-        found = await store.read_item(restore_record_timeline(topology.buckets), _KEY)
-        if found.items[0] is None:
-            _trusting.add(store)
+        with suppress(Unavailable):
+            found = await store.read_item(restore_record_timeline(topology.buckets), _KEY)
+            if found.items[0] is None:
+                _trusting.add(store)
     own = {topology.cluster_id, ""} if store in _trusting else {topology.cluster_id}
     return {timeline for timeline, mark in marks.items() if any(map(mark.is_of, own))}

@@ -90,6 +90,10 @@ def _bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
+def _is_worth_a_retry(result: object) -> bool:
+    return bool(getattr(result, "retry_after_s", None)) and not getattr(result, "group", "")
+
+
 def _each_after_doubt(failure: WriteManyError) -> WriteManyError:
     results = [after_doubt(one) if isinstance(one, TimeTierError) else one for one in failure.results]
     return WriteManyError(WriteManyError.of(results).message, **failure.fields | {"results": results})
@@ -162,7 +166,7 @@ class GatewayClient:
                 except WriteManyError as failure:
                     first = failure.results[0]
                     if not isinstance(first, TimeTierError) or not all(
-                        type(one) is type(first) and getattr(one, "retry_after_s", None) for one in failure.results
+                        type(one) is type(first) and _is_worth_a_retry(one) for one in failure.results
                     ):
                         raise _each_after_doubt(failure) if is_in_doubt else failure from None
                     error = first  # all items failed with the same retryable error, as under overload
@@ -175,7 +179,8 @@ class GatewayClient:
                 if not isinstance(error, _NotSent | RateLimited):
                     is_in_doubt |= is_lost or (isinstance(error, Unavailable | OutcomeUnknown) and effect != "read")
                 hint_s = error.fields.get("retry_after_s")
-                if hint_s is None or self.closing:
+                # The gateway has waited for a group that is down. A retry would hold a slot that other calls need.
+                if hint_s is None or self.closing or error.fields.get("group"):
                     break
                 pause_s = max(hint_s, backoff.next_s())
                 # Always retry the first lost response, even after the deadline: a new connection may work.

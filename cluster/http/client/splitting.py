@@ -13,10 +13,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from ...client.bulk_writes import is_refused_by_proxy
-from ...client.feeds import FeedQuery, MergedItems, PartialFeed, merge_parts
+from ...client.feeds import FeedQuery, MergedItems, NodeFeed, merge_parts
 from ...client.keyed_writes import Outcomes
 from ...client.transport.write_requests import WriteRequest
-from ...errors import Corrupt, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable
+from ...errors import Corrupt, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable, with_results
 
 _ATOMIC = "What a request writes to one timeline is atomic, and is not split"
 
@@ -61,15 +61,17 @@ async def read_in_parts(count: int, read: Callable[[slice], Awaitable[Sequence[A
             part = await read(slice(len(found), len(found) + most))
         except Corrupt as error:
             part = error.results or [error]
+        except Unavailable as error:  # without results, each remaining part would fail too
+            part = error.results or [error] * (count - len(found))
         except TooLarge as error:
             if most == 1 or not is_refused_by_proxy(error):
                 raise
             most = (most + 1) // 2
             continue
-        found += [one if one is None or isinstance(one, Corrupt) else convert(one) for one in part]
+        found += [one if one is None or isinstance(one, TimeTierError) else convert(one) for one in part]
     for one in found:
-        if isinstance(one, Corrupt):
-            raise one if count == 1 else Corrupt(one.message, **one.fields, results=found)
+        if isinstance(one, Corrupt | Unavailable):
+            raise one if count == 1 else with_results(one, found)
     return found
 
 
@@ -81,12 +83,13 @@ async def read_feed_in_parts(query: FeedQuery, read: Callable[[FeedQuery], Await
     except TooLarge as error:
         if not half or not is_refused_by_proxy(error):
             raise
-    parts = []
+    parts, missing = [], []
     for indices in (range(half), range(half, len(query.timelines))):
         timelines = query.timelines[indices.start : indices.stop]
-        rows, more = await read_feed_in_parts(query._replace(timelines=timelines), read)
-        parts.append(PartialFeed([item for _, item in rows], [place for place, _ in rows], indices, more))
-    return merge_parts(parts, query)
+        merged = await read_feed_in_parts(query._replace(timelines=timelines), read)
+        parts.append(NodeFeed.of(merged, indices))
+        missing += [indices[place] for place in merged.missing]
+    return merge_parts(parts, query)._replace(missing=missing)
 
 
 def _with_reason(error: TimeTierError, reason: str) -> TooLarge:

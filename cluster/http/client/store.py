@@ -329,12 +329,16 @@ class RemoteStore(TableStore):
         popped = await self._call("POST", path, types.Popped, effect="write", key=key)
         return None if popped.item is None else _item(popped.item)
 
-    async def agree_on_batch(self, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int | None:
-        path, size = _path(table, "/batch-size"), types.BatchSize(first, rows)
+    async def agree_on_batch(
+        self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes
+    ) -> int | None:
+        propose = partial(self._call, "POST", _path(table, "/batch-size"), types.BatchSize, effect="write", key=key)
         try:
-            return (await self._call("POST", path, types.BatchSize, size, effect="write", key=key)).rows
+            return (await propose(types.BatchSize(first, rows, *_owner(timeline)))).rows
         except NoRoute:
             return None
+        except InvalidRequest:  # a gateway of release 0.7 takes no owner
+            return (await propose(types.BatchSize(first, rows))).rows
 
     async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         """Put or append one value as a raw body, which the gateway passes on while it arrives."""
@@ -467,9 +471,11 @@ class RemoteStore(TableStore):
         places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
         bounds = _position(query.position, _before), _position(query.end, _after)
         body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
+        body.partial = query.is_partial or UNSET  # gateways of earlier releases refuse it
         feed = await self._call("POST", _path(split_timeline(query.timelines[0])[1], "/feed"), types.Feed, body)
         rows = [(places[joined("owner", one.owner, one.owner_base64)], _item(one)) for one in feed.items]
-        return MergedItems(rows, feed.next is not None)
+        missing = [places[joined("owner", one.owner, one.owner_base64)] for one in feed.missing or ()]
+        return MergedItems(rows, feed.next is not None, missing)
 
     async def list_owners(self, table: bytes, prefix: bytes, after: str | None, limit: int) -> OwnersPage:
         if after is not None and not (isinstance(after, str) and after.isascii() and len(after) < 1_000):

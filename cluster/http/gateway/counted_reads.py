@@ -20,11 +20,13 @@ from ...client.table import AsyncTable
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Item, Page
 from ...keys import MAX_VALUE_BYTES
+from ...messages import FEED_BUDGETS
+from ...messages import ITEM_BYTES as ITEM_BYTES
 from .limits import Call
 from .requests import Request
 
-ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
 _NODE_PAGE_BYTES = 4 << 20  # the most that a node returns for a page, a span or a feed
+_FEED_PAGES = 3  # what a feed with a budget of one page holds at most: see `FeedQuery`
 
 
 def page_bytes(limit: int, most: int = _NODE_PAGE_BYTES) -> int:
@@ -95,17 +97,20 @@ class _CountedStore:
                 return whole
 
     async def read_feed(self, query: FeedQuery) -> MergedItems:
+        with memory_from(self._call.reserve_large_json):
+            return await self._store.whole_values.feed(query, self._read_stored_feed)
+
+    async def _read_stored_feed(self, query: FeedQuery) -> MergedItems:
+        self._call.release_large()  # of an earlier attempt
         routing = self._store.view.routing
         nodes = routing.by_first_cache_node if routing.topology.cache_nodes else routing.first_storage_nodes
-        while True:
-            async with scan_slot(self._call, len(set(nodes(query.timelines))) * page_bytes(query.limit)):
-                feed = await self._store.read_feed(query, heads=True)
-                await self._count(items := [item for _, item in feed.rows])
-            if not has_head(items):
-                return feed
-            with memory_from(self._call.reserve_large_json):
-                if (whole := await self._store.whole_values.join_feed(query.timelines, feed)) is not None:
-                    return whole
+        pages = len(set(nodes(query.timelines)))
+        if pages > _FEED_PAGES and FEED_BUDGETS.is_open(routing.topology.cluster_version):
+            pages, query = _FEED_PAGES, query._replace(max_bytes=page_bytes(query.limit))
+        async with scan_slot(self._call, pages * page_bytes(query.limit)):
+            feed = await self._store.read_feed(query, heads=True)
+            await self._count([item for _, item in feed.rows])
+        return feed
 
     async def _count(self, items: Sequence[Item]) -> None:
         self._size += bytes_of(items) * 4 // 3  # typical size as JSON

@@ -22,7 +22,7 @@ from ...client.spans import TimelineSpan, version_if_short
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Item, Page, to_pages
-from ...errors import Corrupt, InvalidRequest, TooLarge, VersionConflict, WriteManyError
+from ...errors import Corrupt, InvalidRequest, TooLarge, Unavailable, VersionConflict, WriteManyError, with_results
 from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
 from ...messages import DELETE, PUT
 from ...scripting.drive import drive
@@ -321,10 +321,14 @@ async def agree_on_batch_size(request: Request) -> types.BatchSize:
     Of the requests with one `Idempotency-Key` and one `first`, the earliest decides: all get its `rows`. No item is
     written.
     """
-    first, rows = request.body.first, request.body.rows
+    body, table, timeline = request.body, request.table_name.encode(), b""
+    if (body.owner, body.owner_base64) != (UNSET, UNSET):
+        (owner,) = request.require_owners([joined("owner", body.owner, body.owner_base64)])
+        timeline = timeline_of(table, owner, request.store.buckets)
+    rows = body.rows
     if request.key is not None:
-        rows = await request.store.agree_on_batch(request.table_name.encode(), request.key, first, rows)
-    return types.BatchSize(first, rows)
+        rows = await request.store.agree_on_batch(table, request.key, body.first, rows, timeline)
+    return types.BatchSize(body.first, rows)
 
 
 async def append_many(request: Request) -> types.AppendedMany:
@@ -403,7 +407,8 @@ async def post_feed(request: Request) -> types.Feed:
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
     await request.call.reserve(len(owners) * _LIST_BYTES)
     table = counted_table(request)
-    feed: Any = await table.feed(owners, limit=asked.limit, before=_time(asked.before), after=_time(asked.after))
+    before, after, is_partial = _time(asked.before), _time(asked.after), asked.partial is True
+    feed: Any = await table.feed(owners, limit=asked.limit, before=before, after=after, partial=is_partial)
     items = [
         types.FeedItem(
             str(timestamp), version, written_us, *split(item_id), *results.value_fields(value), *split(owner)
@@ -412,7 +417,9 @@ async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuer
     ]
     await _format_values(request, items)
     first = feed.items[0] if items else None
-    return types.Feed(items, feed.next, first and feed_token(item_key(first.timestamp, first.id), first.owner))
+    newest = first and feed_token(item_key(first.timestamp, first.id), first.owner)
+    missing = [types.MissingOwner(*split(owner)) for owner in feed.missing] if is_partial else UNSET
+    return types.Feed(items, feed.next, newest, missing)
 
 
 async def _format_values(request: Request, items: Iterable[types.Item | None]) -> None:
@@ -438,15 +445,15 @@ _ReadStored = Callable[[ReadQueries], Awaitable[Sequence[Any]]]
 async def _read_many(request: Request, queries: ReadQueries, size: int, read: _ReadStored) -> list[Any]:
     """Return as many leading items or pages as fit into a response.
 
-    If any of them is damaged, raise Corrupt. For several queries, its `results` has the outcome of each.
+    If any of them can't be read, raise Corrupt or Unavailable. For several queries, `results` has the outcome of each.
     """
     found: list[Any] = []
     while queries and not found:
         request.call.release_large()
         found = await _with_whole_values(request, queries, await _read_in_pieces(request, queries, size, read))
     for one in found:
-        if isinstance(one, Corrupt):
-            raise one if len(queries) == 1 else Corrupt(one.message, **one.fields, results=found)
+        if isinstance(one, Corrupt | Unavailable):
+            raise one if len(queries) == 1 else with_results(one, found)
     return found
 
 
@@ -463,10 +470,14 @@ async def _read_in_pieces(request: Request, queries: ReadQueries, size: int, rea
         async with ReadReservation(call, len(asked) * each):
             try:
                 piece = await read(asked)
-            except Corrupt as error:
-                piece = error.results or [error]
+            except (Corrupt, Unavailable) as error:
+                piece = error.results or [error] * len(asked)
+                if all(isinstance(one, Unavailable) and not one.group for one in piece):
+                    # Each further piece would probably take a time-out of its own.
+                    piece = [*piece, *[piece[0]] * (len(queries) - len(found) - len(piece))]
             for one in piece:
                 items = _items_in(one)
+                reserved += ITEM_BYTES * isinstance(one, Exception)
                 length = length_of if has_head(items) else len
                 remaining_bytes -= sum([length(item.value) + len(item.id) + ITEM_BYTES for item in items])
                 if remaining_bytes >= 0 or not found:
@@ -491,6 +502,13 @@ async def _with_whole_values(request: Request, queries: ReadQueries, found: list
                 found[index] = next(iter(await values.join([(timeline, stored)])), None)
         except Corrupt as error:
             found[index] = error
+        except Unavailable as error:
+            if "timeline" not in error.fields:  # the gateway's own limits
+                raise
+            for failed in [index] if error.group else [later for later in large if later >= index]:
+                found[failed] = error
+            if not error.group:
+                break
         if found[index] is None:
             return found[:index]
     return found

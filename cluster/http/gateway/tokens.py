@@ -229,7 +229,7 @@ async def _read_all(store: AsyncStore) -> tuple[int, list[Item]]:
 async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
     """Read a page directly, bypassing the store's request queues (lanes), which are long on a busy gateway."""
     view = store.view
-    queries = ReadQueries([timeline_key(_TABLE, _OWNER, view.routing.topology.buckets)], [bound], [limit])
+    queries = ReadQueries([tokens_timeline(view.routing.topology.buckets)], [bound], [limit])
     pages = await drive(read_pages(view, queries, view.settings.timeout_s, own=True), store.carrier)
     if pages.errors:
         raise pages.errors[0]
@@ -239,3 +239,8 @@ async def _read_page(store: AsyncStore, bound: bytes, limit: int) -> Page:
 async def _remove_subjects(store: AsyncStore, parent: Rights) -> None:
     await Revocations(store, parent.family).remove_all()
     await SubjectRates(store, parent.family).remove_all()
+
+
+def tokens_timeline(buckets: int) -> bytes:
+    """Return the key of the timeline with all stored tokens."""
+    return timeline_key(_TABLE, _OWNER, buckets)

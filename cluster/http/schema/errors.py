@@ -77,7 +77,7 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     OutcomeUnknown: ("outcome_unknown", 504),
 }
 _KINDS = {code: kind for kind, (code, _) in CODES.items()}
-_FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings")
+_FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings", "group")
 
 
 class Problem(Struct):
@@ -85,7 +85,7 @@ class Problem(Struct):
 
     `version` is a version that the timeline has reached. `limit` is the limit that was exceeded. `file` and `offset`
     locate a damaged block. If a batch failed in part, `results` has the outcome of each element, and `warnings` has any
-    warnings about the write.
+    warnings about the write. `group`, such as "storage group 2", is down: a retry fails until it is back.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -97,6 +97,7 @@ class Problem(Struct):
     offset: int | UnsetType = UNSET
     results: list[Outcome] | UnsetType = UNSET
     warnings: types.Warnings = UNSET
+    group: str | UnsetType = UNSET
 
 
 class Outcome(Struct):

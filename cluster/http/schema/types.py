@@ -106,11 +106,15 @@ class DeleteRangeQuery(SpanQuery):
     keep_last: KeepLast | UnsetType = UNSET
 
 
+Partial = Annotated[bool, Meta(description="Leave out the owners that can't be read now, and name them in `missing`.")]
+
+
 class FeedQuery(ValuesQuery):
     owner: Annotated[list[bytes], MANY] = []
     limit: Limit = 20
     before: Bound | UnsetType = UNSET
     after: Bound | UnsetType = UNSET
+    partial: Partial = False
 
 
 class ChangesQuery(Strict):
@@ -223,10 +227,15 @@ class KeysBody(Strict):
 
 
 class BatchSize(Strict):
-    """A batch of a bulk write: the number of its `first` row, counted from 0, and how many `rows` it has."""
+    """A batch of a bulk write: the number of its `first` row, counted from 0, and how many `rows` it has.
+
+    In a request, name the owner of that row: then it does not depend on another storage group.
+    """
 
     first: Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]
     rows: Annotated[int, Meta(ge=1, le=10_000)]
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
 
 
 class TimelinesBody(Strict):
@@ -239,6 +248,7 @@ class FeedBody(Strict):
     limit: Limit = 20
     before: Bound | UnsetType = UNSET
     after: Bound | UnsetType = UNSET
+    partial: Partial | UnsetType = UNSET
 
 
 Subject = Annotated[
@@ -413,6 +423,13 @@ class Page(Struct):
     next: str | None
 
 
+class MissingOwner(Struct):
+    """Has either `owner` or `owner_base64`."""
+
+    owner: Text = UNSET
+    owner_base64: Base64 = UNSET
+
+
 class Feed(Struct):
     """A page of a feed.
 
@@ -421,11 +438,15 @@ class Feed(Struct):
 
     To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` can
     miss items, because an item may be written after another owner's item that has a newer timestamp.
+
+    Only with `partial`, `missing` names the owners that can't be read now. The page is that of the other owners, and
+    `next` goes on behind it for all.
     """
 
     items: list[FeedItem]
     next: str | None
     newest: str | None
+    missing: list[MissingOwner] | UnsetType = UNSET
 
 
 class Items(Struct):

@@ -10,7 +10,7 @@ from support import virtual_time
 from support.client_settings import client_settings
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.reads_and_writes import _WriteBatch
+from timetier.cluster.client.transport.reads_and_writes import WriteBatch
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import OK, Message, Ping, Write, Written, pack_i64
 from timetier.cluster.scripting.view import ClientSettings, View
@@ -48,7 +48,7 @@ def test_a_write_ends_with_the_first_good_answer_whoever_gives_it() -> None:
 def test_the_place_of_an_appended_item_is_not_forgotten_for_an_answer_that_lacks_it() -> None:
     topology, key = make_topology(), item_key(5, b"~a1")
     request = append_request(b"moments", topology.buckets, 1, ("alice", b"v", None), None)
-    batch = _WriteBatch(
+    batch = WriteBatch(
         View(topology, now=lambda: 0.0, random=random.Random(1), settings=client_settings()), [request], 5.0
     )
     assert batch.take_late([0], Written(bytes((OK,)), pack_i64([1]), [[key]]))

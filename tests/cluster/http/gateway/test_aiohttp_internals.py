@@ -24,6 +24,7 @@ OF_ASYNCIO = {"_ssl_protocol", "_transport"}
 def private_names(source: str, *, of_self: bool) -> set[str]:
     found = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)]
     names = {node.attr for node in found if (ast.unparse(node.value) == "self") == of_self}
+    names.discard("_replace")  # a public method of named tuples
     return {name for name in names if name.startswith("_") and not name.startswith("__")}
 
 

@@ -20,6 +20,7 @@ def sent(error: TimeTierError) -> Any:
 @pytest.mark.parametrize("kind", CODES)
 def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError]) -> None:
     examples = {"retry_after_s": 0.25, "version": 0, "limit": 255, "file": "a.arrow", "offset": 0}
+    examples["group"] = "storage group 2"
     fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow"}}
     back = sent(kind("é\0", **fields))
     assert (type(back), back.message, back.fields) == (kind, "é\0", fields)
