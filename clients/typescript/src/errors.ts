@@ -47,6 +47,10 @@ export class TimeTierError extends Error {
   declare retryAfterMs?: number;
   /** Of a call that failed in part: for each item its error, or null if it succeeded. */
   declare errors?: (TimeTierError | null)[];
+  /** Of `getMany` and `timelines`, if they failed in part: for each address or owner its result, or else undefined. */
+  declare results?: unknown[];
+  /** A group that is down, such as "storage group 2". A read is not retried then. */
+  declare group?: string;
   /** Of a write: repeat the call with this key, and it is still applied once. */
   declare idempotencyKey?: string | OnceKey;
 

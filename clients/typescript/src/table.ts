@@ -137,15 +137,14 @@ export class Table<V> {
     return Download.open(this.transport, this.item(timestamp) + wire.queryOf({ owner, id }), { start, end }, signal);
   }
 
+  /** Read many items. If some can't be read, the error has the others in `results`. */
   async getMany(addresses: readonly t.Address[], options?: t.CallOptions): Promise<(t.Item<V> | null)[]> {
     const keys = addresses.map(addressOf);
-    const found: (wire.Item | null)[] = [];
-    // A full response has only the first ones.
-    while (found.length < keys.length) {
-      const { items } = await this.post<{ items: typeof found }>("get", { keys: keys.slice(found.length) }, options);
-      found.push(...items);
-    }
-    return found.map((item) => item && wire.itemOf(item, this.codec));
+    const read = async (done: number) => {
+      const { items } = await this.post<{ items: (wire.Item | null)[] }>("get", { keys: keys.slice(done) }, options);
+      return items.map((item) => ({ item: item ?? undefined }));
+    };
+    return readMany(keys.length, read, ({ item }) => (item ? wire.itemOf(item, this.codec) : null));
   }
 
   /** Read a page, newest first. */
@@ -153,28 +152,34 @@ export class Table<V> {
     return wire.pageOf(await this.transport.call("GET", `${this.ownerPath}/items`, { ...options, owner }), this.codec);
   }
 
-  /** Read the newest page of each owner. */
+  /** Read the newest page of each owner. If some can't be read, the error has the others in `results`. */
   async timelines(
     owners: readonly t.Name[],
     { limit, ...options }: t.CallOptions & { limit?: number } = {},
   ): Promise<t.Page<V>[]> {
-    const found: wire.Page[] = [];
-    while (found.length < owners.length) {
-      const body = { owners: wire.ownersOf(owners.slice(found.length)), limit };
-      found.push(...(await this.post<{ pages: wire.Page[] }>("timelines", body, options)).pages);
-    }
-    return found.map((page) => wire.pageOf(page, this.codec));
+    const read = async (done: number) => {
+      const body = { owners: wire.ownersOf(owners.slice(done)), limit };
+      return (await this.post<{ pages: wire.Page[] }>("timelines", body, options)).pages.map((page) => ({ page }));
+    };
+    return readMany(owners.length, read, ({ page }) => wire.pageOf(page!, this.codec));
   }
 
-  /** Read a page of many timelines, merged, newest first. */
-  async feed(owners: readonly t.Name[], { signal, ...options }: t.FeedOptions = {}): Promise<t.Feed<V>> {
+  /** Read a page of many timelines, merged, newest first. `partial`: without those that can't be read at present. */
+  feed(owners: readonly t.Name[], options: t.FeedOptions & { partial: true }): Promise<t.PartialFeed<V>>;
+  feed(owners: readonly t.Name[], options?: t.FeedOptions & { partial?: boolean }): Promise<t.Feed<V>>;
+  async feed(
+    owners: readonly t.Name[],
+    { signal, ...options }: t.FeedOptions & { partial?: boolean } = {},
+  ): Promise<t.Feed<V> | t.PartialFeed<V>> {
     const span = { before: wire.inFeed(options.before), after: wire.inFeed(options.after) };
     const body = { ...wire.fieldsOf({ ...options, ...span }), owners: wire.ownersOf(owners) };
     const found = await this.post<wire.Feed>("feed", body, { signal });
     const items = found.items.map((one) =>
       Object.assign(wire.itemOf(one, this.codec), { owner: wire.nameIn(one, "owner") }),
     );
-    return { items, next: found.next };
+    if (!found.missing) return { items, next: found.next };
+    const missing = found.missing.map((one) => withJSON({ owner: wire.nameIn(one, "owner") }));
+    return { items, next: found.next, missing };
   }
 
   async count(owner: t.Name, options?: t.Span & t.CallOptions): Promise<number> {
@@ -281,6 +286,32 @@ export class Table<V> {
   private post<T>(route: string, body: object, options?: t.CallOptions): Promise<T> {
     return this.transport.call("POST", `${this.path}/${route}`, { ...options }, body);
   }
+}
+
+/** Return `count` results. `read` asks for those after the first `done`; a full response has only some of them. */
+async function readMany<R>(
+  count: number,
+  read: (done: number) => Promise<wire.Outcome[]>,
+  resultOf: (outcome: wire.Outcome) => R,
+): Promise<R[]> {
+  const found: wire.Outcome[] = [];
+  let failure: TimeTierError | undefined;
+  while (found.length < count) {
+    try {
+      found.push(...(await read(found.length)));
+    } catch (error) {
+      if (!(error instanceof TimeTierError)) throw error;
+      const outcomes = wire.outcomes.get(error);
+      if (!outcomes && !found.length) throw error;
+      failure ??= error;
+      const { code, message, group } = error;
+      found.push(...(outcomes ?? Array(count - found.length).fill({ error: { code, message, group } })));
+    }
+  }
+  if (!failure) return found.map(resultOf);
+  failure.errors = found.map((one) => (one.error ? wire.errorOf(one.error) : null));
+  failure.results = found.map((one) => (one.error ? undefined : resultOf(one)));
+  throw failure;
 }
 
 /** An item of a feed is an address, too, and has more fields. */

@@ -64,7 +64,7 @@ export class Transport {
   /** Make a call that may be repeated without a key. */
   async call<T>(method: string, path: string, { signal, ...query }: Options, body?: object): Promise<T> {
     const request = { method, path: path + queryOf(query), body: body && JSON.stringify(body), signal };
-    return this.retry(() => this.attempt<T>(request), signal);
+    return this.retry(() => this.attempt<T>(request), signal, (error) => error.group !== undefined);
   }
 
   /**
@@ -111,7 +111,11 @@ export class Transport {
   }
 
   /** Repeat `attempt` for `retryMs`. That counts from the first failure, which may have taken longer by itself. */
-  async retry<T>(attempt: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+  async retry<T>(
+    attempt: () => Promise<T>,
+    signal?: AbortSignal,
+    isFinal?: (error: TimeTierError) => boolean,
+  ): Promise<T> {
     let deadline: number | undefined;
     for (let failures = 0; ; failures++) {
       try {
@@ -119,7 +123,7 @@ export class Transport {
       } catch (error) {
         const now = performance.now();
         deadline ??= now + this.options.retryMs;
-        if (!this.mayRetry(error) || now + (error.retryAfterMs ?? 0) >= deadline) throw error;
+        if (!this.mayRetry(error) || isFinal?.(error) || now + (error.retryAfterMs ?? 0) >= deadline) throw error;
         await backOff(failures, error.retryAfterMs, signal);
       }
     }

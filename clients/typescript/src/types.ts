@@ -176,6 +176,11 @@ export interface Feed<V> {
   next: string | null;
 }
 
+/** A page of the owners that can be read at present. `next` goes on behind it for all, also for the `missing` ones. */
+export interface PartialFeed<V> extends Feed<V> {
+  missing: { owner: Name }[];
+}
+
 export interface ChangesPage {
   /** Each owner with a version that its timeline has reached. One may come more than once. */
   changed: { owner: Name; version: number }[];

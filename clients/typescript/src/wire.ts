@@ -15,7 +15,7 @@ export type Written = { version: number };
 export type Appended = Written & Bytes<"id"> & { timestamp: string };
 export type Item = Appended & Bytes<"value"> & { written_us: number };
 export type Page = { items: Item[]; version: number; next: string | null };
-export type Feed = { items: (Item & Bytes<"owner">)[]; next: string | null };
+export type Feed = { items: (Item & Bytes<"owner">)[]; next: string | null; missing?: Bytes<"owner">[] };
 export type Owners = {
   owners: (Bytes<"owner"> & { newest: string; items: number; exact: boolean })[];
   next: string | null;
@@ -30,8 +30,10 @@ export type Problem = {
   version?: number;
   limit?: number;
   retry_after_s?: number;
-  results?: { error?: Problem }[];
+  group?: string;
+  results?: Outcome[];
 };
+export type Outcome = { error?: Problem; item?: Item; page?: Page };
 
 const BOUNDS = ["before", "after"];
 const NAMES = ["owner", "id", "prefix"];
@@ -156,8 +158,13 @@ export function changeOf<V>(found: Change, codec: Codec<V>): types.Change<V> {
   return withJSON({ kind, ...common, ...appendedOf(found), end });
 }
 
-export function errorOf({ code, message, version, limit, retry_after_s, results }: Problem): TimeTierError {
+/** By the error of a call that failed in part, what the gateway has sent for each element. */
+export const outcomes = new WeakMap<TimeTierError, Outcome[]>();
+
+export function errorOf({ code, message, version, limit, retry_after_s, group, results }: Problem): TimeTierError {
   const error = new TimeTierError(code, message);
+  if (group !== undefined) error.group = group;
+  if (results !== undefined) outcomes.set(error, results);
   if (version !== undefined) error.version = version;
   if (limit !== undefined) error.limit = limit;
   if (retry_after_s !== undefined) error.retryAfterMs = 1000 * retry_after_s;

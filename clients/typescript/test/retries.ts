@@ -174,3 +174,29 @@ test("a download goes on after a break, and never mixes two values", async (cont
   front.faults.push(hideHeaders);
   assert.deepEqual((await through.get("broken", 1n))?.value, old);
 });
+
+test("reads of many owners give the results of the groups that are up, and don't wait for the others", async (context) => {
+  const error = { code: "unavailable", message: "down", retry_after_s: 0.5, group: "storage group 2" };
+  const item = { timestamp: "1", id: "", version: 1, written_us: 1, value: "a" };
+  const page = { items: [item], version: 1, next: null };
+  const { table, requests } = await proxy(context, [
+    respond(503, { ...error, results: [{ page }, { error }] }),
+    respond(200, { pages: [page], more: false }),
+    respond(503, { ...error, results: [{ error }, {}, { item }] }),
+    respond(200, { items: [], next: null, newest: null, missing: [{ owner: "q" }, { owner_base64: "/w==" }] }),
+  ]);
+  const owners = ["p", "q", "r"];
+  const pages = await table.timelines(owners).catch((failure) => failure);
+  assert.deepEqual([pages.code, pages.group], ["unavailable", error.group]);
+  assert.deepEqual(
+    pages.results.map((one?: typeof page) => one?.items[0]?.value),
+    ["a", undefined, "a"],
+  );
+  assert.deepEqual([pages.errors[0], pages.errors[1].group, pages.errors[2]], [null, error.group, null]);
+  const { results } = await table.getMany(owners.map((owner) => ({ owner, timestamp: 1n }))).catch((failure) => failure);
+  assert.deepEqual([results[0], results[1], results[2].value], [undefined, null, "a"]);
+  const { missing } = await table.feed(owners, { partial: true });
+  assert.deepEqual(missing, [{ owner: "q" }, { owner: new Uint8Array([255]) }]);
+  assert.equal(requests.length, 4);
+  assert.deepEqual((await table.feed(["nobody"], { partial: true })).missing, []);
+});
