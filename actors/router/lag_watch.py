@@ -1,4 +1,7 @@
-"""Measures how far the consumer groups are behind, for the status, its alarms, the metrics and the dashboard."""
+"""Measures how far the consumer groups are behind, for the status, its alarms, the metrics and the dashboard.
+
+While there are such groups, it also sees to it that their workers find the records of erased owners in each bucket.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,9 @@ import time
 from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
+from ...cluster.client.consumers.erasure_copies import copy_records
 from ...cluster.client.consumers.lag import Bookmarks, measure_groups
-from ...cluster.errors import TimeTierError
+from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View
 from ...cluster.status.consumers import LAG_ALARM_S, GroupLag
@@ -46,8 +50,17 @@ class LagWatch:
         return groups
 
     def keep_measuring(self, tasks: TaskRunner) -> None:
-        """Start the task."""
+        """Start the tasks."""
+        tasks.repeat("erasure-copies", self.copy_records, after_s=MEASURE_S, backoff=Backoff(MEASURE_S, MEASURE_S))
         tasks.repeat("consumer-lag", self.measure, after_s=MEASURE_S, backoff=Backoff(MEASURE_S, MEASURE_S))
+
+    async def copy_records(self) -> float:
+        """Do what is left of `copy_records`, and return the pause until the next time."""
+        if self._groups:
+            with contextlib.suppress(Unavailable, OutcomeUnknown):  # an outage has its own alarm
+                async with self._connect() as (view, carrier):
+                    await drive(copy_records(view), carrier)
+        return MEASURE_S
 
     async def measure(self) -> float:
         """Measure once, and return the pause until the next time."""

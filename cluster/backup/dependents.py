@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ..client.consumers.erasure_copies import distrust_copies
 from ..client.consumers.groups import Group
 from ..client.consumers.mending import delete_erased_items, group_of, mend_group, mend_list
 from ..client.consumers.positions import STATE_TABLE
@@ -190,6 +191,10 @@ def _distrust_versions(view: View, _timeline: bytes, _mending: Mending) -> Scrip
     yield from write_one(view, request, view.settings.timeout_s)
 
 
+def _distrust_copies(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
+    yield from distrust_copies(view)
+
+
 def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
     """No other record tells which were revoked, and to remove them all would shut out every client."""
     names, span = [], TimelineSpan(timeline, b"", b"")
@@ -247,6 +252,8 @@ OWN_TIMELINES: Mapping[bytes, OwnTimeline] = {
         advice="records of erased owners may be missing, so a restore may bring such owners back: take a backup now "
         "and remove the earlier ones, or repeat `timetier erase` after restoring one of those",
     ),
+    b"erasures": OwnTimeline("the copies of the records of a bucket's erased owners", _distrust_copies),
+    b"probe": OwnTimeline("the timeline by which clients probe a storage group"),  # it has no items
     b"batches": OwnTimeline(
         "the record of writes with an idempotency key",
         note="a `write` that is repeated with its earlier idempotency key may fail, or store rows twice",

@@ -9,28 +9,38 @@ has not recorded. An empty timeline does not show which groups these were, so th
 Restores consult the records too (`backup/erased_since.py`).
 
 A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
+
+All records are in one timeline, which backups and the workers of release 0.7 read. Each has a copy in its owner's
+bucket, so that an owner's work needs no other storage group. Workers rely on the copies of a bucket once it is marked
+as having all (`erasure_copies.py`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Annotated, ClassVar
 
 import msgspec
 
+from ...errors import TimeTierError
 from ...gates import Gate
-from ...keys import item_key, timeline_key
+from ...keys import bucket_of, item_key, timeline_key
 from ...messages import PUT
+from ...placement.bucket_timelines import timeline_in_bucket
+from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..group_calls import OwnerChanges, digest_of
 from ..spans import TimelineSpan, read_span
 from ..transport.read_requests import ReadQueries
-from ..transport.reads_and_writes import read_pages
+from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
 ERASED_OWNERS = Gate(4)
 _OWNER: Annotated[bytes, ERASED_OWNERS] = b"erased"
+ERASURE_COPIES = Gate(6)  # of the marks: until then a command of the earlier release may write a record without a copy
+HAS_ALL_KEY: Annotated[bytes, ERASURE_COPIES] = item_key(1)
 _MANY_OWNERS = 100
 
 
@@ -51,22 +61,36 @@ def erased_timeline(view: View) -> bytes:
     return timeline_key(b"_timetier", _OWNER, view.routing.topology.buckets)
 
 
+def copies_timeline(view: View, bucket: int) -> bytes:
+    """Return the timeline with the copies of the records of a bucket's owners."""
+    return timeline_in_bucket(b"erasures", bucket, view.routing.topology.buckets)
+
+
+def _copies_of(view: View, table: str, owner: bytes) -> bytes:
+    return copies_timeline(view, bucket_of(timeline_key(table.encode(), owner, view.routing.topology.buckets)))
+
+
 def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) -> Script[None]:
     """Write the record. The groups must have been listed after the deletion."""
     if ERASED_OWNERS.is_open(view.routing.topology.cluster_version):
         value = msgspec.msgpack.encode(erased)
-        request = WriteRequest(erased_timeline(view), bytes((PUT,)), [_key(table, owner)], [value])
-        yield from write_one(view, request, view.settings.timeout_s)
+        # In this order, so that `copy_records` can't replace the copy by an earlier record.
+        for timeline in (erased_timeline(view), _copies_of(view, table, owner)):
+            request = WriteRequest(timeline, bytes((PUT,)), [record_key(table, owner)], [value])
+            yield from write_one(view, request, view.settings.timeout_s)
 
 
 def without_erased(view: View, table: str, group: str, portions: list[OwnerChanges]) -> Script[list[OwnerChanges]]:
     """Return the portions without erased values, and with no work for owners erased before the group was created."""
-    records = yield from _read_records(view, table, [portion.owner for portion in portions if portion.is_work])
+    records = yield from _find_records(view, table, [portion.owner for portion in portions if portion.is_work])
     if not records:
         return portions
     checked = list(portions)
     for at, portion in enumerate(portions):
         if (record := records.get(portion.owner)) is None:
+            continue
+        if isinstance(record, TimeTierError):
+            checked[at] = OwnerChanges(portion.owner, portion.position, portion.position, [], problem=record.message)
             continue
         if portion.version < record.version:
             portion = yield from _after_erasure(view, table, portion, record.version)
@@ -75,9 +99,31 @@ def without_erased(view: View, table: str, group: str, portions: list[OwnerChang
     return checked
 
 
-def _read_records(view: View, table: str, owners: list[bytes]) -> Script[dict[bytes, ErasedOwner]]:
+def _find_records(view: View, table: str, owners: list[bytes]) -> Script[Mapping[bytes, ErasedOwner | TimeTierError]]:
+    """Return the records of those owners that have one, and an error for each of whom that is unknown."""
+    if not (owners and view.has_several_groups and ERASURE_COPIES.is_open(view.routing.topology.cluster_version)):
+        return (yield from _read_records(view, table, owners))
+    timelines = [_copies_of(view, table, owner) for owner in owners]
+    marks = {timeline: len(owners) + at for at, timeline in enumerate(dict.fromkeys(timelines))}
+    keys = [record_key(table, owner) for owner in owners] + [HAS_ALL_KEY] * len(marks)
+    found = yield from read_items(view, ReadQueries([*timelines, *marks], keys), shared_timeout_s(view), own=True)
+    records: dict[bytes, ErasedOwner | TimeTierError] = {}
+    without_copies = []
+    for at, (owner, timeline) in enumerate(zip(owners, timelines, strict=True)):
+        mark = found.items[marks[timeline]]
+        if error := found.errors.get(at) or found.errors.get(marks[timeline]):
+            records[owner] = error
+        elif mark is None or mark.version > found.versions[at]:  # the two reads may be of different versions
+            without_copies.append(owner)
+        elif (item := found.items[at]) is not None:
+            records[owner] = decode_record(item.value)
+    return records | (yield from _read_records(view, table, without_copies))
+
+
+def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dict[bytes, ErasedOwner]]:
     """Return the records of those owners that have one. While a table has few, listing costs less than looking up."""
-    timeline, timeout_s, keys = erased_timeline(view), view.settings.timeout_s, [_key(table, owner) for owner in owners]
+    timeline, timeout_s = erased_timeline(view), view.settings.timeout_s
+    keys = [record_key(table, owner) for owner in owners]
     if len(keys) >= _MANY_OWNERS:
         name = table.encode()
         span = TimelineSpan(timeline, item_key(0, name + b"/"), item_key(0, name + b"0"))  # "0" follows "/"
@@ -114,5 +160,5 @@ def digest_in(record: bytes) -> bytes:
     return record.partition(b"/")[2]
 
 
-def _key(table: str, owner: bytes) -> bytes:
+def record_key(table: str, owner: bytes) -> bytes:
     return item_key(0, record_id(table, owner))

@@ -8,6 +8,9 @@ A group exists while it has a membership. Each step can be interrupted, and repe
 | `TABLE/GROUP/roster` | the `Membership` |
 | `TABLE/GROUP/bell` | one that is rewritten when workers have to look at the membership; they watch it |
 | `TABLE/GROUP/PARTITION` | see `positions.py` |
+
+They lie in any storage groups. Once a group is ready, its leases need only the membership: without the bell, workers
+learn of a change at their next renewal, and the list is checked again when it is back.
 """
 
 from __future__ import annotations
@@ -18,18 +21,22 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from ...errors import InvalidRequest, Rejected, TooLarge, Unavailable, VersionConflict
-from ...keys import item_key, timeline_key
+from ...errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
+from ...keys import bucket_of, item_key, timeline_key
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
+from ...scripting.health.outages import Outages
 from ...scripting.view import View
 from ...timelines.partitions import CONSUMERS, set_of
 from ..arguments import table_bytes
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
 from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_items
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
+from .erasure_copies import mark_if_none_erased
 from .former_leases import LeaseRecorder
 from .membership import Assignment, Membership
 from .positions import STATE_TABLE, OtherGeneration, PartitionRecord, Positions
@@ -38,6 +45,7 @@ from .work_keys import RESTORED
 MAX_GROUPS = 1_000  # of a cluster
 _SKIPPED_PAGES = 5  # at once, since that takes a write to each partition
 _STEP_S = 2.0  # after which the preparation of a group responds, although it is not ready
+_SPARE_SHARE = 0.25  # of the time-out of an attempt
 _KEY: Annotated[bytes, CONSUMERS] = item_key(0)
 _decode_membership = msgspec.msgpack.Decoder(Membership).decode
 
@@ -71,6 +79,10 @@ def list_timeline(view: View) -> bytes:
     return timeline_key(STATE_TABLE, b"groups", view.routing.topology.buckets)
 
 
+def roster_timeline(table: bytes, group: str, buckets: int) -> bytes:
+    return timeline_key(STATE_TABLE, b"%b/%b/roster" % (table, group.encode()), buckets)
+
+
 class Group:
     """One group, whether it exists or not. All scripts raise the errors of their reads and writes."""
 
@@ -81,25 +93,57 @@ class Group:
         self._view = view
         path, buckets = f"{table}/{name}".encode(), view.routing.topology.buckets
         self.rebalance_timeline = timeline_key(STATE_TABLE, path + b"/bell", buckets)
-        self.membership_timeline = timeline_key(STATE_TABLE, path + b"/roster", buckets)
+        self.membership_timeline = roster_timeline(table.encode(), name, buckets)
         self._list_key = item_key(0, path)
 
-    def read(self) -> Script[GroupState]:
-        """Return the state of the group. Raises InvalidRequest during an upgrade from a release without groups."""
+    def read(self, *, for_lease: bool = False) -> Script[GroupState]:
+        """Return the state of the group. Raises InvalidRequest during an upgrade from a release without groups.
+
+        `for_lease`: a bell that is not at hand counts as 0, and a list that is not as having the group.
+        """
         view = self._view
         if not CONSUMERS.is_open(view.routing.topology.cluster_version):
             raise InvalidRequest("consumers need the upgrade to be finished: run `timetier upgrade --finish`")
         # The notification first: it is sent after a change of the membership, so none can fall between the two unheard.
-        timelines = [self.rebalance_timeline, list_timeline(view)]
-        first = yield from read_stored(view, timelines, [_KEY, self._list_key], view.settings.timeout_s)
+        keys = {self.rebalance_timeline: _KEY, list_timeline(view): self._list_key}
+        if for_lease and view.has_several_groups:
+            rebalance, is_listed = yield from self._read_if_at_hand(keys)
+        else:
+            first = yield from read_stored(view, list(keys), list(keys.values()), view.settings.timeout_s)
+            rebalance, is_listed = first.versions[0], first.items[1] is not None
         found = yield from read_stored(view, [self.membership_timeline], [_KEY], view.settings.timeout_s)
         membership = None if found.items[0] is None else _decode_membership(found.items[0].value)
         written_us = 0 if found.items[0] is None else found.items[0].written_us
-        return GroupState(membership, found.versions[0], first.versions[0], first.items[1] is not None, written_us)
+        return GroupState(membership, found.versions[0], rebalance, is_listed, written_us)
+
+    def _read_if_at_hand(self, keys: dict[bytes, bytes]) -> Script[tuple[int, bool]]:
+        view = self._view
+        asked = [timeline for timeline in keys if self._is_at_hand(timeline, view.read_outages)]
+        if not asked:
+            return 0, True
+        queries = ReadQueries(asked, [keys[timeline] for timeline in asked])
+        found = yield from read_items(view, queries, self._short_timeout_s, own=True)
+        self._doubt([asked[index] for index in found.errors])
+        read = {timeline: index for index, timeline in enumerate(asked) if index not in found.errors}
+        bell, listing = read.get(self.rebalance_timeline), read.get(list_timeline(view))
+        return 0 if bell is None else found.versions[bell], listing is None or found.items[listing] is not None
+
+    def _is_at_hand(self, timeline: bytes, outages: Outages) -> bool:
+        return self._view.routing.storage_group_of(bucket_of(timeline)) not in outages.doubted
+
+    def _doubt(self, timelines: list[bytes]) -> None:
+        """Have the next renewals skip these, as long as their storage groups don't answer a probe."""
+        for group in self._view.routing.storage_groups(timelines):
+            self._view.doubt(group)
+
+    @property
+    def _short_timeout_s(self) -> float:
+        """For what a renewal can do without: it must not cost the lease."""
+        return _SPARE_SHARE * self._view.attempt_timeout_s()
 
     def why_stale(self) -> Script[Rejected]:
         """Return the error for a caller whose generation is not the present one."""
-        if (yield from self.read()).membership is None:
+        if (yield from self.read(for_lease=True)).membership is None:
             return self._gone()
         return VersionConflict(f"group {self.name!r} of table {self.table!r} was reset: renew the lease")
 
@@ -118,7 +162,9 @@ class Group:
             positions_in(view, table, renewal.cursor)  # a bad one would stop whoever gets these partitions
         in_flight = {owner: self.positions.partition_of(owner) for owner in renewal.in_flight}
         while True:
-            state = yield from self.read()
+            state = yield from self.read(for_lease=True)
+            if view.has_several_groups and not (state.membership and state.membership.is_ready) and not renewal.leaves:
+                state = yield from self.read()  # no group may begin without being listed
             membership = state.membership
             if membership is None and (renewal.generation or renewal.leaves):
                 raise self._gone()
@@ -141,9 +187,23 @@ class Group:
                 yield Sleep(view.back_off_s(conflicts))
                 continue
             lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
-            if membership.arrangement() != before and (yield from self.notify_workers()) == state.rebalance + 1:
+            if membership.arrangement() != before and (yield from self._notify_if_at_hand()) == state.rebalance + 1:
                 lease.rebalance += 1  # nobody else has notified meanwhile
             return lease
+
+    def _notify_if_at_hand(self) -> Script[int]:
+        """Like `notify_workers`. Return 0 if the bell can't be written."""
+        view, bell = self._view, self.rebalance_timeline
+        if not view.has_several_groups:
+            return (yield from self.notify_workers())
+        if self._is_at_hand(bell, view.write_outages):
+            try:
+                return (
+                    yield from write_one(view, WriteRequest(bell, bytes((PUT,)), [_KEY], [b""]), self._short_timeout_s)
+                )
+            except (Unavailable, OutcomeUnknown):
+                self._doubt([bell])
+        return 0
 
     def new_membership(self, start: Start) -> Membership:
         view, partitions = self._view, set_of(range(self.positions.count))
@@ -183,6 +243,7 @@ class Group:
             }
             if not (yield from positions.replace(skipping, PartitionRecord(membership.generation))):
                 return
+        yield from mark_if_none_erased(self._view)
         membership.is_ready = True
         yield from self.write(membership, version)
 

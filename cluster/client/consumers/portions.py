@@ -104,6 +104,11 @@ def read_entries(
     is_suspect = cache(view.is_suspect)
     orders = {place: sorted(view.routing.storage_order(place.timeline), key=is_suspect) for place in places}
     left = list(places)
+    if down := view.read_outages.down:
+        groups = view.routing.storage_groups([place.timeline for place in places])
+        pairs = zip(places, groups, strict=True)
+        problems = {place.timeline: view.refusal(group).message for place, group in pairs if group in down}
+        left = [place for place in places if place.timeline not in problems]
     for attempt in range(view.routing.topology.storage_replicas):
         asked: dict[str, list[Place]] = {}
         for place in left:

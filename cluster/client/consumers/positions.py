@@ -103,6 +103,12 @@ _decode_record = msgspec.msgpack.Decoder(PartitionRecord).decode
 _decode_pending = msgspec.msgpack.Decoder(PendingEntry).decode
 
 
+def position_timelines(table: bytes, group: str, buckets: int) -> list[bytes]:
+    """Return the timeline of each partition of a group."""
+    names = [b"%b/%b/%d" % (table, group.encode(), partition) for partition in range(PARTITIONS)]
+    return [timeline_key(STATE_TABLE, name, buckets) for name in names]
+
+
 class Positions:
     """The positions of one group. All scripts raise the errors of their reads and writes."""
 
@@ -111,8 +117,7 @@ class Positions:
         self._table = table
         self._buckets = buckets = view.routing.topology.buckets
         self.count = min(PARTITIONS, buckets)
-        names = [b"%b/%b/%d" % (table, group.encode(), partition) for partition in range(PARTITIONS)]
-        self.timelines = [timeline_key(STATE_TABLE, name, buckets) for name in names]
+        self.timelines = position_timelines(table, group, buckets)
 
     def partition_of(self, owner: bytes) -> int:
         """Return the number of an owner's partition."""
