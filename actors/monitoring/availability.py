@@ -18,7 +18,10 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
+from ...cluster.client.consumers.groups import roster_timeline
+from ...cluster.client.consumers.positions import position_timelines
 from ...cluster.config.defaults import SINK_FILE_MB
+from ...cluster.http.gateway.tokens import tokens_timeline
 from ...cluster.node_names import group_of
 from ...cluster.placement.rebalancing import moving_buckets
 from ...cluster.placement.routing import Routing
@@ -177,7 +180,33 @@ def outages_of(router: RouterStatus, nodes: Sequence[NodeStatus], topology: Topo
         if blocked := [group for group in groups if lost_by(group) == fails]:
             everywhere = len(blocked) == sum(group.tier == blocked[0].tier for group in groups)
             actors = list(dict.fromkeys(group.culprit for group in blocked))
-            outages.append({"fails": fails, "actors": actors, "everywhere": everywhere})
+            outages.append(outage := Outage(fails=fails, actors=actors, everywhere=everywhere))
+            if topology is not None and not everywhere and fails != "timelines":
+                _add_extent(outage, blocked, router, topology)
     if not works(router):
         outages.append({"fails": "connections", "actors": [router["node"]], "everywhere": True})
     return outages
+
+
+def _add_extent(outage: Outage, blocked: Sequence[Group], router: RouterStatus, topology: Topology) -> None:
+    """Say whom the outage of some groups of one tier concerns. A hash spreads the owners evenly over the buckets."""
+    is_cold = blocked[0].tier == "cold"
+    if is_cold and topology.cold_growth is not None and topology.cold_growth.is_under_way:
+        return  # only the links know which blocks have moved
+    routing, numbers, buckets = Routing(topology), {group.number for group in blocked}, topology.buckets
+    group_of_bucket = routing.cold_group_of if is_cold else routing.storage_group_of
+    outage["share"] = sum(group_of_bucket(bucket) in numbers for bucket in range(buckets)) / buckets
+    if is_cold:
+        return
+
+    def is_blocked(*timelines: bytes) -> bool:
+        return not numbers.isdisjoint(routing.storage_groups(timelines))
+
+    outage["tokens"] = is_blocked(tokens_timeline(buckets))
+    outage["stopped_consumers"], outage["slowed_consumers"] = [], []
+    for lag in router.get("consumers", ()):
+        table, name = lag["table"].encode(), lag["group"]
+        if is_blocked(roster_timeline(table, name, buckets)):
+            outage["stopped_consumers"].append(f"{lag['table']}/{name}")
+        elif is_blocked(*position_timelines(table, name, buckets)):
+            outage["slowed_consumers"].append(f"{lag['table']}/{name}")

@@ -38,6 +38,11 @@ class Outage(TypedDict):
     fails: str
     actors: list[str]  # the cause: groups, object stores, or the Router
     everywhere: bool  # it affects all groups of the tier that have data
+    # If it is not everywhere, and whole groups are the cause:
+    share: NotRequired[float]  # of the owners, from 0 to 1
+    tokens: NotRequired[bool]  # the gateways' tokens are in such a group, so they refuse all requests or changes
+    stopped_consumers: NotRequired[list[str]]  # as TABLE/GROUP: consumer groups whose roster is there
+    slowed_consumers: NotRequired[list[str]]  # those that have only the positions of some partitions there
 
 
 class GroupStore(TypedDict):

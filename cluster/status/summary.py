@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..node_names import group_of
 from .actors import ActorStatus
-from .cluster import ClusterStatus
+from .cluster import ClusterStatus, Outage
 from .nodes import is_node_status
 
 WORKS = frozenset({"serving", "voting"})  # states of nodes that do their work
@@ -23,6 +23,8 @@ STATES = {
     "stopped": "was stopped",
 }
 """The meaning of each state in which a node does not work."""
+
+_NAMED = 3  # consumer groups in a headline
 
 _OUTAGES = {  # by what fails: in some groups, and in all
     "calls": ("part of the data can't be read or written", "no data can be read or written"),
@@ -55,6 +57,19 @@ def has_alarm(actor: ActorStatus, found: ClusterStatus) -> bool:
     return any(one["actor"] in subjects or one["actor"].startswith(f"task {name}/") for one in found.get("alarms", ()))
 
 
+def _extent(outage: Outage) -> str:
+    """Say whom an outage concerns, if that is known."""
+    if "share" not in outage:
+        return ""
+    parts = [f"{max(1, round(100 * outage['share']))} % of the owners"]
+    parts += ["the gateways' tokens"] if outage.get("tokens") else []
+    for what, names in (("all", outage.get("stopped_consumers")), ("some", outage.get("slowed_consumers"))):
+        if names:
+            more = f", {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+            parts.append(f"{what} work of the consumers {', '.join(names[:_NAMED])}{more}")
+    return f"; that hits {' and '.join(parts)}"
+
+
 def headline(found: ClusterStatus) -> str:
     """Return the state of the cluster in one sentence."""
     if found["state"] == "down" or not found.get("router"):
@@ -65,7 +80,9 @@ def headline(found: ClusterStatus) -> str:
     if found["router"].get("restoring"):
         return f"The cluster is being restored from a backup, and takes no calls until then; {counted}."
     outages = found.get("outages", [])
-    lost = [f"{_OUTAGES[one['fails']][one['everywhere']]}: see {', '.join(one['actors'])}" for one in outages]
+    lost = [
+        f"{_OUTAGES[one['fails']][one['everywhere']]}: see {', '.join(one['actors'])}{_extent(one)}" for one in outages
+    ]
     if [one["fails"] for one in outages] == ["connections"]:
         lost.insert(0, "connected clients can read and write all data")
     if lost:

@@ -20,10 +20,14 @@ from timetier.actors.monitoring.alarms import RULES, alarms_of, count_by_kind, s
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
 from timetier.actors.runtime.environments import lost_environment
+from timetier.cluster.client.consumers.groups import roster_timeline
 from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.http.gateway.tokens import tokens_timeline
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing
+from timetier.cluster.placement.routing import Routing
 from timetier.cluster.status.cluster import ClusterStatus
+from timetier.cluster.status.consumers import unmeasured
 from timetier.cluster.status.router import RouterStatus
 from timetier.cluster.status.summary import headline
 from timetier.jobs.commands.status import status_text
@@ -335,3 +339,26 @@ def test_the_advice_for_a_learner_has_its_progress_and_asks_to_keep_its_peers_ru
     rejoin = {"phase": "files", "percent": 42, "buckets_done": 0, "buckets": 0}
     advice = actor_advice(healthy()["storage-0-1"] | LEARNS | {"tier": "storage", "rejoin": rejoin})
     assert advice.startswith("It has done 42 % of the phase files. Keep the other two replicas of its group running")
+
+
+def test_an_outage_says_which_share_of_the_owners_it_hits_and_whether_tokens_and_consumers() -> None:
+    topology = small_topology(buckets=256, storage_groups=4, storage_replicas=1, cold_groups=2, cold_replicas=1)
+    routing = Routing(topology)
+    names = [f"g{number}" for number in range(6)]
+    router = actor_status("router", consumers=[unmeasured("t", name) for name in names])
+    (of_tokens,) = routing.storage_groups([tokens_timeline(256)])
+    rosters = routing.storage_groups([roster_timeline(b"t", name, 256) for name in names])
+
+    def without(down: str) -> ClusterStatus:
+        nodes = [actor_status(name, **AWAY if name == down else {}) for name in topology.node_names()]
+        return assess(router, nodes, None, topology)
+
+    for group in range(4):
+        (outage,) = (found := without(f"storage-{group}-0"))["outages"]
+        stopped = [f"t/{name}" for name, its in zip(names, rosters, strict=True) if its == group]
+        assert (outage["share"], outage["tokens"], outage["stopped_consumers"]) == (0.25, group == of_tokens, stopped)
+        assert sorted(stopped + outage["slowed_consumers"]) == [f"t/{name}" for name in names]
+        assert f"see storage group {group}; that hits 25 % of the owners and " in headline(found)
+        assert ("the gateways' tokens" in headline(found)) == (group == of_tokens)
+        assert ("all work of the consumers t/" in headline(found)) == bool(stopped)
+    assert "see cold group 1; that hits 50 % of the owners; " in headline(without("cold-1-0"))
