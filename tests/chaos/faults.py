@@ -163,13 +163,16 @@ class Faults:
         window.note = self._lost_files.repair()
 
     def _pause(self, fault: Fault, window: Window) -> None:
-        process = self._system.process(window.target)
+        targets = [window.target]
+        if fault.kind.name == "pause-group":
+            targets.append(f"storage-0-{(fault.target + 1) % REPLICAS}")
+        processes = list(map(self._system.process, targets))
         window.began = time.monotonic()
-        self._system.pause(process)
-        try:
+        with contextlib.ExitStack() as stack:
+            for process in processes:
+                stack.callback(self._system.go_on, process)
+                self._system.pause(process)
             _WAIT.wait(fault.hold_s)
-        finally:
-            self._system.go_on(process)
 
     def _slow_disk(self, fault: Fault, window: Window) -> None:
         disks, flush_s = _SLOW_DISKS[fault.kind.name]

@@ -670,6 +670,28 @@ def one_bad_node(seed: int) -> Plan:
     return Plan(seed, replace(shape, owners=tuple(owners)), operations, [Fault(0, 1.0, kind, node, lasts_s=12.0)])
 
 
+def group_down(seed: int) -> Plan:
+    """A storage group loses its majority for most of the run, or all of it; with every fifth seed the cold group."""
+    random = stream(seed, "group down")
+    is_cold, owners = seed % 5 == 4, tuple(f"o{number}" for number in random.sample(range(2_000), 8))
+    shape = replace(_plain(seed, random), groups=2, owners=owners, clients=2, timeout_s=0.6, attempt_timeout_s=0.1)
+    shape = replace(shape, duration_s=8.0, disk_high_s=0.0005, request_id_entries=128, has_consumers=seed % 10 == 3)
+    kinds = {"put": 8, "append": 2, "put_many": 3, "get": 3, "get_many": 3, "page": 4, "feed": 5}
+    operations = [
+        replace(one, owners=tuple(random.sample(owners, len(one.owners))))
+        for one in _operations(random, shape, 60, kinds)
+    ]
+    number = 0 if is_cold else random.randrange(2)
+    replicas = [name for name in shape.storage_nodes() if name.startswith(f"storage-{number}")]
+    nodes = COLD_NODES if is_cold else random.sample(replicas, random.choice([2, 3]))
+    at_s, lasts_s = random.uniform(1.0, 1.5), random.choice([4.0, 60.0])
+    kind = random.choice(["crash", "pause", "isolate"])
+    faults = [Fault(at, at_s, kind, node, lasts_s=lasts_s) for at, node in enumerate(nodes)]
+    faults += [Fault(len(faults), 0.6, "sink")] * is_cold
+    down = f"{'cold' if is_cold else 'storage'} group {number}"
+    return Plan(seed, replace(shape, group_down=down), operations, faults)
+
+
 def slow_disks(seed: int) -> Plan:
     """Each flush takes seconds, on all replicas or, with odd seeds, on two: no call may fail.
 
@@ -1217,6 +1239,7 @@ PLANS: dict[str, Planner] = {
     "disk caches": disk_caches,
     "slow disks": slow_disks,
     "one bad node": one_bad_node,
+    "group down": group_down,
     "power cuts": power_cuts,
     "complaints": complaints,
     "moves": moves,

@@ -78,6 +78,7 @@ class Shape:
     exact_clocks: bool = False  # all clocks are right but for the faults "set clock", so that times can be checked
     merges: bool = False  # the sink merges old windows, and cuts them into several files
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
+    group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
     contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
 
     @property

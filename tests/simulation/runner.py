@@ -26,6 +26,7 @@ from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
 from timetier.cluster.storage import context, life_cycle
 
+from .checks.independence import check_independence
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
 from .checks.truth import History
@@ -233,6 +234,8 @@ class _Run:
             world.loop.run(self._given_up, rest_s + 0.001)
         self.faults.end()
         world.slowness.ended(workload.history.operations, began)
+        if self.plan.shape.group_down:
+            check_independence(self.plan, world.routing, workload.history.operations, began, self.report)
         world.checks.objects.ended(workload.history.operations)
         if not self._given_up():
             self._settle()

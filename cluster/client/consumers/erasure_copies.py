@@ -84,7 +84,8 @@ def _change_marks(view: View, kind: int, buckets: Sequence[int]) -> Script[None]
 
 
 def _tables_with_records(view: View) -> Script[list[bytes]]:
-    tables, before = [], b""
+    tables: list[bytes] = []
+    before = b""
     while True:
         page = yield from read_span(view, TimelineSpan(erased_timeline(view), b"", before), 1, view.settings.timeout_s)
         if not page.items:

@@ -184,6 +184,9 @@ class TableTimeline(Timeline):
         self._used_key()
         feed = self._retry(self._table.feed, ["nobody", self.owner], limit=4)
         expect(pairs(feed.items), self._newest_first()[:4], f"feed of {self.owner}")
+        some = self._retry(self._table.feed, ["nobody", self.owner], limit=4, partial=True)
+        expected = [] if self.owner in some.missing else self._newest_first()[:4]
+        expect(pairs(some.items), expected, f"partial feed of {self.owner}")
 
     def shuffled_steps(self) -> list[Callable[[], None]]:
         """Return each step once, in a random order."""

@@ -134,7 +134,8 @@ def test_a_file_that_cannot_be_read_is_no_outage_of_its_cold_group(tmp_path: Pat
         cluster.seen = fail_one_file
         with pytest.raises(Unavailable):
             await cluster.table.timeline(first)
-        assert (await cluster.table.get(second, 900)).value == b"in a later file"
+        item = await cluster.table.get(second, 900)
+        assert item and item.value == b"in a later file"
         assert len(set(files)) > 1
 
     play(tmp_path, steps, storage_groups=1)
@@ -167,15 +168,16 @@ def test_reads_of_many_give_what_the_healthy_groups_have(tmp_path: Path, way: st
             with pytest.raises(InvalidRequest, match="True or False"):
                 await table.feed(healthy, partial="no")
             with cluster.down(group):
-                items, before = [], None
+                items: list[object] = []
+                before = None
                 while not items or before:
                     page = await table.feed(OWNERS, limit=7, before=before, partial=True)
                     # Far back, the links show of some owners that they have nothing in the cold group.
                     assert page.missing == lost or (group == COLD and before and set(page.missing) < set(lost))
-                    items, before = items + page.items, page.next
+                    items, before = [*items, *page.items], page.next
                 assert items == whole
                 assert to_json(page)["missing"] == [{"owner": owner} for owner in page.missing]
-                assert await table.feed(lost, partial=True) == PartialFeed([], None, lost)
+                assert await table.feed(lost, partial=True) == PartialFeed([], None, [*lost])
                 with pytest.raises(Unavailable, match=group):
                     await table.feed(OWNERS)
                 with pytest.raises(Unavailable) as pages:

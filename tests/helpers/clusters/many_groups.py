@@ -193,11 +193,11 @@ class ManyGroups(InProcessCluster):
 
         return handle
 
-    async def timed(self, call: Awaitable[T]) -> tuple[float, T | Exception]:
+    async def timed(self, call: Awaitable[Any]) -> tuple[float, Any]:
         """Return the virtual seconds that a call takes, and its result or error."""
         began = self.now()
         try:
-            result: T | Exception = await call
+            result = await call
         except Exception as error:
             result = error
         return self.now() - began, result

@@ -8,6 +8,7 @@ from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.consumers.positions import STATE_TABLE
 from timetier.cluster.client.watches.restore_record import restore_record_timeline
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
+from timetier.cluster.placement.bucket_timelines import timeline_in_bucket
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
@@ -44,6 +45,7 @@ class VersionCacheChecks:
                 for name in (b"prefixes", b"chunks", b"drops", b"erased", b"leases")
             ),
         ]
+        own += [timeline_in_bucket(name, at, BUCKETS) for name in (b"probe", b"erasures") for at in range(BUCKETS)]
         owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too
         owners += OF_CONSUMERS
         self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS))]

@@ -43,6 +43,25 @@ _sharers: dict[int, list[Any]] = {}
 
 
 BUGS = [
+    # ---- groups that are down
+    Bug(
+        "calls wait for a group that is down",
+        "after one time-out, calls for a group without a majority fail at once",
+        [Edit("Outages.timed_out", "self.down.add(group)", "pass")],
+        plans="group down",
+    ),
+    Bug(
+        "a group stays down",
+        "an answered probe ends an outage",
+        [Edit("Outages.answered", "self.down.discard(group)", "pass")],
+        plans="group down",
+    ),
+    Bug(
+        "a partial feed names nobody",
+        "nothing is left out of a feed without being named",
+        [Edit("_read_all_parts", "failed.add(index)", "pass")],
+        plans="group down",
+    ),
     # ---- reads and caches
     Bug(
         "read from one replica",

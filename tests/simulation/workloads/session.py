@@ -397,11 +397,12 @@ class Session:
         try:
             found = await self._table.get_many([(owner, *key) for owner, key in asked])
         except TimeTierError as error:
-            for operation in operations:
-                self._returned(operation, self._failed(operation, error))
-            return
+            found = error.fields.get("results") or [error] * len(operations)
         for operation, item in zip(operations, found, strict=True):
-            self._returned(operation, Item(_seen(item) if item is not None else None))
+            if isinstance(item, TimeTierError):
+                self._returned(operation, self._failed(operation, item))
+            else:
+                self._returned(operation, Item(_seen(item) if item is not None else None))
 
     async def _page(self, planned: PlannedOperation) -> None:
         before = planned.keys[0][0] if planned.keys else None
@@ -437,10 +438,11 @@ class Session:
         """Read pages of a feed. The part of each timeline is an operation of its own."""
         before: str | int | None = planned.keys[0][0] if planned.keys else None
         position = (key_of(before), "") if isinstance(before, int) else None
+        options = {"partial": True} if self._world.plan.shape.group_down else {}
         for _ in range(planned.pages):
             operations = {o: self._called(o, planned.kind, ReadPage(None, planned.limit)) for o in planned.owners}
             try:
-                feed = await self._table.feed(planned.owners, limit=planned.limit, before=before)
+                feed = await self._table.feed(planned.owners, limit=planned.limit, before=before, **options)
             except TimeTierError as error:
                 for operation in operations.values():
                     self._returned(operation, self._failed(operation, error))
@@ -451,6 +453,9 @@ class Session:
             last = places[-1] if feed.next and places else None
             for owner, operation in operations.items():
                 items = tuple(_seen(item) for item in feed.items if item.owner == owner)
+                if options and owner in feed.missing and not items:
+                    self._returned(operation, Refused())
+                    continue
                 high, low = _bound_in(position, owner), _bound_in(last, owner)
                 operation.arguments = ReadPage(high, planned.limit, low)
                 self._returned(operation, Page(items, feed.next is not None))

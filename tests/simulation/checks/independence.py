@@ -1,0 +1,43 @@
+"""While one group stays down, the owners of the others are served, and calls for its own soon fail at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.placement.routing import Routing
+
+from ..histories.history import Operation, Refused
+from ..plan import BUCKETS, TABLE, Plan
+
+OTHERS_GO_ON = "a group that is down holds up no other"
+LONGEST_CALL_S = 0.2
+_KNOWN_AFTER = 3  # times the time-out: a client has waited for the group once by then, if it has called it at all
+_BACK_WITHIN_S = 1.5
+
+
+def check_independence(
+    plan: Plan, routing: Routing, operations: Sequence[Operation], began_s: float, report: Callable[[str, str], None]
+) -> None:
+    """Check the operations of a plan with `group_down`. `began_s`: when the times of the plan begin."""
+    tier, _, number = plan.shape.group_down.split()
+    fault = next(one for one in plan.faults if one.node.startswith(tier))
+    down_at, back_at = began_s + fault.at_s, began_s + fault.at_s + fault.lasts_s
+    waited_until: dict[str, float] = {}  # by client: when its first call that had to wait for the group has ended
+    for one in operations:
+        took_s = (one.returned_at or one.called_at) - one.called_at
+        has_failed = one.is_unknown or isinstance(one.result, Refused)
+        (group,) = routing.storage_groups([timeline_key(TABLE.encode(), one.timeline.encode(), BUCKETS)])
+        is_exposed = group == int(number) if tier == "storage" else not one.is_write and one.kind != "no change"
+        if one.called_at > back_at + _BACK_WITHIN_S and has_failed:
+            report(OTHERS_GO_ON, f"a call fails although {plan.shape.group_down} is back: {one}")
+        elif has_failed and not is_exposed and tier == "storage":
+            report(OTHERS_GO_ON, f"a call fails that does not need {plan.shape.group_down}: {one}")
+        elif tier == "cold" and one.kind in ("put", "append") and (has_failed or took_s > LONGEST_CALL_S):
+            report(OTHERS_GO_ON, f"a write waits for {plan.shape.group_down}: {one}")
+        elif tier == "storage" and down_at < one.called_at < back_at:
+            known_at = waited_until.get(one.client)
+            if known_at is not None and one.called_at > known_at and took_s > LONGEST_CALL_S:
+                report(OTHERS_GO_ON, f"a call takes {took_s:.2f} s although its client knows of the outage: {one}")
+            elif known_at is None and has_failed:
+                waited_until[one.client] = one.called_at + _KNOWN_AFTER * plan.shape.timeout_s
