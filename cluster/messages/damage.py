@@ -147,7 +147,7 @@ class OpenEntry(msgspec.Struct, array_like=True):
 class Remains(Message):
     """Response to `AskRemains`. Unless the replica `knows_log`, there may have been any entries after `version`.
 
-    `request_ids`: of its last entries, by entry. `missing`: item key and version of rows that its log names,
+    `request_ids`, `written`: of its last entries, by entry. `missing`: item key and version of rows that its log names,
     and that it lacks.
     """
 
@@ -161,6 +161,7 @@ class Remains(Message):
     open_entry: OpenEntry | None
     request_ids: list[tuple[int, list[bytes]]]
     missing: list[bytes]
+    written: list[tuple[int, int]]
 
 
 class AskRemainingRows(Message):

@@ -21,6 +21,7 @@ from ..state.held_tails import TRANSFER_TAILS
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
     VERSION_BYTES,
+    Record,
     decode_record,
     log_entry,
     log_key,
@@ -137,9 +138,13 @@ class CatchUp:
 
     def recent_ids(self, timeline: Timeline, version: int) -> list[tuple[int, list[bytes]]]:
         """Return the request ids of the last entries up to `version`, by entry."""
+        return [(entry, record.request_ids) for entry, record in self.recent_records(timeline, version)]
+
+    def recent_records(self, timeline: Timeline, version: int) -> list[tuple[int, Record]]:
+        """Return the last entries up to `version`, with their numbers."""
         low = max(timeline.log_low, version - self.core.settings.request_id_entries + 1, 1)
         records = self.core.engine.scan(log_key(timeline.key, low), log_key(timeline.key, version + 1))
-        return [(log_entry(name), decode_record(row).request_ids) for name, row in records]
+        return [(log_entry(name), decode_record(row)) for name, row in records]
 
     def _origin_at(self, timeline: Timeline, version: int) -> tuple[int, int, int]:
         row = self.core.engine.get(log_key(timeline.key, version))

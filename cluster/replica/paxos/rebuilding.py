@@ -79,6 +79,7 @@ class Rebuild:
         self._whole_to = max(whole, default=0)
         self._known = max(one.version for one in remains.values())
         self._up_to = {replica: one.version if one.knows_log else MAX_ENTRY for replica, one in remains.items()}
+        self._written = {entry: written_us for one in remains.values() for entry, written_us in one.written}
         self._timeline = Timeline(key, TimelineMeta(), core.versions.digest(b"lost" + key))  # see `to_relearn`
         self._state = IncomingState(fence, forgotten=LAST_STAMP)  # nobody can tell whether a retry was applied
         for one in remains.values():
@@ -151,9 +152,19 @@ class Rebuild:
                     self._receipts_after[replica], _, _ = receipts.rows[-1]
                 else:
                     del self._receipts_after[replica]
-        if self._cursor is not None:
+        if self._cursor is not None and not self._exclude_values_not_chosen(answers):
             self._cursor = min((answer.next for answer in answers.values() if answer.next), default=None)
             self._add_items(self._newest_rows(answers))
+
+    def _exclude_values_not_chosen(self, answers: Mapping[int, RemainingRows]) -> bool:
+        """Return whether a replica without its log has rows of a value that was not chosen. It is asked again then."""
+        before = dict(self._up_to)
+        for replica, answer in answers.items():
+            if not self._remains[replica].knows_log:
+                for name, row in zip(answer.row_keys, answer.rows, strict=True):
+                    if self._written.get(version_of(name), written_of(row)) != written_of(row):
+                        self._up_to[replica] = min(self._up_to[replica], version_of(name) - 1)
+        return self._up_to != before
 
     def _newest_rows(self, answers: Mapping[int, RemainingRows]) -> dict[bytes, tuple[bytes, bytes]]:
         """Return name and content of the newest row of each item below the cursor. The others come again."""

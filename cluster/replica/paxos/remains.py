@@ -54,9 +54,17 @@ def read_remains(catch_up: CatchUp, message: AskRemains) -> Remains:
             open_entry.popped = core.engine.get(popped_key(key, receipt.request_ids[0], timeline.chosen + 1)) or b""
     is_counted = not message.fence and has_items_of_applications(key)
     missing = _missing_rows(core, timeline) if is_counted and knows_log and not is_whole else []
-    request_ids = catch_up.recent_ids(timeline, timeline.chosen) if knows_log else []
+    records = catch_up.recent_records(timeline, timeline.chosen) if knows_log else []
     return Remains(
-        is_whole, knows_log, timeline.chosen, timeline.wiped, timeline.deleted_spans, open_entry, request_ids, missing
+        is_whole,
+        knows_log,
+        timeline.chosen,
+        timeline.wiped,
+        timeline.deleted_spans,
+        open_entry,
+        request_ids=[(entry, record.request_ids) for entry, record in records],
+        missing=missing,
+        written=[(entry, record.written) for entry, record in records if record.keys],
     )
 
 

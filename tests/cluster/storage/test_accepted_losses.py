@@ -28,7 +28,7 @@ from timetier.cluster.replica.replica import Replica
 from timetier.cluster.replica.state import accepted_losses
 from timetier.cluster.replica.state import row_kinds as kinds
 from timetier.cluster.replica.state.accepted_losses import LEAST_FENCE
-from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
+from timetier.cluster.replica.state.rows import log_key, prefix_end, rows_prefix
 from timetier.cluster.support.key_ranges import KeyRange
 from timetier.cluster.version import CLUSTER_VERSION
 
@@ -198,6 +198,26 @@ def test_old_rows_of_a_lagging_copy_hide_no_cold_item_and_later_writes_do(tmp_pa
         assert await cluster.values("o") == [b"sunk", b"new"]
         await cluster.table.delete_timeline("o")
         assert await cluster.values("o") == []
+
+    play(tmp_path, steps)
+
+
+def test_a_value_that_was_not_chosen_stays_out_although_its_replica_has_lost_its_log(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await begin(cluster, "o")
+        key = key_of(cluster, "o")
+        cluster.withhold(C, lambda timeline: timeline == key)
+        await cluster.table.put("o", 2, b"chosen")
+        await asyncio.sleep(2)
+        accept_item(cluster, C, 3)
+        await cluster.stop_nodes(*REPLICAS)
+        cluster.intercept = lambda _node, _message: None
+        await lose_rows(cluster, C, (log_key(key, 0), log_key(key, 9)))
+        for node in (A, B):
+            await lose_rows(cluster, node, items(cluster, "o", 30, 31))
+        await start_all(cluster)
+        await accept(cluster)
+        assert await cluster.values("o") == [b"1", b"chosen"]
 
     play(tmp_path, steps)
 
