@@ -348,6 +348,7 @@ def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell
     assert_one_error_line(shell.run("sink", "--namespace", "nowhere"), 1, "nowhere", "timetier up")
 
 
+@pytest.mark.full  # it needs the files of the sink above
 def test_a_round_of_scrubbing_is_started_and_followed_and_restores_what_is_damaged(shell: Shell) -> None:
     assert shell.json("scrub")["nodes"]["cold-0-1"]["scrub"]["state"] == "waiting"
     files = list((shell.folder / "data" / "cold-0-1").glob("disk-*/*.arrow"))
