@@ -118,7 +118,8 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert not rest & {"router", "cold-0-0", first}
         assert new.runs() >= ACTORS
         assert window_lengths(new.data) == {1}
-        sunk = new.run("sink", "--before", "2", "--by-event-time")  # the old Router will read its record
+        # The old Router will read the record of this run. The other table is merged by its own policy.
+        sunk = new.run("sink", "--table", "moments", "--before", "2", "--by-event-time")
         assert sunk["rows"]
         merged = sunk["merged_windows"]
 
