@@ -85,7 +85,8 @@ def test_writes_deletions_and_a_sink_during_the_copy_arrive(tmp_path: Path) -> N
 
 def test_the_adoption_knows_each_kind_of_a_replicas_own_rows() -> None:
     own = {kind for kind, traits in row_kinds.TRAITS.items() if not traits & row_kinds.Trait.OF_BUCKET}
-    assert own == {row_kinds.STAGED, row_kinds.REDIRECT, row_kinds.JOURNAL, row_kinds.TRIM_QUEUE, row_kinds.FACT}
+    queues = {row_kinds.JOURNAL, row_kinds.TRIM_QUEUE}
+    assert own == {row_kinds.STAGED, row_kinds.REDIRECT, *queues, row_kinds.ACCEPTED_LOSS, row_kinds.FACT}
 
 
 def test_what_only_the_other_peer_has_accepted_survives_a_copy_of_files(tmp_path: Path) -> None:
