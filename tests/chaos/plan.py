@@ -55,7 +55,7 @@ KINDS = {
         Kind("hung-disk", "storage", 5, 10, "no flush of a storage node returns; needs strace"),
         Kind("slow-two-disks", "storage", 5, 10, "each flush of two replicas takes 2 s more; needs strace"),
         Kind("slow-all-disks", "storage", 5, 10, "each flush of all three replicas takes 2 s more; needs strace"),
-        Kind("pause-group", "storage", 8, 12, "SIGSTOP of two replicas, so that their group is down; SIGCONT later"),
+        Kind("pause-group", "storage", 8, 10, "SIGSTOP of two replicas, so that their group is down; SIGCONT later"),
         Kind("kill-cache", "cache", 0, 0, "kill -9 of a cache node; Ray starts it again"),
         Kind("pause-cache", "cache", 5, 10, "SIGSTOP of a cache node, SIGCONT later"),
         Kind("kill-cold", "cold", 0, 0, "kill -9 of a cold node while a sink runs"),

@@ -416,9 +416,11 @@ def test_a_lost_claim_of_a_prefix_is_unmended_until_the_operator_adopts_it(tmp_p
 
 
 def test_each_of_the_stores_own_timelines_has_its_mend() -> None:
-    package, found = Path(timetier.__file__).parent, set()
+    package, found = Path(timetier.__file__).parent, set[bytes]()
     for path in [path for folder in ("cluster", "actors", "jobs") for path in (package / folder).rglob("*.py")]:
-        if 'b"_timetier"' in (source := path.read_text()) and path.name != "dependents.py":
+        source = path.read_text()
+        found.update(name.encode() for name in re.findall(r'timeline_in_bucket\(b"(\w+)', source))
+        if 'b"_timetier"' in source and path.name not in ("dependents.py", "bucket_timelines.py"):
             (name,) = re.findall(r'(?:b"_timetier"|timeline_key\(_TABLE), b"(\w+)|^_OWNER\b.* = b"(\w+)', source, re.M)
             found.add("".join(name).encode())
     assert found == set(OWN_TIMELINES)

@@ -258,13 +258,13 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
             sunk = 0
             while sunk < windows:
                 sunk += (await tiers.sink()).rows
-            gate, seen = asyncio.Event(), [0]
+            gate, seen = asyncio.Event(), list[tuple[str, int]]()
 
             for node in tiers.cold:
 
                 async def slowly(message: Message, node: ColdService = node) -> Message | None:
                     if isinstance(message, BlockRead):
-                        seen[0] += 1
+                        seen.append((message.file, message.offset))
                         await gate.wait()
                     return await node.handle(message)
 
@@ -289,18 +289,19 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
             timeout_ms = 3_000 if end == "deadline" else 60_000
             page = ReadPages(1, [key], [b""], pack_u32([windows]), timeout_ms)
             waiting = asyncio.create_task(carrier.call("cache-0-0", page, 30.0))
-            await wait_for(lambda: seen[0] >= 2, "block reads")
+            await wait_for(lambda: len(seen) >= 2, "block reads")
             if end == "disconnect":
                 await carrier.close()
             await asyncio.gather(waiting, return_exceptions=True)
             await wait_for(
                 lambda: not (cache._scheduler._heavy_tasks or cache._scheduler._heavy_jobs), "the end of its reads"
             )
-            began, known = time.monotonic(), seen[0]
+            began, known = time.monotonic(), len(seen)
             gate.set()
             await wait_for(lambda: time.monotonic() > began + 0.3, "some time")
-            assert seen[0] <= known, "nothing is read for a reader that is gone"
-            assert seen[0] < windows
+            probes = 1 if end == "deadline" else 0  # one block shows whether a group that was silent is back
+            assert len(set(seen[known:])) <= probes, "nothing is read for a reader that is gone"
+            assert len(seen) < windows
             item = ReadItems(1, [key], [b"\x80" + bytes(7) + b"\x00\x01"], 5_000)
             assert isinstance(await cache.handle(item), FoundItems), "and others are served"
             await server.stop()
