@@ -330,11 +330,11 @@ class RemoteStore(TableStore):
         return None if popped.item is None else _item(popped.item)
 
     async def agree_on_batch(
-        self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes
+        self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""
     ) -> int | None:
         propose = partial(self._call, "POST", _path(table, "/batch-size"), types.BatchSize, effect="write", key=key)
         try:
-            return (await propose(types.BatchSize(first, rows, *_owner(timeline)))).rows
+            return (await propose(types.BatchSize(first, rows, *(_owner(timeline) if timeline else ())))).rows
         except NoRoute:
             return None
         except InvalidRequest:  # a gateway of release 0.7 takes no owner
