@@ -60,7 +60,7 @@ NAME_THE_GROUP = [
     "verify",
     "repair --dry-run",
     "status --address {address}",
-    "restart storage-{down}-2 --timeout 1",
+    "restart storage-{group}-2 --timeout 1",
     "upgrade --finish --timeout 1",
     "scale --storage-groups 1 --timeout 1",
 ]
@@ -99,7 +99,7 @@ def test_a_command_works_or_names_the_group_that_is_down(folder: Path) -> None:
     for line in ("put {up} 1 x --table t", "put {down} 1 x --table t", "backup before"):
         status, output = timetier(line.format(**owners))
         assert status == 0, output
-    owners["address"] = ray.get_runtime_context().gcs_address
+    owners |= {"group": str(down), "address": ray.get_runtime_context().gcs_address}
     majority = (f"storage-{down}-0", f"storage-{down}-1")
     with contextlib.ExitStack() as stack:
         for pid in [node["pid"] for node in cluster_status(NAMESPACE)["nodes"] if node["node"] in majority]:
