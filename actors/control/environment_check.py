@@ -6,7 +6,7 @@ import json
 import platform
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import ray
@@ -15,6 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support.error_reasons import root_cause
 from ..runtime.environments import Environment
+from ..runtime.ray_nodes import live_machines
 
 # It runs in another release. Importing the nodes shows that their dependencies are installed.
 _PROGRAM = """
@@ -26,27 +27,38 @@ print(json.dumps({**release_facts(), **versions, "package": timetier.__path__[0]
 """
 
 
-def check_environment(wanted: Environment, cluster_version: int | None, timeout_s: float) -> None:
+def check_environment(
+    wanted: Environment,
+    cluster_version: int | None,
+    timeout_s: float,
+    only: Container[str] | None = None,
+    outcome: str = "nothing was changed",
+) -> set[str]:
     """Raise ConfigError unless each live machine has this environment, and it fits the cluster. Blocks.
 
-    `cluster_version`: None if the cluster does not run. Raises Unavailable if a machine can't be asked.
+    Return the ids of the machines that have it. `cluster_version`: None if the cluster does not run. `only`: the ids
+    to check. `outcome`: how an error begins. Raises Unavailable if a machine can't be asked, unless Ray gives it up.
     """
     deadline = time.monotonic() + timeout_s
-    list_nodes: Any = ray.nodes
     task: Any = ray.remote(num_cpus=0, max_retries=0)(inspect_environment)
     asked = []
-    for machine in list_nodes():
-        if machine["Alive"]:
-            there = NodeAffinitySchedulingStrategy(machine["NodeID"], soft=False)
+    for name, machine in live_machines().items():
+        if only is None or name in only:
+            there = NodeAffinitySchedulingStrategy(name, soft=False)
             answer = task.options(scheduling_strategy=there).remote(wanted.python, _PROGRAM, timeout_s)
-            asked.append((machine["NodeManagerAddress"], answer))
-    for address, answer in asked:
+            asked.append((name, machine.address, answer))
+    checked = set()
+    for name, address, answer in asked:
         try:
             found = ray.get(answer, timeout=max(1.0, deadline - time.monotonic()))
         except ray.exceptions.RayError as error:
-            raise Unavailable(f"nothing was changed: {address} can't be asked: {root_cause(error)}") from None
+            if name not in live_machines():
+                continue
+            raise Unavailable(f"{outcome}: {address} can't be asked: {root_cause(error)}") from None
         if why := why_unfit(found, wanted, cluster_version):
-            raise ConfigError(f"nothing was changed: on {address}, {wanted.python} {why}")
+            raise ConfigError(f"{outcome}: on {address}, {wanted.python} {why}")
+        checked.add(name)
+    return checked
 
 
 def inspect_environment(python: str, program: str = _PROGRAM, timeout_s: float | None = None) -> dict[str, Any]:

@@ -1,8 +1,8 @@
-"""Restart the nodes of a running cluster one at a time, perhaps with another configuration. All functions block.
+"""Restart the nodes of a running cluster in waves, perhaps with another configuration. All functions block.
 
 The configuration is replaced at the Router first, which publishes it with the topology. From then on each node that
 Ray restarts takes it, for whatever reason, and reports its fingerprint. So a restart keeps no record of its own: what
-is left to do shows in the nodes' status. `restart_rules.py` decides when the next node may go. Gateways go
+is left to do shows in the nodes' status. `restart_waves.py` decides which nodes go next. Gateways go
 last, one at a time, and each drains first.
 """
 
@@ -17,28 +17,32 @@ import ray
 
 from ...cluster.config.changes import changed_keys, check_while_running, fingerprint
 from ...cluster.config.model import Config
+from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
-from ...cluster.node_names import tier_of
 from ...cluster.placement.topology import Topology
 from ...cluster.router.state.changes import successor
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import AutoscalerStatus
+from ...cluster.support.formatting import count
 from ..lifecycle.actor_calls import STOP_S, call_actor, current_topology, find_actor, running_router
 from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, stop_unpublished
+from ..lifecycle.node_machines import NodeMachines
 from ..monitoring.availability import absent_status
 from ..monitoring.status import actor_statuses, gateway_statuses, node_statuses
-from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES
+from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES, STOPPED
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock
 from .gateways import create_gateways, older_gateways, wait_for_gateways
-from .restart_rules import in_order, why_not_now, why_not_serving
+from .restart_rules import why_not_serving
+from .restart_waves import Group, Wave, describe_blocked, next_wave
 from .running_config import running_config
 
 _POLL_S = 0.2
 _USUAL_START_S = 60.0
+GATHER_S = 10.0  # groups catch up at different moments after a wave; without this wait, each would get its own
 HOLD_S = 120.0  # longer than any step between two renewals; after a crash the sink's schedule resumes by itself
 
 
@@ -58,8 +62,8 @@ def restart_cluster(
     alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress. `force`: also
     stop a node whose group has no redundancy.
 
-    Raises ConfigError or InvalidRequest before anything has changed. Raises Unavailable when no further node may go,
-    or one does not come back.
+    Raises ConfigError or InvalidRequest before anything has changed. Raises Unavailable if a node does not come back,
+    or groups stay blocked; all other groups and the gateways are restarted then.
     """
     router = running_router(namespace)
     with change_lock(namespace):
@@ -88,6 +92,11 @@ def wait_while(obstacle: Callable[[], str], timeout_s: float, tell: Callable[[st
         time.sleep(_POLL_S)
 
 
+def _summary(reasons: Sequence[str], kind: str) -> str:
+    """Return the first reason, and how many others there are."""
+    return f"{reasons[0]} ({len(reasons)} {kind} wait)" if len(reasons) > 1 else "".join(reasons)
+
+
 class RollingRestart:
     """One rolling restart. `upgrade.py` builds on its steps."""
 
@@ -105,15 +114,18 @@ class RollingRestart:
         self._topology: Topology
         self._states: dict[str, NodeStatus] = {}
         self._pending: list[str] = []
-        self._next = ""
+        self._places: dict[str, NodePlace] = {}
+        self._proven: set[str] = set()  # nodes that served before and after their restart
+        self._blocked: dict[Group, str] = {}  # when the last wave was chosen
 
-    def _wait_for(self, name: str, obstacle: Callable[[], str]) -> str:
-        """Wait for an actor that was restarted, as `wait_while` does. Its being away is expected at first."""
+    def _wait_for(self, names: Sequence[str], obstacle: Callable[[], str]) -> str:
+        """Wait for actors that were restarted, as `wait_while` does. Their being away is expected at first."""
         began = time.monotonic()
+        who, starting = (names[0], "it is starting") if len(names) == 1 else ("the wave", "they are starting")
 
         def tell(text: str) -> None:
             waited_s = time.monotonic() - began
-            self._tell(f"{name}: {text}" if waited_s > _USUAL_START_S else f"  it is starting ({waited_s:.0f} s)")
+            self._tell(f"{who}: {text}" if waited_s > _USUAL_START_S else f"  {starting} ({waited_s:.0f} s)")
 
         return wait_while(obstacle, self._timeout_s, tell)
 
@@ -138,7 +150,8 @@ class RollingRestart:
             if unfinished or behind or changed or undo:
                 self._pending, gateways = unfinished, behind
         self._refuse_sole_replicas()
-        if why := wait_while(self._why_not_begin, self._timeout_s, self._tell):
+        has_more = undo or bool(gateways)
+        if why := wait_while(lambda: self._why_not_begin(has_more=has_more), self._timeout_s, self._tell):
             raise Unavailable(f"nothing was changed or restarted: {why}")
         if changed:
             # `--undo` returns to a configuration that all nodes have run.
@@ -156,6 +169,7 @@ class RollingRestart:
             create_gateways(self._namespace, retry=False)
             wait_for_gateways(self._namespace, self._timeout_s)
         restarted += self._restart_gateways(gateways)
+        self._name_blocked_groups()
         self._look()
         return {"restarted": restarted, "changed": changed, "older": self._older()}
 
@@ -207,14 +221,13 @@ class RollingRestart:
                         "then `timetier up`, or accept failing calls with --force"
                     )
 
-    def _why_not_begin(self) -> str:
-        """Return what would stop the restart halfway. A node that does not serve is no obstacle if it goes first."""
+    def _why_not_begin(self, *, has_more: bool) -> str:
+        """Return why no group can go, or what the whole cluster waits for. `has_more`: not only nodes are to go."""
         self._look()
-        excused = [name for name in self._pending if why_not_serving(self._states[name])]
-        for name in self._pending:
-            if why := why_not_now(name, self._states, self._topology, excused, force=self._force):
-                return f"{name} can't be restarted: {why}"
-        return ""
+        if has_more and all(self._states[name]["state"] == AWAY for name in self._pending):
+            return ""  # what they run is unknown, so they are always left to do
+        wave = self._next_wave()
+        return wave.hold or ("" if wave.nodes else _summary(list(wave.blocked.values()), "groups"))
 
     # ------------------------------------------------------------ the restart
 
@@ -237,17 +250,26 @@ class RollingRestart:
             stop_unpublished(self._namespace, time.monotonic() + self._timeout_s)
 
     def _restart_pending(self) -> list[str]:
+        """Restart nodes until only blocked groups are left. Return those restarted."""
         restarted: list[str] = []
-        while True:
-            if why := wait_while(self._choose_next, self._timeout_s, self._tell):
-                raise Unavailable(f"stopped after {len(restarted)} nodes, run this again to finish: {why}")
-            if not (name := self._next):
-                return restarted
-            self._tell(f"restarting {name} ({len(restarted) + 1} of {len(restarted) + len(self._pending)})")
-            if why := self._restart_node(name):
-                raise self._stopped_at(name, why)
-            self._pending.remove(name)
-            restarted.append(name)
+        while names := self._wait_for_wave(len(restarted)):
+            first, last = len(restarted) + 1, len(restarted) + len(names)
+            numbers = f"{first} to {last}" if last > first else str(first)
+            self._tell(f"restarting {', '.join(names)} ({numbers} of {len(restarted) + len(self._pending)})")
+            if failures := self._restart_nodes(names):
+                (name, why), *others = failures.items()
+                raise self._stopped_at(name, "; ".join([why, *(f"{other} {reason}" for other, reason in others)]))
+            self._pending = sorted(set(self._pending).difference(names))
+            restarted += names
+        return restarted
+
+    def _name_blocked_groups(self) -> None:
+        """Raise Unavailable if groups were left out."""
+        if self._blocked:
+            raise Unavailable(
+                f"left out {count(len(self._blocked), 'group')} and restarted all else, run this again to finish: "
+                + describe_blocked(self._blocked)
+            )
 
     def _restart_gateways(self, names: list[str]) -> list[str]:
         """Restart these, unless they are away or gone. A failure stops it, unless none of them has served before."""
@@ -265,7 +287,7 @@ class RollingRestart:
 
     def _restart_gateway(self, name: str) -> str:
         """Drain and restart a gateway, and wait until it serves. Return why it does not, "" if it does."""
-        began = self._end_process(name)
+        began = self._end_processes([name])
         state = absent_status(name)
 
         def obstacle() -> str:
@@ -275,68 +297,120 @@ class RollingRestart:
                 return "has not ended yet"
             return "" if state["state"] in {*FINAL_STATES, "absent"} else why_not_serving(state)
 
-        return self._wait_for(name, obstacle) or why_not_serving(state)
+        return self._wait_for([name], obstacle) or why_not_serving(state)
 
-    def _choose_next(self) -> str:
-        """Set `_next` to a node that may go now, or "" if none is left. Return the obstacle if all have to wait."""
-        self._look()
-        self._next = ""
-        sink_run = call_actor(self._router, "hold_sink", HOLD_S)
-        reasons = []
-        for name in in_order(self._pending, self._states):
-            why = why_not_now(name, self._states, self._topology, force=self._force)
-            if sink_run and tier_of(name) != "cache" and self._states[name]["state"] in SERVING_STATES:
-                why = why or f"the sink run {sink_run} needs it"
-            if not why:
-                self._next = name
-                return ""
-            reasons.append(f"{name} can't be restarted: {why}")
-        return next(iter(reasons), "")
+    def _next_wave(self, sink_run: str = "") -> Wave:
+        return next_wave(
+            self._pending,
+            self._proven,
+            self._states,
+            self._topology,
+            self._places,
+            force=self._force,
+            sink_run=sink_run,
+        )
 
-    def _restart_node(self, name: str) -> str:
-        """Restart a node, and wait until it serves. Return why it does not, "" if it does."""
-        was_whole = not why_not_serving(self._states[name])
-        began = self._end_process(name)
-        failure = ""
+    def _wait_for_wave(self, done: int) -> list[str]:
+        """Return the nodes that go next; none if only `_blocked` groups are left. `done`: nodes so far."""
+        gathered_at = time.monotonic() + GATHER_S
+        wave: Wave | None = None
 
         def obstacle() -> str:
-            nonlocal failure, began
+            nonlocal wave
+            wave = None  # if the Router is away, an earlier choice must not be used
+            self._look()
+            wave = self._next_wave(call_actor(self._router, "hold_sink", HOLD_S))
+            if not wave.nodes:
+                return wave.hold or _summary(list(wave.blocked.values()), "groups")
+            late = [why for group, why in wave.blocked.items() if group not in self._blocked]
+            return _summary(late, "groups") if time.monotonic() < gathered_at else ""
+
+        why = wait_while(obstacle, self._timeout_s, self._tell)
+        if wave is None or (wave.hold and not wave.nodes):
+            raise Unavailable(f"stopped after {done} nodes, run this again to finish: {why}")
+        self._blocked = wave.blocked
+        return wave.nodes
+
+    def _restart_nodes(self, names: list[str]) -> dict[str, str]:
+        """Restart nodes side by side, and wait until they serve. Return those that do not, each with the reason."""
+        whole = {name for name in names if not why_not_serving(self._states[name])}
+        began = dict.fromkeys(names, self._end_processes(names))
+        waiting = dict.fromkeys(names, "has not been asked yet")
+        failures: dict[str, str] = {}
+        wanted = fingerprint(self._config)
+
+        def obstacle() -> str:
             with contextlib.suppress(Unavailable):  # a node restarts without the Router, too
                 call_actor(self._router, "hold_sink", HOLD_S, timeout_s=STOP_S)
-            state = node_statuses(self._namespace, [name])[name]
-            if state["state"] == "absent" and name not in current_topology(self._router).node_names():
-                return ""  # the autoscaler has removed it
-            if state.get("uptime_s", 0.0) > time.monotonic() - began:
-                return "has not ended yet"
-            if state["state"] in FINAL_STATES and state["config"] != fingerprint(self._config):
-                began = self._end_process(name)
-                return "has started with its former configuration, because the Router did not respond"
-            is_up = state["state"] in SERVING_STATES
-            if self._has_failed(state) or (was_whole and is_up and not state.get("takes_writes", True)):
-                failure = why_not_serving(state)
-                return ""
-            return why_not_serving(state) if was_whole or not is_up else ""
+            states = node_statuses(self._namespace, waiting)
+            absent = {name for name, state in states.items() if state["state"] == "absent"}
+            removed = absent and absent.difference(current_topology(self._router).node_names())  # by the autoscaler
+            again = []
+            for name, state in states.items():
+                is_up = state["state"] in SERVING_STATES
+                if self._is_former_process(state, began[name]):
+                    waiting[name] = "has not ended yet"
+                elif state["state"] in FINAL_STATES and state["config"] != wanted:
+                    waiting[name] = "has started with its former configuration, because the Router did not respond"
+                    again.append(name)
+                elif self._has_failed(state) or (name in whole and is_up and not state.get("takes_writes", True)):
+                    failures[name] = why_not_serving(state)
+                    del waiting[name]
+                elif name not in removed and (name in whole or not is_up) and (why := why_not_serving(state)):
+                    waiting[name] = why
+                else:
+                    del waiting[name]
+            if again:
+                began.update(dict.fromkeys(again, self._end_processes(again)))
+            return _summary([f"{name} {why}" if len(names) > 1 else why for name, why in waiting.items()], "nodes")
 
-        return self._wait_for(name, obstacle) or failure
+        self._wait_for(names, obstacle)
+        self._proven |= whole
+        return failures | waiting
 
-    def _end_process(self, name: str) -> float:
-        """Stop a node and let Ray restart it, or create it if it is absent. Return a time before its new start.
+    def _is_former_process(self, state: NodeStatus, began: float) -> bool:
+        # The uptime alone misses a young process whose answer has waited for those of others.
+        is_stopped = state["state"] == STOPPED and state.get("pid") == self._states[state["node"]].get("pid")
+        return is_stopped or state.get("uptime_s", 0.0) > time.monotonic() - began
 
-        The actor stays, with its name and its reserved processors: if this process dies, nothing is missing.
+    def _end_processes(self, names: Sequence[str]) -> float:
+        """Stop actors side by side and let Ray restart them; create absent nodes. Return a time before their starts.
+
+        The actors stay, with their names and their reserved processors: if this process dies, nothing is missing.
         """
-        node = find_actor(name, self._namespace)
-        if node is None:
-            began = time.monotonic()
-            place = call_actor(self._router, "places").get(name)
-            if name in current_topology(self._router).node_names():
-                start_node(node_spec(name, self._namespace, self._config.to_json()), self._config.zones, place)
-            return began
+        found = {name: find_actor(name, self._namespace) for name in names}
+        running = [handle for handle in found.values() if handle is not None]
+
+        def kill() -> None:
+            while running:
+                ray.kill(running[-1], no_restart=False)
+                running.pop()
+
         try:
-            ray.wait([node.stop.remote()], timeout=STOP_S)
-        finally:
+            self._stop(running)
             began = time.monotonic()
-            ray.kill(node, no_restart=False)
+            kill()
+        finally:  # after Ctrl-C, too: a node that is only stopped would stay so
+            kill()
+        self._create_nodes({name: 0 for name, handle in found.items() if handle is None})
         return began
+
+    @staticmethod
+    def _stop(handles: Sequence[Any]) -> None:
+        """Let actors finish their work, all within one time limit."""
+        if handles:
+            ray.wait([handle.stop.remote() for handle in handles], num_returns=len(handles), timeout=STOP_S)
+
+    def _create_nodes(self, cpus: Mapping[str, int]) -> None:
+        """Create those of these nodes that have no actor, without waiting. `cpus`: to reserve for each."""
+        if not cpus:
+            return
+        config = self._config.to_json()
+        machines = NodeMachines(self._namespace, config)
+        for name in current_topology(self._router).node_names():  # the autoscaler may have removed some
+            if name in cpus:
+                spec = node_spec(name, self._namespace, config)
+                start_node(spec, self._config.zones, self._places.get(name), cpus[name], machines)
 
     def _stopped_at(self, name: str, why: str) -> Unavailable:
         return Unavailable(
@@ -352,7 +426,8 @@ class RollingRestart:
     def _look(self) -> None:
         """Read the topology, and then the status of its nodes."""
         self._topology = current_topology(self._router)
-        away = nodes_away(self._config.zones, call_actor(self._router, "places"))
+        self._places = call_actor(self._router, "places")
+        away = nodes_away(self._config.zones, self._places)
         self._states = node_statuses(self._namespace, self._topology.node_names(), away)
         self._pending = [name for name in self._pending if name in self._states]  # others were removed meanwhile
 

@@ -58,13 +58,9 @@ def why_not_now(
         return ""  # storage nodes serve its reads meanwhile
     if own["state"] not in (*SERVING_STATES, "unreachable"):  # one that does not respond may only be slow
         return ""  # its group has nothing to lose
-    if topology.restoring is not None:
-        return "the cluster is being restored"
-    if topology.growth is not None and topology.growth.is_under_way:
-        return "buckets move between storage groups: let `timetier scale` finish, or roll it back"
-    if topology.cold_growth is not None and topology.cold_growth.is_under_way and not topology.cold_growth.paused:
-        return "blocks move between cold groups: let `timetier scale` finish, or pause it"
-    unfit = _unfit_peers(name, states)
+    if why := why_cluster_needs(own, topology):
+        return why
+    unfit = unfit_peers(name, states)
     # A peer can't complete its comparison while another node is silent.
     has_compared = own["state"] == "unreachable" or bool(excused or unfit)
     for peer in _peers(name, states):
@@ -77,7 +73,20 @@ def why_not_now(
     return ""
 
 
-def _unfit_peers(name: str, states: Mapping[str, NodeStatus]) -> dict[str, str]:
+def why_cluster_needs(state: NodeStatus, topology: Topology, sink_run: str = "") -> str:
+    """Return the work of the whole cluster for which a node has to stay, "" if none. `sink_run`: the one under way."""
+    if tier_of(state["node"]) == "cache" or state["state"] not in (*SERVING_STATES, "unreachable"):
+        return ""
+    if topology.restoring is not None:
+        return "the cluster is being restored"
+    if topology.growth is not None and topology.growth.is_under_way:
+        return "buckets move between storage groups: let `timetier scale` finish, or roll it back"
+    if topology.cold_growth is not None and topology.cold_growth.is_under_way and not topology.cold_growth.paused:
+        return "blocks move between cold groups: let `timetier scale` finish, or pause it"
+    return f"the sink run {sink_run} needs it" if sink_run and state["state"] in SERVING_STATES else ""
+
+
+def unfit_peers(name: str, states: Mapping[str, NodeStatus]) -> dict[str, str]:
     """Return the other replicas of a node's group that can't stand in for it, each with the reason."""
     peers, found = _peers(name, states), {}
     for peer in peers:

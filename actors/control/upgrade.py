@@ -1,4 +1,4 @@
-"""Move a running cluster to another environment, one actor at a time, and finish that move. All functions block.
+"""Move a running cluster to another environment while it serves, and finish that move. All functions block.
 
 It is a rolling restart (`restart.py`) in which each actor is created anew, since Ray can't change the environment of
 one. The Router goes first, in either direction: actors and jobs that start later follow it
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -20,6 +20,7 @@ from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
 from ...cluster.status.actors import ActorProcess, ActorStatus
 from ...cluster.status.job_states import ENDED
 from ...cluster.status.router import RouterGreeting, RouterStatus
+from ...cluster.support.formatting import count
 from ...cluster.version import CLUSTER_VERSION, __version__
 from ..lifecycle.actor_calls import (
     CALL_S,
@@ -30,10 +31,10 @@ from ..lifecycle.actor_calls import (
     running_actors,
     running_router,
 )
-from ..lifecycle.node_lifecycle import node_spec, start_node
 from ..monitoring.status import STATUS_S, actor_statuses, gateway_statuses
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, Environment, own_environment
 from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
+from ..runtime.ray_nodes import live_machines
 from ..scaling.autoscaler import start_autoscaler
 from ..scaling.block_mover import start_block_mover
 from ..scaling.bucket_mover import start_bucket_mover
@@ -89,9 +90,9 @@ def upgrade_cluster(
         router = running_router(namespace)  # the last holder may have replaced it
         goal = _goal(router, undo=undo)
         tell(f"checking {goal.python} on every machine")
-        check_environment(goal, current_topology(router).cluster_version, timeout_s)
+        checked = check_environment(goal, current_topology(router).cluster_version, timeout_s)
         try:
-            restarted = _Upgrade(namespace, router, timeout_s, tell, goal, force=force).roll()
+            restarted = _Upgrade(namespace, router, timeout_s, tell, goal, checked, force=force).roll()
         finally:
             with contextlib.suppress(TimeTierError):  # the hold expires anyway
                 call_actor(find_actor(ROUTER, namespace) or router, "hold_sink", 0.0, timeout_s=STOP_S)
@@ -187,15 +188,24 @@ def _facts_of(namespace: str, names: Iterable[str]) -> dict[str, ActorProcess]:
 
 
 class _Upgrade(RollingRestart):
-    """One move of all actors to the environment `goal`."""
+    """One move of all actors to the environment `goal`. `checked`: the machines that are known to have it."""
 
     way_back = "the former release with `timetier upgrade --undo`"
 
     def __init__(
-        self, namespace: str, router: Any, timeout_s: float, tell: Tell, goal: Environment, *, force: bool
+        self,
+        namespace: str,
+        router: Any,
+        timeout_s: float,
+        tell: Tell,
+        goal: Environment,
+        checked: set[str],
+        *,
+        force: bool,
     ) -> None:
         super().__init__(namespace, router, timeout_s, tell, force=force)
         self._goal = goal
+        self._checked = checked
         self._facts: dict[str, ActorProcess] = {}
 
     def roll(self) -> list[str]:
@@ -203,7 +213,10 @@ class _Upgrade(RollingRestart):
         if not (left := self._survey()):
             return []
         self._refuse_sole_replicas()
-        if why := wait_while(lambda: self._why_not_begin() or self._why_router_stays(), self._timeout_s, self._tell):
+        has_more = len(left) > len(self._pending)
+        if why := wait_while(
+            lambda: self._why_not_begin(has_more=has_more) or self._why_router_stays(), self._timeout_s, self._tell
+        ):
             raise Unavailable(f"nothing was changed or restarted: {why}")
         restarted = []
         pinned = call_actor(self._router, "hello")["pinned_python"]
@@ -217,6 +230,7 @@ class _Upgrade(RollingRestart):
         for name in gateways:  # an interruption may have left one absent
             start_gateway(name, self._namespace, self._config, keeps_port=True)
         restarted += self._restart_gateways(gateways)
+        self._name_blocked_groups()
         if others := [name for name in self._survey() if self._facts[name] and not self._has_arrived(name)]:
             raise Unavailable(f"not yet on timetier {self._goal.version}, run this again: {', '.join(others)}")
         return restarted
@@ -232,6 +246,18 @@ class _Upgrade(RollingRestart):
         left = [name for name in self._facts if name in failed or not self._has_arrived(name)]
         self._pending = [name for name in left if name in self._states]
         return left
+
+    def _look(self) -> None:
+        """Also check the machines that were away: a node that moves to a missing environment never starts."""
+        super()._look()
+        if (zones := self._config.zones) is None:
+            return
+        in_zones = {name for name, one in live_machines().items() if one.labels.get(zones.label) in zones.names}
+        if returned := in_zones - self._checked:
+            self._tell(f"checking {self._goal.python} on {count(len(returned), 'further machine')}")
+            version, outcome = self._topology.cluster_version, "stopped, run this again to finish"
+            self._checked |= check_environment(self._goal, version, self._timeout_s, returned, outcome)
+            super()._look()
 
     def _has_arrived(self, name: str) -> bool:
         facts = self._facts[name]
@@ -255,7 +281,7 @@ class _Upgrade(RollingRestart):
         """Return why the new Router does not serve, "" if it does."""
         folder = Path(self._config.data_dir)
         # Without `stop`: its state is on disk, and one that an interruption has left stopped would look healthy.
-        self._router = self._replace(ROUTER, lambda: create_router(self._namespace, folder, None, python), stop=False)
+        self._router = self._replace([ROUTER], lambda: create_router(self._namespace, folder, None, python), stop=False)
         failure = ""
 
         def obstacle() -> str:
@@ -282,27 +308,22 @@ class _Upgrade(RollingRestart):
         if has_ended():
             return False
         self._tell(f"restarting {name}")
-        self._replace(name, lambda: _HELPERS[name](self._namespace), stop=name == DASHBOARD)  # which frees its port
-        if why := self._wait_for(name, obstacle):
+        self._replace([name], lambda: _HELPERS[name](self._namespace), stop=name == DASHBOARD)  # which frees its port
+        if why := self._wait_for([name], obstacle):
             raise self._stopped_at(name, why)
         return True
 
-    def _end_process(self, name: str) -> float:
+    def _end_processes(self, names: Sequence[str]) -> float:
         began = time.monotonic()
-        if is_gateway(name):
+        if is_gateway(names[0]):
+            (name,) = names
             with self._stand_in(name):
                 self._replace(
-                    name, lambda: start_gateway(name, self._namespace, self._config, keeps_port=True), stop=True
+                    names, lambda: start_gateway(name, self._namespace, self._config, keeps_port=True), stop=True
                 )
             return began
-        place = call_actor(self._router, "places").get(name)
-
-        def create() -> None:
-            if name in current_topology(self._router).node_names():  # else the autoscaler has removed it
-                spec = node_spec(name, self._namespace, self._config.to_json())
-                start_node(spec, self._config.zones, place, self._facts[name].get("reserved_cpus", 0))
-
-        self._replace(name, create, stop=True)
+        cpus = {name: self._facts.get(name, {}).get("reserved_cpus", 0) for name in names}
+        self._replace(names, lambda: self._create_nodes(cpus), stop=True)
         return began
 
     @contextlib.contextmanager
@@ -333,26 +354,28 @@ class _Upgrade(RollingRestart):
             failure = "" if waits_for_port(state) else why_not_serving(state)
             return "" if self._has_failed(state) else failure
 
-        if why := self._wait_for(name, obstacle) or failure:
+        if why := self._wait_for([name], obstacle) or failure:
             raise self._stopped_at(name, why)
 
-    def _replace(self, name: str, create: Callable[[], Any], *, stop: bool) -> Any:
-        """End an actor, and return the result of `create`. Ctrl-C in between does not leave it missing."""
-        old = find_actor(name, self._namespace)
+    def _replace(self, names: Sequence[str], create: Callable[[], Any], *, stop: bool) -> Any:
+        """End actors side by side, and return the result of `create`. Ctrl-C in between leaves none missing."""
+        old = {name: handle for name in names if (handle := find_actor(name, self._namespace)) is not None}
 
         def swap() -> Any:
-            if old is not None:
-                ray.kill(old, no_restart=True)
-                deadline = time.monotonic() + CALL_S
-                while find_actor(name, self._namespace) == old:  # `timetier up` may create the next one first
-                    if time.monotonic() > deadline:
-                        raise self._stopped_at(name, "did not end in time")
-                    time.sleep(_POLL_S)
+            for handle in old.values():
+                ray.kill(handle, no_restart=True)
+            deadline, left = time.monotonic() + CALL_S, list(old)
+            # `timetier up` may create the next one first.
+            while left := [name for name in left if find_actor(name, self._namespace) == old[name]]:
+                if time.monotonic() > deadline:
+                    create()  # those that have ended
+                    raise self._stopped_at(left[0], "did not end in time")
+                time.sleep(_POLL_S)
             return create()
 
         try:
-            if stop and old is not None:
-                ray.wait([old.stop.remote()], timeout=STOP_S)
+            if stop:
+                self._stop(list(old.values()))
             return swap()
         except (KeyboardInterrupt, SystemExit):
             swap()

@@ -102,11 +102,12 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
 def restart(
     nodes: tuple[str, ...], config_file: Path | None, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions
 ) -> None:
-    """Restart nodes one at a time, without an outage.
+    """Restart nodes in waves, without an outage.
 
-    Restarts the named nodes and gateways, or all. Each reloads its certificates. A node stops only while the others of
-    its group serve and keep up, no data move and no sink runs. A gateway finishes its requests, and its port is then
-    closed for some seconds. If interrupted, run it again.
+    Restarts the named nodes and gateways, or all. Each reloads its certificates. One group goes first; then each wave
+    takes one node of every group, within one zone. A node stops only while the others of its group serve and keep up,
+    no data move and no sink runs. A gateway finishes its requests, and its port is then closed for some seconds. A
+    blocked group is left out and named, with exit status 1. Then, or if interrupted, run it again.
     """
     if undo and config_file is not None:
         raise click.UsageError("pass --config or --undo, not both")

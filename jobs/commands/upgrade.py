@@ -31,8 +31,8 @@ def upgrade(finish: bool, undo: bool, force: bool, timeout_s: float, cluster: Cl
     """Move the cluster to this release, without an outage.
 
     Install the new release in an environment beside the old one, at the same path on every machine, and run its
-    `timetier upgrade`. Actors restart one at a time. Until --finish the cluster writes nothing that the old release
-    can't read, and --undo goes back. If interrupted, run it again.
+    `timetier upgrade`. Nodes restart in waves, as with `timetier restart`. Until --finish the cluster writes nothing
+    that the old release can't read, and --undo goes back. If it is interrupted or leaves a group out, run it again.
     """
     if finish and undo:
         raise click.UsageError("pass --finish or --undo, not both")
