@@ -115,10 +115,13 @@ def steps(page: str) -> list[Step]:
 
 
 class Machines:
-    """The machines. `folder`: for all their files, with a short path since it holds sockets."""
+    """The machines. `folder`: for all their files, with a short path since it holds sockets.
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    `installed`: the folder with the `python` and the `timetier` that they run.
+    """
+
+    def __init__(self, folder: Path, installed: Path = Path(sys.executable).parent) -> None:
+        self._folder, self._installed = folder, installed
         self._here = folder / "here"  # where each machine sees its own files
         self._here.mkdir()
         self.network = ZoneNetwork(_ALL, folder)
@@ -138,10 +141,9 @@ class Machines:
         # With this file Ray asks no cloud's metadata service where it runs.
         (self._folder / machine / "home" / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
         programs = self._folder / machine / "opt" / "bin"
-        own = Path(sys.executable).parent
-        (programs / "timetier").symlink_to(own / "timetier")
+        (programs / "timetier").symlink_to(self._installed / "timetier")
         for name, text in (("ray", _RAY), ("scp", _SCP)):
-            (programs / name).write_text(text.format(bin=own, here=self._here, folder=self._folder))
+            (programs / name).write_text(text.format(bin=self._installed, here=self._here, folder=self._folder))
             (programs / name).chmod(0o755)
 
     def run(self, machine: str, command: str) -> subprocess.CompletedProcess[str]:
@@ -674,14 +676,19 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.events) - set(EVENTS):
         parser.error(f"no event {min(unknown)}: choose from {', '.join(EVENTS)}")
+    return run_trial(Machines, lambda machines, folder: Trial(machines, folder).run(options.events), keep=options.keep)
+
+
+def run_trial(create: Callable[[Path], Machines], trial: Callable[[Machines, Path], list[str]], *, keep: bool) -> int:
+    """Run a trial on machines in a new folder, print what was wrong, and return the exit status."""
     stop_signals()
     folder = Path(tempfile.mkdtemp(prefix="tm", dir="/tmp"))
     _tell(f"the machines' files are in {folder}")
     try:
-        with contextlib.closing(Machines(folder)) as machines:
-            wrong = Trial(machines, folder).run(options.events)
+        with contextlib.closing(create(folder)) as machines:
+            wrong = trial(machines, folder)
     finally:
-        if not options.keep:
+        if not keep:
             shutil.rmtree(folder, ignore_errors=True)
     print("\n".join([*wrong, f"{len(wrong)} complaints"]))
     return 1 if wrong else 0

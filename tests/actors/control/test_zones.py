@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from on_ray import gateway_calls, zone_traffic
 from on_ray.ray_zones import HEAD, RayZones, ZoneDriver
+from programs import next_release
 from support.waiting import until
 from timetier.actors.control.gateways import create_gateways, wait_for_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -33,6 +34,8 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
+
+from ...jobs.commands.test_upgrade import Release, result_of, wait_for_line
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.full]
 
@@ -253,6 +256,32 @@ def test_the_head_is_killed_under_load_and_comes_back_without_a_restart_of_a_nod
     kept = zones.driver.call(wait_for_gateways, NAMESPACE, 300)
     assert [gateway["pid"] for gateway in kept] == [gateway["pid"] for gateway in gateways]
     report = old_client.call(zone_traffic.end_traffic, NAMESPACE)
+    assert (report.wrong, report.failed) == ([], [])
+
+
+def test_an_upgrade_leaves_out_the_group_of_an_absent_machine_and_checks_that_machine_when_it_returns(
+    zones: Zones, serving: ClusterStatus
+) -> None:
+    """The last test: the cluster stays on the next release."""
+    new = Release(zones.folder / "next", next_release.RELEASE, zones.config.data_dir, **zones.ray.environment)
+    next_release.write(new.packages)
+    upgrade, group = ("upgrade", "--namespace", NAMESPACE), ["storage-1-0", "storage-1-1", "storage-1-2"]
+    zones.ray.kill("a2")
+    zones.until(lambda now: _state_of(now, {"storage-1-2"}, {"away"}), "one node is away")
+    zones.driver.call(wait_for_gateways, NAMESPACE, 300)
+    zones.driver.call(zone_traffic.begin_traffic, NAMESPACE)
+
+    told = new.refusal(*upgrade, "--timeout", "40")
+    assert "left out 1 group" in told and "storage group 1: storage-1-2 can't be restarted: it is away" in told, told
+    assert [name for name, state in zones.status().items() if state.get("version") != new.version] == group
+    assert "storage-1-0" in new.refusal(*upgrade, "--finish", "--timeout", "1")
+
+    with new.begin(*upgrade) as command:
+        wait_for_line(command, "waiting, up to")
+        zones.ray.start("a2")
+        wait_for_line(command, "on 1 further machine")
+        assert sorted(result_of(command)["restarted"]) == group
+    report = zones.driver.call(zone_traffic.end_traffic, NAMESPACE)
     assert (report.wrong, report.failed) == ([], [])
 
 

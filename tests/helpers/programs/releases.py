@@ -17,6 +17,7 @@ from on_ray.worker_starts import with_forked_workers
 
 ROOT = Path(__file__).parents[3]
 COMMAND_S = 900
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "08676320", "0.7.0"
 
 
 @dataclass
@@ -55,17 +56,20 @@ def this_release(data: Path) -> Installation:
 
 
 def earlier_release(commit: str, folder: Path, data: Path, proxy_url: str) -> Installation:
-    """Install a commit, without its modules in C, beside the other packages of the tests' environment.
+    """See `install_commit`. `proxy_url`: gets whatever its Ray still sends to other hosts by HTTP."""
+    python = install_commit(commit, folder)
+    variables = _offline(this_release(data).variables, folder, proxy_url)
+    variables.pop("PYTHONPATH", None)
+    return Installation(str(python), with_forked_workers(variables))
 
-    `proxy_url`: gets whatever its Ray still sends to other hosts by HTTP.
-    """
+
+def install_commit(commit: str, folder: Path) -> Path:
+    """Install a commit, without its modules in C, beside the tests' other packages. Return its Python."""
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
     unpack(commit, packages / "timetier")
-    variables = _offline(this_release(data).variables, folder, proxy_url)
-    variables.pop("PYTHONPATH", None)
-    return Installation(str(folder / "bin/python"), with_forked_workers(variables))
+    return folder / "bin/python"
 
 
 def unpack(commit: str, package: Path, *more: str) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from programs import checked_load, old_items
-from programs.releases import ROOT, unpack
+from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT, unpack
 from support.waiting import until
 from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
@@ -25,7 +25,6 @@ from .test_upgrade import ACTORS, COMMAND_S, Release, assert_no_failure, wait_fo
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
 
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "08676320", "0.7.0"
 CONFIG = "{buckets: 64, default_table: {}, cache: {nodes: {min: 1, max: 2}}, sink: {every: null}, gateway: {port: 0}}"
 ENOUGH_FOR_FILES = """
 import os, time, timetier

@@ -41,13 +41,13 @@ actor_calls.call_actor(bucket_mover.start_bucket_mover("timetier"), "expect", "a
 class Release:
     """An environment with one release, and with the other packages of the tests' environment."""
 
-    def __init__(self, folder: Path, version: str, data: Path) -> None:
+    def __init__(self, folder: Path, version: str, data: Path, **variables: str) -> None:
         venv.create(folder, symlinks=True)
         self.version, self.python, self.data = version, str(folder / "bin/python"), data
         (self.packages,) = folder.glob("lib/*/site-packages")
         (self.packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "PYTHONPATH"))}
-        self._variables = with_forked_workers(kept) | {"TIMETIER_DATA": str(data)}
+        self._variables = with_forked_workers(kept) | {"TIMETIER_DATA": str(data)} | variables
 
     def install(self, package: Path) -> None:
         (self.packages / "timetier").unlink(missing_ok=True)
