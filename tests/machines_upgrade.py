@@ -26,6 +26,7 @@ _CONFIG = {
     "network": {"tcp_host": "auto"},
     "storage": {"groups": 3},  # the fewest with a wave of several nodes after the canary
     "sink": {"every": None},
+    "gateway": {"count": 0},
     "default_table": {},
 }
 _COMMAND = "#!{python}\nfrom timetier.jobs.command_line import main\nmain()\n"
