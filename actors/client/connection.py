@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from ...cluster.carriers.base import Carrier
@@ -24,14 +25,16 @@ from ...cluster.connection.following import FollowingClient
 from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.scripting.shares import Connection, Runner
 from ...cluster.support import formatting
 from ...cluster.support.per_process import PerProcess
+from ...cluster.version import __version__
 from ..router.stub import RouterStub, check_version
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK
 from ..runtime.ray_refcount import RayRefCount
-from ..runtime.ray_session import RayLocation, get_actor, keep_ray, ray_location, refcount
+from ..runtime.ray_session import RayLocation, get_actor, has_stand_in, is_ray_client, keep_ray, ray_location, refcount
 from ..runtime.relay_client import JOIN_S
 from ..runtime.store_choice import await_local_store, local_store_for
 from .cluster_search import find_cluster
@@ -193,6 +196,25 @@ class RayStore(ClusterStore):
             "an AsyncStore belongs to its event loop and can't be pickled: pickle its tables, which reconnect "
             "automatically, or call timetier.connect_async() in the other process"
         )
+
+    async def runner(self, note: Callable[[str], None]) -> Runner:
+        """Return what does shares in Ray tasks, unless this process can't start any."""
+        try:
+            hello = await self.router_call("hello")
+        except Unavailable as error:
+            reason = error.message
+        else:
+            reason = "" if hello["version"] == __version__ else f"the cluster runs timetier {hello['version']}"
+        if is_ray_client() or has_stand_in() or inherits_ray():
+            reason = "it is not connected to Ray directly"
+        if reason:
+            if self.view.has_several_groups:
+                note(f"this command does the work of all groups itself, without Ray tasks: {reason}")
+            return await super().runner(note)
+        from .share_tasks import TaskRunner  # it imports Ray
+
+        connect = partial(connect_async, namespace=self.place.namespace)
+        return TaskRunner(Connection(self.view, self.carrier), connect, hello.get("pinned_python", ""), note)
 
     async def ray_dataset(self, data: LiveData | WholeTable, parallelism: int) -> Any:
         """Return a `ray.data.Dataset` of live rows, whose tasks connect to this cluster."""

@@ -452,6 +452,11 @@ def named_actors(namespace: str, *states: str) -> list[ActorRecord]:
     return found
 
 
+def with_backpressure(values: int) -> dict[str, Any]:
+    """Return the options with which a generator task waits while so many of its values have not been taken."""
+    return {"_generator_backpressure_num_objects": values}
+
+
 def report_worker_end(worker: Worker) -> None:
     """Tell Ray that a process has ended, as its raylet would, so that Ray restarts its actor. Raises Unavailable.
 

@@ -19,6 +19,7 @@ from ..config.tls import client_tls
 from ..errors import ConfigError, TimeTierError
 from ..placement.topology import Topology
 from ..placement.topology_codec import decode_topology
+from ..scripting.shares import Connection, Runner
 from ..scripting.view import settings_of
 from ..status.router import RouterStatus
 from ..status.sink_runs import SinkRun, SinkStatus
@@ -102,6 +103,10 @@ class ClusterStore(AsyncStore):
     async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
         await self.router_call("unset_table", name, keep_unit)
         await self.refresh_topology()  # so that this store no longer lists the table
+
+    async def runner(self, note: Callable[[str], None]) -> Runner:
+        """Return what does the shares of a job. `note`: gets lines for the operator."""
+        return Runner(Connection(self.view, self.carrier))
 
     async def refresh_topology(self) -> None:
         """Take the Router's current topology at once. Raises Unavailable."""

@@ -123,6 +123,10 @@ class Routing:
         self._check_storage_group(group)
         return np.flatnonzero(self._storage_owners == group).astype(np.uint32)
 
+    def buckets_of_cold_group(self, group: int) -> npt.NDArray[np.uint32]:
+        """Return the buckets whose new blocks a cold group gets: increasing, uint32[n]."""
+        return np.flatnonzero(np.asarray(self._cold_view) == group).astype(np.uint32)
+
     def storage_owners(self, first: int, end: int) -> npt.NDArray[np.uint16]:
         """Return the storage group of each bucket from `first` up to `end` (exclusive): read-only."""
         return self._storage_owners[first:end]

@@ -34,10 +34,10 @@ def unconfirmed_time(view: View) -> Script[int | None]:
     return min((one.expected_us for one in answers if isinstance(one, ClockReading) and one.jump_us > 0), default=None)
 
 
-def cluster_time(view: View) -> Script[ClockReading]:
-    """Return the reading of any voting replica of the first storage group. Raises Unavailable."""
+def cluster_time(view: View, group: int = 0) -> Script[ClockReading]:
+    """Return the reading of any voting replica of a storage group. Raises Unavailable."""
     reasons = []
-    for node in sorted(view.routing.storage_nodes(0), key=view.is_suspect):
+    for node in sorted(view.routing.storage_nodes(group), key=view.is_suspect):
         reading = (yield from read_clocks(view, [node]))[node]
         if isinstance(reading, ClockReading):
             return reading

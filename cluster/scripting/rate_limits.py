@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, TypeVar
 
 from ..messages import BlockRead, Checked, FileInfo, FileList, FileRemove, FileWrite, Message, Scanned, Write
@@ -37,6 +37,10 @@ class RateLimits:
     storage_reads_per_s: float = 0.0
     cold_bytes_per_s: float = 0.0
     cold_writes_per_s: float = 0.0
+
+    def times(self, portion: float) -> RateLimits:
+        """Return a portion of each limit."""
+        return RateLimits(*(portion * rate for rate in astuple(self)))
 
 
 NO_LIMITS = RateLimits()

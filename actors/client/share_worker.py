@@ -1,0 +1,154 @@
+"""The Ray task that does one share of a job (`cluster/scripting/shares.py`), and what it tells the job.
+
+The task is a generator, since Ray passes on what that yields at once, and makes it wait while the job is behind. The
+share itself runs on an event loop in another thread, which keeps its connections alive meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import pickle
+import queue
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, NamedTuple
+
+from ...cluster.carriers.reserved_places import use_reserved_places
+from ...cluster.connection.cluster_store import ClusterStore
+from ...cluster.errors import TimeTierError
+from ...cluster.scripting.shares import Connection, Site
+from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.interruption import interruptible
+
+REPORT_EVERY_S = 1.0
+_NICENESS = 10  # jobs must not take processor time from the nodes beside them
+_CLEAN_UP_S = 5.0
+
+# The kinds of a task's messages. The last one is `REFUSED`, `FAILED` or `ENDED`.
+BEGAN, PROGRESS, OUTPUT, REFUSED, FAILED, ENDED = "began", "progress", "output", "refused", "failed", "ended"
+
+Connect = Callable[[], Awaitable[ClusterStore]]
+"""Connects a task to the cluster. It is pickled."""
+
+
+class Order(NamedTuple):
+    """What a task is to do. `pickled`: the `work` and the `needs` of its share."""
+
+    connect: Connect
+    cluster_id: str
+    pickled: bytes
+    attempt: int
+    rate_portion: float
+    delay_s: float
+
+
+class TaskMessage(NamedTuple):
+    """`cpu_s`: the processor time that the share has taken so far."""
+
+    kind: str
+    value: Any = None
+    cpu_s: float = 0.0
+
+
+def do_share(order: Order) -> Iterator[TaskMessage]:
+    """Do a share. Something is yielded each `REPORT_EVERY_S`. `ray.cancel` ends it as Ctrl-C ends a command."""
+    with contextlib.suppress(OSError):  # it is even higher
+        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
+    use_reserved_places()
+    worker = _Worker(order)
+    try:
+        worker.start()
+        while True:
+            message = worker.next_message()
+            yield message
+            if message.kind in (REFUSED, FAILED, ENDED):
+                return
+    finally:
+        worker.stop()
+
+
+class _Worker(threading.Thread):
+    """The thread with the event loop."""
+
+    def __init__(self, order: Order) -> None:
+        super().__init__(name="timetier-share", daemon=True)
+        self._order = order
+        self._messages: queue.SimpleQueue[TaskMessage] = queue.SimpleQueue()
+        self._progress: Any = None
+        self._report_at = 0.0
+        self._began_cpu_s = time.process_time()
+        self._loop = asyncio.new_event_loop()
+        self._taken = asyncio.Event()  # the last output has left the queue
+        self._main = self._loop.create_task(interruptible(self._work()))
+
+    def run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop), contextlib.suppress(asyncio.CancelledError):
+            self._loop.run_until_complete(self._main)
+
+    def next_message(self) -> TaskMessage:
+        if (wait_s := self._report_at - time.monotonic()) > 0:
+            with contextlib.suppress(queue.Empty):
+                message = self._messages.get(timeout=wait_s)
+                if message.kind == OUTPUT:
+                    self._loop.call_soon_threadsafe(self._taken.set)
+                return message
+        if not self.is_alive() and self._messages.empty():  # else the job would take its reports for work
+            raise RuntimeError("the share has ended without a result")
+        self._report_at = time.monotonic() + REPORT_EVERY_S
+        return TaskMessage(PROGRESS, self._progress)
+
+    def stop(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._main.cancel)
+        self.join(_CLEAN_UP_S)
+
+    def _tell(self, kind: str, value: Any = None) -> None:
+        self._messages.put(TaskMessage(kind, value, time.process_time() - self._began_cpu_s))
+
+    def _note_progress(self, value: Any) -> None:
+        self._progress = value
+
+    async def _output(self, value: Any) -> None:
+        self._taken.clear()
+        self._tell(OUTPUT, value)
+        await self._taken.wait()
+
+    async def _work(self) -> None:
+        order, has_begun, began_s = self._order, False, time.monotonic()
+        try:
+            work = await asyncio.to_thread(_prepared, order.pickled)
+            self._began_cpu_s = time.process_time()  # imports are part of the worker's start
+            async with await order.connect() as store:
+                if store.view.routing.topology.cluster_id != order.cluster_id:
+                    raise TimeTierError("another cluster runs in that namespace by now")
+                has_begun = True
+                self._tell(BEGAN)
+                site = Site(
+                    Connection(store.view, store.carrier),
+                    self._note_progress,
+                    self._output,
+                    lambda: order.rate_portion,
+                    order.attempt,
+                    is_task=True,
+                    delay_s=order.delay_s + time.monotonic() - began_s,
+                )
+                result = await work(site)
+        except Exception as error:
+            if has_begun:
+                self._tell(FAILED, error)
+            else:
+                self._tell(REFUSED, root_cause(error))
+        else:
+            self._tell(PROGRESS, self._progress)
+            self._tell(ENDED, result)
+
+
+def _prepared(pickled: bytes) -> Any:
+    """Return the work of a share, if this machine can do it."""
+    work, needs = pickle.loads(pickled)
+    for need in needs:
+        need()
+    return work

@@ -1,0 +1,80 @@
+"""Does shares as tasks would, but in this process: pickled, each with a client of its own, and open to accidents."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from clusters.many_groups import ManyGroups
+from timetier.cluster.messages import Message
+from timetier.cluster.scripting.shares import Connection, Runner, Share, Site
+
+from fakes.memory_network import MemoryCarrier
+
+
+class PausingCarrier(MemoryCarrier):
+    """Holds back all calls from the first for which `pauses_at` is true, until `goes_on` is set."""
+
+    def __init__(self, cluster: ManyGroups, name: str, pauses_at: Callable[[Message], bool]) -> None:
+        super().__init__(cluster.network, name)
+        self.has_paused, self.goes_on = asyncio.Event(), asyncio.Event()
+        self._pauses_at = pauses_at
+
+    async def call(self, node: str, message: Message, timeout_s: float) -> Message:
+        if self.has_paused.is_set() or self._pauses_at(message):
+            self.has_paused.set()
+            await self.goes_on.wait()
+        return await super().call(node, message, timeout_s)
+
+
+class PickledTasks(Runner):
+    """The first task with the name `victim` pauses at a message, counts as lost, and is repeated.
+
+    `zombie`: that task. `wake` lets it go on. `names`: of all shares that tasks have done.
+    """
+
+    def __init__(
+        self, cluster: ManyGroups, victim: str = "", pauses_at: Callable[[Message], bool] = lambda _: False
+    ) -> None:
+        super().__init__(Connection(cluster.store.view, cluster.client))
+        self.names: list[str] = []
+        self.zombie: asyncio.Task[Any] | None = None
+        self.paused = PausingCarrier(cluster, "zombie", pauses_at)
+        self.repeats = True
+        self._cluster = cluster
+        self._victim = victim
+
+    async def wake(self) -> Any:
+        """Return the zombie's result or error."""
+        assert self.zombie is not None
+        self.paused.goes_on.set()
+        return (await asyncio.gather(self.zombie, return_exceptions=True))[0]
+
+    async def _place(self, shares: Sequence[Share[Any]]) -> list[Callable[[], Awaitable[Any]]]:
+        return [partial(self._do, share, 1 / len(shares)) for share in shares]
+
+    async def _do(self, share: Share[Any], portion: float) -> Any:
+        self.names.append(share.name)
+        if share.name != self._victim or self.zombie is not None:
+            return await self._task(share, 0, portion, self._cluster.client)
+        task = asyncio.create_task(self._task(share, 0, portion, self.paused))
+        pause = asyncio.create_task(self.paused.has_paused.wait())
+        await asyncio.wait([task, pause], return_when=asyncio.FIRST_COMPLETED)
+        pause.cancel()
+        if task.done():
+            return task.result()
+        self.zombie = task
+        if not self.repeats:
+            await asyncio.Event().wait()
+        return await self._task(share, 1, portion, self._cluster.client)
+
+    async def _task(self, share: Share[Any], attempt: int, portion: float, carrier: MemoryCarrier) -> Any:
+        work, needs = pickle.loads(pickle.dumps((share.work, share.needs)))
+        for need in needs:
+            need()
+        connection = Connection(self._cluster.connect().view, carrier)
+        site = Site(connection, share.on_progress, share.on_output, lambda: portion, attempt, is_task=True)
+        return pickle.loads(pickle.dumps(await work(site)))
