@@ -13,9 +13,9 @@ import click
 
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import ClusterStore, connect_async
-from ..cluster.backup.check import check_backup
+from ..cluster.backup.check import check_in_shares
 from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, record_backup
-from ..cluster.backup.held_up import require_no_loss, unless_held_up
+from ..cluster.backup.held_up import require_groups, require_no_loss, unless_held_up
 from ..cluster.backup.prune import prune_backups
 from ..cluster.backup.reader import complete_backups, read_manifest
 from ..cluster.backup.redacted_uri import RedactedUri
@@ -46,12 +46,14 @@ async def run_backup(
     start_anew: bool = False,
     mb_per_s: float | None = None,
     progress: Callable[[BackupProgress], None] = lambda _: None,
+    note: Callable[[str], None] = lambda _: None,
 ) -> BackupReport | None:
     """Back up a cluster, prune, and report it. Return None if a scheduled `run` has found nothing to back up.
 
     `uri`: None for the configured one, which also brings its `keep` and `mb_per_s`. `name`: None for the current time.
     `take_over`: see `claim_folder`. If another copy of the cluster has claimed the folder, a scheduled backup fails,
     and a manual backup prunes nothing. `start_anew`: accept a folder that has lost its earlier backups.
+    `note`: gets what the operator should know of its tasks.
     """
     config, topology = store.config.backup, store.view.routing.topology
     if uri is None:
@@ -60,7 +62,7 @@ async def run_backup(
     namespace = topology.namespace if store.is_in_ray else None
     async with BackupReports(namespace, name, RedactedUri(uri).shown, run) as reports:
         target = await asyncio.to_thread(Target.of, uri)
-        await require_no_loss(store.view, store.carrier)
+        await _require_whole(store)
         if run and await _is_new(store, target):
             reports.skip(EMPTY)
             return None
@@ -79,11 +81,14 @@ async def run_backup(
             progress(now)
 
         settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB, check_kept=config.check_kept)
-        taking = take_backup(store.view, store.carrier, target, name, settings=settings, progress=report_progress)
+        runner = await store.runner(note)
+        taking = take_backup(
+            store.view, store.carrier, target, name, settings=settings, progress=report_progress, runner=runner
+        )
         report = await unless_held_up(taking, store.view, store.carrier)
         report.warnings += warnings
         if run and config.verify:
-            checked = await asyncio.to_thread(lambda: check_backup(target, read_manifest(target, name)))
+            checked = await check_in_shares(runner, target, await asyncio.to_thread(read_manifest, target, name))
             if not checked.ok:
                 raise Corrupt(f"backup {name} fails its check, so nothing is pruned: {checked.errors[0]}")
         if not loss:  # else the next backup warns again
@@ -123,6 +128,17 @@ async def back_up_survivors(
     if not earlier:  # the cluster's record of its folders may be in the group that is lost
         report.warnings.append(f"{target.uri} had no earlier backup: if it should have, check that its disk is mounted")
     return report
+
+
+async def _require_whole(store: ClusterStore) -> None:
+    """Raise Unavailable if a timeline is lost, or a storage group is down: later steps would wait long for them."""
+    view, carrier = store.view, store.carrier
+    groups = range(view.routing.topology.storage_groups)
+    for outcome in await asyncio.gather(
+        require_no_loss(view, carrier), require_groups(view, carrier, groups), return_exceptions=True
+    ):
+        if outcome is not None:
+            raise outcome
 
 
 async def _check_folder(store: ClusterStore, target: Target) -> str:
@@ -170,7 +186,7 @@ async def _is_new(store: ClusterStore, target: Target) -> bool:
 
 async def _run(namespace: str, run: str) -> None:
     async with await connect_async(namespace=namespace) as store:
-        report = await run_backup(store, None, name=run.removeprefix("backup-"), run=run)
+        report = await run_backup(store, None, name=run.removeprefix("backup-"), run=run, note=print)
     print("the cluster is empty" if report is None else f"backup {report.name} in {report.uri} is complete")
 
 

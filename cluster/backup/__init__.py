@@ -12,7 +12,9 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `columns.py` | converts between a replica's rows and the columns of a part (pure) |
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
-| `take.py` | takes a backup |
+| `take.py`, `order.py` | takes a backup, in shares |
+| `bucket_reader.py`, `cold_copies.py` | these shares: buckets into parts, and cold files |
+| `part_index.py` | finds the parts that have some buckets |
 | `group_dump.py`, `group_restore.py` | consumer groups, into a backup and out of it |
 | `reuse.py` | takes unchanged timelines from the backup before |
 | `survivors.py` | finds and reads the last replica of a group without a majority (script) |
@@ -20,7 +22,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `dependents.py` | does the same for a running cluster whose losses were accepted (script) |
 | `unlinked_files.py` | finds the items of cold files that a survivor does not know |
 | `current_blocks.py` | tells from cold files alone which of their rows are replaced |
-| `held_up.py` | ends an ordinary backup that waits for a lost timeline |
+| `held_up.py` | ends an ordinary backup that waits for a lost timeline, or a group that is down |
 | `writer.py` | keeps a copy of a cluster from the original's backups |
 | `destinations.py` | notices a folder that has lost its backups |
 | `prune.py` | removes old backups, and the cold files that none needs |
@@ -29,7 +31,8 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `erased_since.py` | keeps owners who were erased after a backup out of its restore |
 | `check.py` | checks a backup without restoring it |
 | `link_rewriter.py` | rewrites links for a restored cluster, whose blocks may be in other files |
-| `restore.py` | restores a backup to an empty cluster |
+| `restore.py`, `restore_calls.py` | restores a backup to an empty cluster |
+| `restore_shares.py` | its shares: cold files, and the states of each group |
 | `state_sender.py` | sends a restore's states to the replicas |
 | `table_items.py` | the items of some tables as they were visible at a backup |
 | `table_restore.py` | restores one table or timeline into a running cluster |

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -44,6 +45,7 @@ SMALL_FILE_BYTES = 8 << 20  # the copy of such a file takes mostly round trips a
 _FILES_AT_ONCE = 8
 _ATTEMPTS = 3
 _PAUSE_S = 0.5
+_SILENT_S = 25.0  # of a group, after which no further attempt begins: a backup says within a minute that it lacks one
 _LAST_PIECE_TIMEOUT_FACTOR = 6  # answered only after an fsync and reading the whole file again
 
 F = TypeVar("F")
@@ -52,11 +54,14 @@ RateLimiter = Callable[[int], Awaitable[None]]
 """Called with the number of bytes transferred; returns when more may follow."""
 
 
-def rate_limiter(bytes_per_s: float, now: Callable[[], float]) -> RateLimiter:
-    """Return a function that limits the rate to `bytes_per_s`, 0 for no limit."""
-    tokens = TokenBucket(bytes_per_s, now())
+def rate_limiter(
+    bytes_per_s: float, now: Callable[[], float], portion: Callable[[], float] = lambda: 1.0
+) -> RateLimiter:
+    """Return a function that limits the rate to the present `portion` of `bytes_per_s`, 0 for no limit."""
+    tokens = TokenBucket(0.0, now())
 
     async def limiter(nbytes: int) -> None:
+        tokens.set_rate(bytes_per_s * portion(), now())
         tokens.take(nbytes, now())
         if wait_s := tokens.wait_s(now()):
             await asyncio.sleep(wait_s)
@@ -144,7 +149,7 @@ class ColdTier:
 
     `max_wait_s`: how long a node that a file is written to may be unavailable. Of a group in an object store, any one
     node answers for all. `tokens`: by group, those that let it write there (`sink/ownership.py`). `absent`: nodes that
-    are known to be lost, and are not asked.
+    are known to be lost, and are not asked. `preferred`: the node that files are fetched from, while it is well.
     """
 
     def __init__(
@@ -152,6 +157,7 @@ class ColdTier:
     ) -> None:
         self.tokens: dict[int, list[str]] = {}
         self.absent: frozenset[str] = frozenset()
+        self.preferred = ""
         self._view = view
         self._carrier = carrier
         self._settings = settings
@@ -159,6 +165,7 @@ class ColdTier:
         self._patience_s = max_wait_s
         self._listed: dict[str, dict[str, int]] = {}  # size by file, for each node that was asked
         self._listing = asyncio.Lock()
+        self._silent_since: dict[int, float] = {}  # by group: when it was first asked for a piece, after its last one
 
     def nodes(self, group: int) -> list[str]:
         """Return the names of the nodes of a cold group."""
@@ -177,17 +184,22 @@ class ColdTier:
         reason: TimeTierError = Unavailable(f"cold group {group} has no nodes")
         for attempt in range(_ATTEMPTS):
             if attempt:
+                if self._view.now() > self._silent_since.get(group, math.inf) + _SILENT_S:
+                    break
                 await asyncio.sleep(_PAUSE_S * 2 ** (attempt - 1))
             if group not in self._view.routing.topology.all_cold_groups:
                 return None  # its blocks have moved
             missing, has_objects = 0, self._has_objects(group)
-            for node in sorted(self.nodes(group), key=self._view.is_suspect):
+            for node in sorted(self.nodes(group), key=lambda one: (self._view.is_suspect(one), one != self.preferred)):
                 try:
-                    await self._fetch_from(node, file, spool, _OBJECT_PIECE_BYTES if has_objects else _PIECE_BYTES)
+                    piece_bytes = _OBJECT_PIECE_BYTES if has_objects else _PIECE_BYTES
+                    await self._fetch_from(node, group, file, spool, piece_bytes)
                     checked = await asyncio.to_thread(check_cold_file, spool, file)
                     return ColdFile(file, checked.size, checked.crc, group)
                 except TimeTierError as error:
                     reason = error
+                    if isinstance(error, Corrupt):
+                        self._silent_since.pop(group, None)
                     missing += _is_missing(error)
                     if has_objects and isinstance(error, Corrupt):  # the other nodes would read the same object
                         if missing:
@@ -197,13 +209,18 @@ class ColdTier:
                         self._view.suspect(node)
             if missing == len(self.nodes(group)):
                 return None
+        if isinstance(reason, Unavailable):
+            name = f"cold group {group}"
+            raise Unavailable(f"{name} does not give {file}: {reason.message}", **{**reason.fields, "group": name})
         raise reason
 
-    async def _fetch_from(self, node: str, file: str, spool: Path, piece_bytes: int) -> None:
+    async def _fetch_from(self, node: str, group: int, file: str, spool: Path, piece_bytes: int) -> None:
         offset, size = 0, 1
         with spool.open("wb") as opened:
             while offset < size:
+                self._silent_since.setdefault(group, self._view.now())
                 piece = await self._call(node, FileRead(file, offset, piece_bytes))
+                self._silent_since.pop(group, None)
                 if not isinstance(piece, FilePiece) or checksum(piece.data) != piece.crc or not piece.data:
                     raise Unavailable(f"{node}: malformed response to FileRead")
                 await asyncio.to_thread(opened.write, piece.data)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from typing import Any
 
 from ..errors import Corrupt, InvalidRequest
 from ..keys import is_internal, is_parts_table
-from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, timelines_in
+from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, read_timelines, timelines_in
 from .reader import ColdSource, complete_backups, read_manifest, require_all
 from .salvage import describe_losses
 from .table_items import TableItems
@@ -64,8 +65,12 @@ def _listed(target: Target, name: str) -> ListedBackup:
 def tables_in(target: Target, manifest: Manifest) -> dict[str, bool]:
     """Return the tables with timelines in a backup, and whether each may have items. Raises Corrupt, Unavailable."""
     tables: dict[str, bool] = {}
-    for table, _, may_have_items in _timelines(target, manifest):
-        tables[table] = may_have_items or tables.get(table, False)
+    for part in manifest.parts:  # by columns, since no share of a restore does this
+        found = read_timelines(target.read(part.timelines), part.timelines.name)
+        version, wiped, items = (found[name].to_numpy() for name in ("version", "wiped", "items"))
+        with_items = set(found["table"].filter(_may_have_items(version, wiped, items)).unique().to_pylist())
+        for table in filter(_is_of_users, found["table"].unique().to_pylist()):
+            tables[table] = table in with_items or tables.get(table, False)
     return tables
 
 
@@ -98,8 +103,14 @@ def _timelines(target: Target, manifest: Manifest) -> Iterator[tuple[str, bytes,
     """Yield table and owner of the users' timelines, and whether each may have items. Reads no items."""
     for part in manifest.parts:
         for one in timelines_in(target.read(part.timelines), part.timelines.name):
-            table = one["table"].encode()
-            if table and not is_internal(table) and not is_parts_table(table):
-                # Without rows its items may have sunk, unless its last version has deleted all of them.
-                is_wiped = 0 < one["wiped"] >= one["version"] - 1
-                yield one["table"], one["owner"], one["items"] > 0 or not is_wiped
+            if _is_of_users(one["table"]):
+                yield one["table"], one["owner"], _may_have_items(one["version"], one["wiped"], one["items"])
+
+
+def _is_of_users(table: str) -> bool:
+    return bool(table) and not is_internal(table.encode()) and not is_parts_table(table.encode())
+
+
+def _may_have_items(version: Any, wiped: Any, items: Any) -> Any:
+    """Without rows a timeline's items may have sunk, unless its last version has deleted them. For arrays too."""
+    return (items > 0) | (wiped <= 0) | (wiped < version - 1)

@@ -74,13 +74,14 @@ class DumpPage(NamedTuple):
 
 
 class GroupDump:
-    """Reads one storage group, page by page."""
+    """Reads one storage group, page by page. `replica`: the one that is asked first."""
 
-    def __init__(self, view: View, group: int, settings: SinkSettings) -> None:
+    def __init__(self, view: View, group: int, settings: SinkSettings, replica: int = 0) -> None:
         self._view = view
         self._group = group
         self._settings = settings
-        self._nodes = view.routing.storage_nodes(group)
+        nodes = view.routing.storage_nodes(group)
+        self._nodes = nodes[replica:] + nodes[:replica]
         self._majority = len(self._nodes) // 2 + 1
         self._names: dict[str, _TimelineNames] = {}
         self._parts: set[bytes] = set()  # timelines of parts that are still to come; `_names` may be older than they

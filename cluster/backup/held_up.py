@@ -1,20 +1,26 @@
-"""Ends an ordinary backup that waits for a timeline which only an operator can put back into service."""
+"""Ends an ordinary backup that waits for a group that is down, or for a timeline that only an operator can put back."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any, TypeVar
 
 from ..admin.lasting_losses import lasting_loss
 from ..carriers.base import Carrier
 from ..errors import Unavailable
+from ..scripting.absent_groups import absent_storage_groups
 from ..scripting.drive import drive
+from ..scripting.health.outages import storage_group_name
 from ..scripting.view import View
+from .survivors import with_survivors_hint
 
 T = TypeVar("T")
 
 _POLL_S = 2.0
+_GROUPS_EVERY_S = 10.0
+_ANSWER_S = 15.0
+ABSENT_S = 15.0  # of attempts without a majority. So a backup gives up within a minute, but outlasts restarts of nodes.
 
 
 async def require_no_loss(view: View, carrier: Carrier) -> None:
@@ -23,24 +29,53 @@ async def require_no_loss(view: View, carrier: Carrier) -> None:
         raise Unavailable(f"no complete backup is possible: {loss}")
 
 
+async def require_groups(view: View, carrier: Carrier, groups: Collection[int]) -> None:
+    """Raise Unavailable, which names them, if some of these storage groups stay without a majority."""
+    began_s = view.now()
+    while True:
+        is_last = view.now() >= began_s + ABSENT_S
+        script = absent_storage_groups(view, groups, timeout_s=_ANSWER_S, attempts=1, pause_s=0.0)
+        if not (absent := await drive(script, carrier)):
+            return
+        if is_last:
+            error = with_survivors_hint(Unavailable("; ".join(absent.values())), view.routing.topology)
+            raise Unavailable(f"no complete backup is possible: {error.message}", group=storage_group_name(min(absent)))
+        groups = absent.keys()
+        view.on_stale()
+        await asyncio.sleep(_POLL_S / 4)
+
+
 async def unless_held_up(backup: Coroutine[Any, Any, T], view: View, carrier: Carrier) -> T:
     """Return the result of a backup, or raise like `require_no_loss`: it may be the first to meet the damage."""
-    task = asyncio.create_task(backup)
-    watch = asyncio.create_task(_watch(view, carrier))
+    try:
+        return await _while_checked(backup, lambda: require_no_loss(view, carrier), _POLL_S)
+    except Unavailable:
+        await require_no_loss(view, carrier)
+        raise
+
+
+async def unless_groups_are_absent(
+    work: Coroutine[Any, Any, T], view: View, carrier: Carrier, needed: Callable[[], Collection[int]]
+) -> T:
+    """Return the result of some work, or raise like `require_groups`: the turn of a group may come hours later."""
+    return await _while_checked(work, lambda: require_groups(view, carrier, sorted(needed())), _GROUPS_EVERY_S)
+
+
+async def _while_checked(
+    work: Coroutine[Any, Any, T], check: Callable[[], Coroutine[Any, Any, None]], every_s: float
+) -> T:
+    async def keep_checking() -> None:
+        while True:
+            await asyncio.sleep(every_s)
+            await check()
+
+    task, watch = asyncio.create_task(work), asyncio.create_task(keep_checking())
     try:
         await asyncio.wait([task, watch], return_when=asyncio.FIRST_COMPLETED)
         if not task.done():
             await watch
-        elif isinstance(task.exception(), Unavailable):
-            await require_no_loss(view, carrier)
         return await task
     finally:
         task.cancel()
         watch.cancel()
         await asyncio.gather(task, watch, return_exceptions=True)
-
-
-async def _watch(view: View, carrier: Carrier) -> None:
-    while True:
-        await asyncio.sleep(_POLL_S)
-        await require_no_loss(view, carrier)

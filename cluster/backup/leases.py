@@ -7,17 +7,21 @@ A lease is a series of empty files `lease.KIND.CLUSTER.HOLDER.UNTIL`, one for ea
 and one with UNTIL 0 at its end. Nothing is replaced or removed, so a backup needs no right to delete. Those of backups
 and restores lie in the folder of their backup, and go with it. A holder trusts its lease for half of its time only: the
 other half is for clocks that differ, and for a request in flight.
+
+The tasks of a backup work under its lease, and stop when they find it ended (`JobLease`).
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 import secrets
 import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from ..errors import InvalidRequest, Unavailable
@@ -27,6 +31,7 @@ BACKUP, RESTORE, PRUNE = "backup", "restore", "prune"
 LASTS_S = {BACKUP: 3_600, RESTORE: 86_400, PRUNE: 600}  # after its holder was killed; a restore is resumed by hand
 _RENEWALS = 6  # within that time
 _POLL_S = 1.0
+_LOOK_EVERY_S = 2.0
 _FILE = re.compile(r"lease\.([a-z]+)\.([0-9a-f]+)\.([0-9a-f]+)\.([0-9]+)")
 
 
@@ -63,6 +68,29 @@ def leases_in(files: Iterable[str]) -> list[SeenLease]:
     return leases
 
 
+@dataclass(slots=True)
+class JobLease:
+    """The lease of a backup, as one of its tasks sees it. `file`: one of its files, valid until `until_s`."""
+
+    target: Target
+    file: str
+    until_s: int
+    _looked_at: float = -math.inf
+
+    def check(self) -> None:
+        """Raise Unavailable if the backup has ended, was given up, or is pruned."""
+        if abs(time.time() - self._looked_at) < _LOOK_EVERY_S:
+            return
+        now_s, stem = time.time(), self.file.rpartition(".")[0]
+        if now_s > self.until_s:  # not sooner, since the folder may have a million files
+            folder, _, name = stem.rpartition("/")
+            series = leases_in(file for file in self.target.entries(folder)[1] if file.startswith(f"{name}."))
+            self.until_s = max((seen.until_s for seen in series), default=0)
+        if now_s > self.until_s or self.target.size(f"{stem}.0") is not None or self.target.size(self.file) is None:
+            raise Unavailable(f"this task has stopped, since its backup in {self.target.uri} has ended")
+        self._looked_at = now_s
+
+
 class Lease:
     """A lease in `folder` ("": that of all backups), renewed by a thread from `begin` until `end`."""
 
@@ -71,6 +99,7 @@ class Lease:
         self._kind = kind
         self._stem = f"{folder}/" * bool(folder) + f"lease.{kind}.{cluster_tag(cluster_id)}.{secrets.token_hex(6)}"
         self._trusted_until_s = 0.0
+        self._until_s = 0  # of its latest file
         self._is_dropped = threading.Event()
 
     def begin(self) -> None:
@@ -82,6 +111,11 @@ class Lease:
         """Raise Unavailable if others may count the lease as expired."""
         if time.time() > self._trusted_until_s:
             raise Unavailable(f"the {self._kind} could not renew its lease in {self._target.uri} in time: run it again")
+
+    def for_tasks(self) -> JobLease:
+        """Return the lease in a form that can be pickled."""
+        until_s = self._until_s
+        return JobLease(self._target, f"{self._stem}.{until_s}", until_s)
 
     def drop(self) -> None:
         """Stop renewing the lease, so that it expires."""
@@ -100,6 +134,7 @@ class Lease:
     def _extend(self) -> float:
         now_s, lasts_s = time.time(), LASTS_S[self._kind]
         self._target.write(f"{self._stem}.{int(now_s + lasts_s)}", [])
+        self._until_s = int(now_s + lasts_s)
         return now_s + lasts_s / 2
 
     def _renew(self) -> None:
@@ -109,6 +144,11 @@ class Lease:
                 if time.time() > self._trusted_until_s:
                     return  # there was a gap
                 self._trusted_until_s = until_s
+
+
+def try_writing(target: Target, name: str, cluster_id: str) -> None:
+    """Raise Unavailable unless this process may write to the folder of a backup. It leaves a lease that has ended."""
+    Lease(target, name, BACKUP, cluster_id).mark_ended()
 
 
 def is_being_pruned(target: Target) -> bool:

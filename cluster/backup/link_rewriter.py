@@ -29,12 +29,16 @@ _RUN_BYTES = 40  # maximum length of a run's name
 
 
 class LinkRewriter:
-    """Copies blocks into files of the cluster's own cold groups. `files`: number of files written."""
+    """Copies blocks into files of the cluster's own cold groups. `files`: number of files written.
+
+    `name`: of the restore and its share, from which the names of the files follow.
+    """
 
     def __init__(
         self,
         routing: Routing,
         manifest: Manifest,
+        name: str,
         source: ColdSource,
         cold: ColdTier,
         limiter: RateLimiter,
@@ -50,7 +54,7 @@ class LinkRewriter:
         self._file_bytes = file_bytes
         self._open: dict[tuple[bytes, int], FileBuilder] = {}
         self._begun = 0
-        place = f"{manifest.restore_name} {routing.topology.cluster_id}"
+        place = f"{name} {routing.topology.cluster_id}"
         self._prefix = f"restored-{google_crc32c.value(place.encode()):08x}"
 
     async def rewrite(self, state: TimelineState) -> TimelineState:

@@ -143,12 +143,12 @@ class _Pruning:
         if MANIFEST in files:
             Lease(self.target, name, BACKUP, self.cluster_id).mark_ended()  # shows whose the rest is, after a kill
             self._remove(f"{name}/{MANIFEST}", files[MANIFEST].size)
-        for file in filter(PART_NAME.fullmatch, files):
-            self._remove(f"{name}/{file}", files[file].size)
-        for seen in leases_in(self.target.entries(name)[1]):
-            if seen.until_s < time.time():  # else a backup or a restore of this name is waiting to begin
-                for file in sorted(seen.files, reverse=True):
-                    self._remove(f"{name}/{file}", 0)
+        self._remove_all(name, {file: files[file] for file in filter(PART_NAME.fullmatch, files)})
+        # If a lease has not ended, a backup or a restore of this name is waiting to begin.
+        over = [seen for seen in leases_in(self.target.entries(name)[1]) if seen.until_s < time.time()]
+        leases = [file for seen in over for file in seen.files]
+        self.target.remove_all(name, [file for file in leases if not file.endswith(".0")], self.lease.check)
+        self.target.remove_all(name, [file for file in leases if file.endswith(".0")], self.lease.check)  # ends go last
         self.target.remove_if_empty(name)
         self.report.removed.append(name)
 
@@ -161,10 +161,13 @@ class _Pruning:
                 self._hold_cold(manifest.name, error.message)
         if not self.knows_needed:
             return
-        for name, listed in sorted(self.cold.items()):
-            if name.endswith(".arrow") and name not in needed and (name in freed or listed.written_s < self.old_s):
-                self._remove(f"{COLD_FOLDER}/{name}", listed.size)
-                self.report.cold_files_removed += 1
+        unneeded = {
+            name: listed
+            for name, listed in self.cold.items()
+            if name.endswith(".arrow") and name not in needed and (name in freed or listed.written_s < self.old_s)
+        }
+        self._remove_all(COLD_FOLDER, unneeded)
+        self.report.cold_files_removed += len(unneeded)
 
     def _cold_names(self, manifest: Manifest) -> set[str]:
         return {file.name for file in read_cold_files(self.target, manifest)}
@@ -174,6 +177,10 @@ class _Pruning:
         if self.target.size(f"{name}/{MANIFEST}") is None:
             return  # its own cluster has just pruned it
         self.report.warnings.append(f"no cold file is pruned until you repair or remove the folder {name}: {why}")
+
+    def _remove_all(self, folder: str, files: dict[str, ListedFile]) -> None:
+        self.target.remove_all(folder, sorted(files), self.lease.check)
+        self.report.bytes_removed += sum(listed.size for listed in files.values())
 
     def _remove(self, file: str, size: int) -> None:
         self.lease.check()

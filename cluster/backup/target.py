@@ -2,8 +2,11 @@
 
 All methods block.
 
-Files are written whole and read by name; nothing is renamed, because object stores can't. A file whose size or checksum
-differs from the manifest does not count, so a file half written before a crash does no harm.
+Files are written whole and read by name. A file whose size or checksum differs from the manifest does not count, so a
+file half written before a crash does no harm.
+
+A target that a URI has named can be pickled, for a task on another machine. There the same URI may mean another folder
+or server, so a task first looks for a file that its job has seen (`Target.same_as_here`).
 
 Backups contain everything that users have written: on a local disk only their owner may read them, regardless of the
 umask. An existing folder keeps its mode.
@@ -14,8 +17,11 @@ from __future__ import annotations
 import math
 import os
 import posixpath
-from collections.abc import Iterable, Iterator, Sequence
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
@@ -26,13 +32,14 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..object_stores.files import BucketFiles, open_files
+from ..object_stores.files import BucketFiles, access_to, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
 from .listing import list_folder
 from .redacted_uri import RedactedUri
 
 PIECE_BYTES = 4 << 20
+_REMOVALS_AT_ONCE = 32
 # They have no folders: creating one requires rights on the whole bucket, and leaves empty objects.
 _OBJECT_STORES = frozenset({"gcs", "abfs"})
 
@@ -60,6 +67,12 @@ class Target:
         self.path = path.rstrip("/")
         self._name = RedactedUri(uri or path)
         self.uri = self._name.shown
+        self._origin: tuple[str, Sequence[ObjectPrefix]] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._origin is None:
+            raise TypeError(f"{self.uri} can't be opened in another process")
+        return _reopen, (*self._origin, *access_to(self._origin[0]))
 
     @classmethod
     def of(cls, uri: str, known: Sequence[ObjectPrefix] = ()) -> Target:
@@ -76,12 +89,30 @@ class Target:
             name = RedactedUri(uri)
             reason = name.clear(str(error))
             raise InvalidRequest(f"uri={name.shown!r} names no file system that can be used: {reason}") from None
-        return cls(filesystem, path, uri)
+        target = cls(filesystem, path, uri)
+        target._origin = place, tuple(known)
+        return target
 
     @property
     def place(self) -> str:
         """What is the same for all ways to write the folder's name, whatever their options and credentials."""
         return f"{self.filesystem.type_name}:{posixpath.normpath(self.path)}"
+
+    def same_as_here(self, name: str) -> Callable[[], None]:
+        """Return a function that raises Unavailable on a machine that lacks this file, or has only a copy of it."""
+        return partial(self._require_marks, name, self._marks(name))
+
+    def _marks(self, name: str) -> tuple[int | None, ...]:
+        with self._errors(f"find {name}"):
+            if self._is_local:  # only the user who has written the files may read them
+                found = Path(self._path(name)).stat()
+                return found.st_size, found.st_ctime_ns, os.geteuid()
+            (info,) = self.filesystem.get_file_info([self._path(name)])
+            return info.size, info.mtime_ns
+
+    def _require_marks(self, name: str, marks: tuple[int | None, ...]) -> None:
+        if self.size(name) is None or self._marks(name) != marks:
+            raise Unavailable(f"{self.uri} is not the same folder there, or they run as another user")
 
     # ------------------------------------------------------------ listing
 
@@ -120,12 +151,16 @@ class Target:
 
     # ------------------------------------------------------------ writing
 
-    def write(self, name: str, pieces: Iterable[bytes]) -> BackupFile:
+    def write(self, name: str, pieces: Iterable[bytes], *, is_shared: bool = False) -> BackupFile:
         """Write a file, replacing one of this name; on a local disk it is durable when this returns.
 
         Raises Unavailable; then there is no such file, unless the target rejects even its removal.
+        `is_shared`: others may write the same bytes under this name at once. Then it appears whole or not at all, and
+        a failure leaves theirs alone. What a killed writer leaves is hidden, and pruned like any unneeded cold file.
         """
-        path = self._path(name)
+        path = final = self._path(name)
+        if is_shared and self._is_local:
+            path = posixpath.join(posixpath.dirname(final), f".{secrets.token_hex(8)}-{posixpath.basename(final)}")
         size = crc = 0
 
         def counted() -> Iterator[bytes]:
@@ -138,9 +173,14 @@ class Target:
         with self._errors(f"write {name}"):
             try:
                 self._store(path, counted())
+                if path != final:
+                    Path(path).replace(final)
+                if self._is_local:
+                    sync_folder(Path(final).parent)
             except BaseException:
                 with suppress(OSError, pa.ArrowException):
-                    self.filesystem.delete_file(path)  # a part of it may be there, or only the answer was lost
+                    if not (is_shared and isinstance(self.filesystem, BucketFiles)):
+                        self.filesystem.delete_file(path)  # a part of it may be there, or only the answer was lost
                 raise
         return BackupFile(name, size, crc)
 
@@ -154,8 +194,6 @@ class Target:
             if self._is_local:
                 stream.flush()
                 system_calls.sync(stream.fileno())
-        if self._is_local:
-            sync_folder(Path(path).parent)
 
     def _create(self, path: str) -> Any:
         """Create an empty file in place of any existing one, and the folders that it needs."""
@@ -172,6 +210,22 @@ class Target:
                 self.filesystem.delete_file(self._path(name))
                 if self._is_local:
                     sync_folder(Path(self._path(name)).parent)
+
+    def remove_all(self, folder: str, files: Sequence[str], before_each: Callable[[], None] = lambda: None) -> None:
+        """Remove files of one folder that a listing has shown, many at a time. Raises Unavailable."""
+
+        def remove(file: str) -> None:
+            before_each()
+            with self._errors(f"remove {folder}/{file}"), suppress(FileNotFoundError):
+                self.filesystem.delete_file(self._path(f"{folder}/{file}"))
+
+        with ThreadPoolExecutor(_REMOVALS_AT_ONCE) as threads:
+            each: Any = map if self._is_local else threads.map  # a folder takes one change at a time
+            for start in range(0, len(files), 8 * _REMOVALS_AT_ONCE):  # an error or Ctrl-C waits for no more than these
+                list(each(remove, files[start : start + 8 * _REMOVALS_AT_ONCE]))
+        if files and self._is_local:
+            with self._errors(f"remove files of {folder}"), suppress(FileNotFoundError):
+                sync_folder(Path(self._path(folder)))
 
     def remove_if_empty(self, folder: str) -> None:
         """Remove a folder that holds nothing; in a bucket it has gone with its last file. Raises Unavailable."""
@@ -205,10 +259,16 @@ class Target:
     def raw_pieces(self, name: str, piece_bytes: int = PIECE_BYTES) -> Iterator[bytes]:
         """Yield a file's bytes, unchecked. Raises Corrupt if it is missing, Unavailable."""
         with self._errors(f"read {name}"):
-            self._require(name)
-            with self.filesystem.open_input_stream(self._path(name), compression=None) as stream:
-                while piece := stream.read(piece_bytes):
-                    yield piece
+            try:
+                if isinstance(self.filesystem, BucketFiles):
+                    yield from self.filesystem.pieces(self._path(name), piece_bytes)
+                    return
+                with self.filesystem.open_input_stream(self._path(name), compression=None) as stream:
+                    while piece := stream.read(piece_bytes):
+                        yield piece
+            except (OSError, pa.ArrowException):
+                self._require(name)  # only now, since it takes a request
+                raise
 
     def open(self, name: str) -> Any:
         """Open a file for reads at any offset by `read_at`. Raises Corrupt if it is missing, Unavailable."""
@@ -240,6 +300,16 @@ class Target:
         except (OSError, pa.ArrowException) as error:
             # Without its cause, which may quote the URI: tracebacks end up in logs too.
             raise Unavailable(f"can't {what} in {self.uri}: {self._name.clear(str(error))}") from None
+
+
+def _reopen(uri: str, known: Sequence[ObjectPrefix], server: str, credentials: set[str]) -> Target:
+    """Open a target in another process. It sends no request to another server, or under an identity found by chance."""
+    own_server, own_credentials = access_to(uri)
+    if own_server != server:
+        raise Unavailable(f"their environment names another server for {RedactedUri(uri).shown}")
+    if credentials and not own_credentials:
+        raise Unavailable(f"their environment has no credentials for {RedactedUri(uri).shown}: {min(credentials)}")
+    return Target.of(uri, known)
 
 
 def _create_private(path: Path) -> BinaryIO:

@@ -16,7 +16,7 @@ import os
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from http.client import HTTPException
@@ -42,6 +42,15 @@ _RETRIES = 5  # of obstore, within about a second
 _READ_TIMEOUT_S = 60.0
 _UPLOAD_READ_TIMEOUT_S = 900.0  # a server sends nothing until it has received the upload
 _SMALL_BYTES = 256 << 10
+_SERVER_VARIABLES = {
+    "gs": ("CLOUD_STORAGE_EMULATOR_ENDPOINT",),
+    "az": ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ENDPOINT", "AZURE_STORAGE_USE_EMULATOR"),
+}
+_CREDENTIALS = {
+    "s3": ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_SHARED_CREDENTIALS_FILE"),
+    "gs": ("GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_KEY"),
+    "az": ("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_TOKEN", "AZURE_CLIENT_ID"),
+}
 
 T = TypeVar("T")
 
@@ -60,6 +69,18 @@ def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
         filesystem, path = pa.fs.FileSystem.from_uri(uri)
         return filesystem, path
     return BucketFiles(_with_known_endpoint(address, known)), f"{address.bucket}/{address.path}".rstrip("/")
+
+
+def access_to(uri: str) -> tuple[str, set[str]]:
+    """Return what the environment adds to a URI: the server, and the names of the variables with credentials."""
+    address = parse_address(uri)
+    if address is None:
+        return "", set()
+    server = endpoint_of(address)
+    if address.scheme != "s3":
+        server += " ".join(os.environ.get(name, "") for name in _SERVER_VARIABLES[address.scheme])
+    has_own = address.keys or address.is_anonymous
+    return server, set() if has_own else {name for name in _CREDENTIALS[address.scheme] if os.environ.get(name)}
 
 
 def _needs_googles_client(uri: str) -> bool:
@@ -118,6 +139,30 @@ class BucketFiles:
             return self._request("get", lambda store: store.get(key, options=options).bytes())
 
         return pa.PythonFile(io.BufferedReader(_RangeReader(read, found["size"]), _SMALL_BYTES), "r")
+
+    def pieces(self, path: str, piece_bytes: int) -> Iterator[bytes]:
+        """Yield an object in pieces. That takes one request, and another each time that the answer breaks off."""
+        key, options, held, taken = _key(path), dict[str, Any](), bytearray(), 0
+        chunks: Iterator[Any] | None = None
+
+        def next_chunk(store: Any) -> Any:
+            nonlocal chunks
+            stream, chunks = chunks, None
+            if stream is None:
+                answer = store.get(key, options=options | ({"range": {"offset": taken}} if taken else {}))
+                options.update({"if_match": answer.meta["e_tag"]} if answer.meta["e_tag"] else {})
+                stream = iter(answer.stream(_SMALL_BYTES))
+            chunk, chunks = next(stream, None), stream
+            return chunk
+
+        while (chunk := self._request("get", next_chunk)) is not None:
+            held += memoryview(chunk)
+            taken += len(chunk)
+            while len(held) >= piece_bytes:
+                yield bytes(held[:piece_bytes])
+                del held[:piece_bytes]
+        if held:
+            yield bytes(held)
 
     def open_input_stream(self, path: str, compression: None = None) -> Any:
         """Open an object for reading from its beginning."""

@@ -302,6 +302,11 @@ def note(text: str) -> None:
     click.echo(formatting.escape_controls(text) if sys.stderr.isatty() else text, err=True, color=True)
 
 
+def warn(text: str) -> None:
+    """Print a line to stderr that begins with the program's name."""
+    note(f"timetier: {one_line(text, sys.stderr)}")
+
+
 def confirm_units(unit_warnings: list[str], question: str, *, yes: bool, as_json: bool) -> None:
     """Print warnings about units, if there are any, and ask whether to go on. Raises Abort or UsageError if not."""
     if not unit_warnings:

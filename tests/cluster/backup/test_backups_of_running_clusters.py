@@ -20,9 +20,9 @@ from clusters.scripted_cluster import QUICK, Items, ScriptedCluster, named
 from clusters.storage_cluster import topology
 from fakes.memory_files import MemoryFiles
 from support import fast_forward
+from support.backup_checks import check_backup
 from support.client_settings import client_settings
 from support.waiting import wait_for
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.cold_files import spool_file
 from timetier.cluster.backup.dump import DumpPage, DumpPosition, GroupDump
 from timetier.cluster.backup.reader import find_backup

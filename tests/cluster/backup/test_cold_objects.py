@@ -12,7 +12,7 @@ import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from clusters.scripted_cluster import QUICK, Pages
 from support import fast_forward
-from timetier.cluster.backup.check import check_backup
+from support.backup_checks import check_backup
 from timetier.cluster.backup.format import RENUMBERED
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import ColdSource, find_backup

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 import timetier
+from support.backup_checks import check_backup
 from timetier import Unavailable, VersionConflict
 from timetier.cluster.backup import restore, table_restore, take
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.owner_search import search_owner
 from timetier.cluster.backup.reader import find_backup, read_group_rows
 from timetier.cluster.backup.target import Target
@@ -53,7 +53,7 @@ def killed(*_: object) -> None:
 
 
 def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_all
+    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_shares
     table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])
     assert command(old, "backup", tmp_path) == 0 and find_backup(target, None).format == 3
     assert command(old, "erase", "erased", "--yes", "--no-purge") == 0
@@ -62,13 +62,13 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
     old.sink(before=START + DAY_US, by_event_time=True)
     assert command(old, "backup", tmp_path) == 0
 
-    async def beside_a_worker(run: Any) -> None:
+    async def beside_a_worker(run: Any, lease: Any) -> None:
         answer_all(old)  # its answer is in the backup, and its position is not
         table.append("waits", b"3")
-        await take_all(run)
+        await take_all(run, lease)
         answer_all(old)
 
-    monkeypatch.setattr(take._BackupRun, "_take_all", beside_a_worker)
+    monkeypatch.setattr(take._BackupRun, "_take_shares", beside_a_worker)
     assert command(old, "backup", tmp_path, "--keep", 1) == 0
     manifest = find_backup(target, None)
     files, (saved,) = manifest.saved_groups.files, manifest.saved_groups.groups

@@ -19,8 +19,8 @@ from clusters.three_tiers import SINK
 from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
 from support import fast_forward
+from support.backup_checks import check_backup
 from timetier.cluster.backup import format as backup_format
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_items import TableItems

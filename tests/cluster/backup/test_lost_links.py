@@ -11,7 +11,7 @@ from clusters.clocked_cluster import YEAR_US, ClockedCluster, play
 from clusters.lost_links import link_rows, lose_links, owners_of_bucket
 from clusters.scripted_cluster import QUICK
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.backup.check import check_backup
+from support.backup_checks import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup

@@ -29,8 +29,8 @@ from servers.object_store import (
     ObjectStore,
     object_store,
 )
+from support.backup_checks import check_backup
 from timetier.actors.client import without_ray
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.redacted_uri import RedactedUri

@@ -7,7 +7,7 @@ import itertools
 import os
 import shutil
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,9 +18,9 @@ from clusters.scripted_cluster import ScriptedCluster
 from fakes.memory_files import MemoryFiles
 from servers.google_storage import BUCKET, google_storage
 from servers.object_store import object_store
+from support.backup_checks import check_backup
 from support.waiting import until, wait_for
 from timetier.cluster.backup import leases
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import MANIFEST, REFERENCED, encode_manifest
 from timetier.cluster.backup.leases import BACKUP, PRUNE, Lease, kept_for_restore
 from timetier.cluster.backup.prune import prune_backups
@@ -129,9 +129,14 @@ class Mortal(Target):
         if self.steps < 0:
             raise Killed
 
-    def write(self, name: str, pieces: Iterable[bytes]) -> BackupFile:
+    def write(self, name: str, pieces: Iterable[bytes], *, is_shared: bool = False) -> BackupFile:
         self._step()
         return super().write(name, pieces)
+
+    def remove_all(self, folder: str, files: Sequence[str], before_each: Callable[[], None] = lambda: None) -> None:
+        for file in reversed(files):  # they go in any order
+            self._step()
+            super().remove_all(folder, [file], before_each)
 
     def remove(self, name: str) -> None:
         self._step()

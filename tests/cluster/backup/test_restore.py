@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from clusters.scripted_cluster import QUICK, SINK, Pages, ScriptedCluster
+from support.backup_checks import check_backup
 from support.waiting import wait_for
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup

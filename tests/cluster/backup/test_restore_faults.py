@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from clusters.scripted_cluster import KEPT, POLICY, QUICK, Pages, ScriptedCluster
 from support import fast_forward
+from support.backup_checks import check_backup
 from support.waiting import wait_for
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import MANIFEST
 from timetier.cluster.backup.reader import find_backup, read_cold_files
 from timetier.cluster.backup.restore import RestoreReport, RestoreSettings, abandon_restore, restore_backup

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.backup.check import check_backup
+from support.backup_checks import check_backup
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup, read_part
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup

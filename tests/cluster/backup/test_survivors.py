@@ -17,10 +17,10 @@ from clusters.lost_links import owners_of_bucket
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import QUICK
 from support import fast_forward
+from support.backup_checks import check_backup
 from support.page_samples import assert_sample
 from support.waiting import wait_for
 from timetier.cluster.backup import unlinked_files
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.contents import list_backups
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup, read_part

@@ -19,6 +19,7 @@ from timetier.cluster.config.model import BackupConfig, Config
 from timetier.cluster.errors import Corrupt, Rejected
 from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.scripting.shares import Connection, Runner
 from timetier.cluster.sink.ownership import follow_folders
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs import backup
@@ -28,6 +29,11 @@ pytestmark = pytest.mark.long
 
 def started(folder: Path) -> ScriptedCluster:
     return PrefixCluster(folder, new_stores(), url="")  # on disks; a second start repeats no request ids
+
+
+def store_of(cluster: ScriptedCluster, config: Config) -> SimpleNamespace:
+    runner = AsyncMock(return_value=Runner(Connection(cluster.view, cluster.client)))
+    return SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False, runner=runner)
 
 
 def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
@@ -40,7 +46,7 @@ def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
 
     async def take(cluster: ScriptedCluster, name: str, to: str = uri, **options: Any) -> list[str]:
         config = Config(backup=BackupConfig(uri=to, keep=1))
-        store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False)
+        store: Any = store_of(cluster, config)
         report = await backup.run_backup(store, None, name=name, **options)
         assert report is not None
         return report.warnings
@@ -94,7 +100,7 @@ def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
     async def body() -> None:
         async with started(tmp_path / "a") as cluster:
             await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
-            store: Any = SimpleNamespace(config=config, view=cluster.view, carrier=cluster.client, is_in_ray=False)
+            store: Any = store_of(cluster, config)
             await backup.run_backup(store, None, name="one", run="r")
             with pytest.raises(Corrupt, match="two fails its check"):
                 await backup.run_backup(store, None, name="two", run="r")
@@ -115,7 +121,12 @@ def test_the_configured_folder_is_not_made_anew(tmp_path: Path, monkeypatch: pyt
             await cluster.put(cluster.key("t", b"o"), {item_key(1): b"value"})
             config = Config(backup=BackupConfig(uri=str(folder)))
             store: Any = SimpleNamespace(
-                config=config, view=cluster.view, carrier=cluster.client, is_in_ray=True, router_call=router
+                config=config,
+                view=cluster.view,
+                carrier=cluster.client,
+                is_in_ray=True,
+                runner=store_of(cluster, config).runner,
+                router_call=router,
             )
             for _ in ("only the Router knows of a backup, as after an upgrade", "the cluster has recorded one"):
                 for uri, run in [(None, "scheduled"), (None, ""), (f"file://{folder}/", "")]:

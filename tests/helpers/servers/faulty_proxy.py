@@ -13,7 +13,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Literal
 
-Fault = Literal["throttle", "deny", "hang", "lose_answer", "away"]
+Fault = Literal["throttle", "deny", "hang", "lose_answer", "cut_answer", "away"]
 KINDS = frozenset({"GET", "HEAD", "PUT", "LIST", "DELETE"})
 
 _REFUSALS = {"throttle": (HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown"), "deny": (HTTPStatus.FORBIDDEN, "AccessDenied")}
@@ -25,6 +25,8 @@ class Proxy:
     def __init__(self) -> None:
         self.endpoint = ""
         self.delay_s = 0.0  # added to each request
+        self.most_at_once: Counter[str] = Counter()  # requests within that delay, by kind
+        self._at_once: Counter[str] = Counter()
         self.requests: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
         self.asked: list[tuple[str, str]] = []
@@ -37,7 +39,8 @@ class Proxy:
         """Let the next requests of these `KINDS`, or of all, fail.
 
         `throttle`, `deny`: 503, 403. `hang`: they wait for `heal`, and are carried out then, however late.
-        `lose_answer`: they are carried out, and the connection ends. `away`: it ends, and they are not.
+        `lose_answer`: they are carried out, and the connection ends. `cut_answer`: it ends amid the answer.
+        `away`: it ends, and they are not.
         """
         assert KINDS.issuperset(kinds)
         with self._changed:
@@ -54,6 +57,7 @@ class Proxy:
         """Count from zero."""
         with self._changed:
             self.requests, self.bytes, self.asked = Counter(), Counter(), []
+            self.most_at_once = Counter()
 
     def _admit(self, kind: str, path: str, size: int) -> Fault | None:
         with self._changed:
@@ -64,7 +68,11 @@ class Proxy:
             self._times -= fault is not None
             if fault == "hang":
                 self._changed.wait_for(lambda: self._fault != "hang")
+            self._at_once[kind] += 1
+            self.most_at_once |= self._at_once
         time.sleep(self.delay_s)
+        with self._changed:
+            self._at_once[kind] -= 1
         return fault
 
 
@@ -117,6 +125,8 @@ class _Handler(BaseHTTPRequestHandler):
         headers = [header for header in answer.getheaders() if header[0].lower() != "transfer-encoding"]
         if answer.getheader("Transfer-Encoding"):
             headers.append(("Content-Length", str(len(data))))
+        if fault == "cut_answer":
+            data, self.close_connection = data[: len(data) // 2], True
         self._send(answer.status, headers, data)
 
     do_POST = do_PUT = do_HEAD = do_DELETE = do_GET  # noqa: N815

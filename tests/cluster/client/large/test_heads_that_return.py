@@ -16,8 +16,8 @@ from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
 from msgspec.structs import replace
 from support import fast_forward
+from support.backup_checks import check_backup
 from timetier import Appended, Batch, Unavailable
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table

@@ -1,0 +1,60 @@
+"""What a backup and its pruning cost in an object store: few requests for each cold file, and many at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from clusters.scripted_cluster import ScriptedCluster
+from servers.faulty_proxy import Proxy
+from servers.minio_server import Minio
+from timetier.cluster.backup.prune import prune_backups
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import PIECE_BYTES, Target
+from timetier.cluster.keys import item_key
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def target(minio: Minio, minio_proxy: Proxy) -> Target:
+    return Target.of(f"{minio.new_url()}?endpoint={minio_proxy.endpoint}&region={minio.region}")
+
+
+def test_an_unchanged_cold_file_takes_one_request_and_so_does_its_removal(
+    tmp_path: Path, target: Target, minio_proxy: Proxy
+) -> None:
+    def for_cold_files() -> Counter[str]:
+        return Counter(kind for kind, path in minio_proxy.asked if "/cold/" in path and ".arrow" in path)
+
+    async def body() -> None:
+        async with ScriptedCluster(tmp_path / "a") as cluster, ScriptedCluster(tmp_path / "b") as emptied:
+            for number in range(24):
+                await cluster.put(cluster.key("t", b"%d" % number), {item_key(1): os.urandom(20_000)})
+            await cluster.sink("t", 300, "first")
+            files = (await take_backup(cluster.view, cluster.client, target, "first")).files
+            minio_proxy.reset_counts()
+            minio_proxy.delay_s = 0.05
+            assert (await take_backup(cluster.view, cluster.client, target, "second")).files_kept == files >= 16
+            assert for_cold_files() == {"GET": files} and minio_proxy.most_at_once["GET"] > 3
+            await take_backup(emptied.view, emptied.client, target, "third")
+            minio_proxy.reset_counts()
+            await asyncio.to_thread(prune_backups, target, cluster.topology.cluster_id, 1)
+            assert for_cold_files() == {"DELETE": files} and minio_proxy.most_at_once["DELETE"] > 3
+
+    asyncio.run(body())
+
+
+def test_a_large_file_takes_one_request_and_is_resumed_where_its_answer_breaks_off(
+    target: Target, minio_proxy: Proxy
+) -> None:
+    data = os.urandom(2 * PIECE_BYTES + 5)
+    stored = target.write("cold/large.arrow", [data])
+    minio_proxy.reset_counts()
+    assert [len(piece) for piece in target.pieces(stored)] == [PIECE_BYTES, PIECE_BYTES, 5]
+    assert minio_proxy.requests == {"GET": 1}
+    minio_proxy.fail("cut_answer", "GET", times=12)  # more often than the client library tries by itself
+    assert target.read(stored) == data and minio_proxy.bytes["GET"] < 4 * len(data)
