@@ -1,6 +1,8 @@
 """Compares all replicas of every group by digest, while reads and writes continue, and repairs differences.
 
-*Pure* (a script, see `effects.py`). Group by group, the replicas are asked for pages of digests from the same place on.
+*Pure* (a script, see `effects.py`), but for `verify_in_shares`, which compares the buckets of all groups side by side.
+
+The replicas of a group are asked for pages of digests from the same place on.
 Timelines for which all of them report the same version and digest are done. The others are requested again by name:
 first at the greatest version that any replica had initially (so a stale replica must catch up to it, and one that has
 moved on reports the past), then at the present version, with growing pauses. What is still undecided after the last
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 
@@ -38,11 +41,15 @@ from ..messages import (
     unpack_i64,
 )
 from ..node_names import in_tiers
+from ..placement.bucket_set import BucketSet
 from ..placement.rebalancing import Rebalancing
 from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..scripting.bucket_ownership import served_between
+from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.shares import ProgressSum, Runner, Share, Site
+from ..scripting.view import View
 from ..support.backoff import Backoff
 from ..timelines.digest_parts import NO_WIPED, wiped_to_ask_with
 from .compare import BEHIND, DIFFERS, EQUAL, Difference, DigestReport, conclusion, trusting, verdict
@@ -57,13 +64,13 @@ _IDLE_ROUNDS = 20  # consecutive rounds without progress, after which buckets th
 class VerifySettings:
     """Settings of a comparison.
 
-    `timelines_per_s`: rate limit, over all replicas of a group at once. `rounds`: how often a changing timeline is
-    requested again; the pause between them starts at `pause_s` and doubles up to `pause_max_s`, in all some seconds
-    more than the interval at which replicas compare their progress. `patience_s`: how long a replica may fail to
-    respond until the others continue without it. `named`: maximum number of differences listed; further ones are only
-    counted. `by_name`: timelines in one request by name, and in one repair order. `mend_patience_s`: time limit for
-    repairing the timelines of a page, after which those that still differ count as not repaired. `trusted`: the
-    node that is right where no majority of its group agrees.
+    `timelines_per_s`: rate limit, over all replicas of a group at once; with `limits_all_groups`, for all groups
+    together. `rounds`: how often a changing timeline is requested again; the pause between them starts at `pause_s` and
+    doubles up to `pause_max_s`, in all some seconds more than the interval at which replicas compare their progress.
+    `patience_s`: how long a replica may fail to respond until the others continue without it. `named`: maximum number
+    of differences listed; further ones are only counted. `by_name`: timelines in one request by name, and in one repair
+    order. `mend_patience_s`: time limit for repairing the timelines of a page, after which those that still differ
+    count as not repaired. `trusted`: the node that is right where no majority of its group agrees.
     """
 
     timelines_per_s: float = 20_000.0
@@ -76,6 +83,7 @@ class VerifySettings:
     by_name: int = 100
     mend_patience_s: float = 20.0
     trusted: str | None = None
+    limits_all_groups: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +127,15 @@ class VerifyReport:
         wrong = self.differing or self.behind or self.undecided or self.not_compared
         return not wrong and self.buckets_done == self.buckets
 
+    def add(self, share: VerifyReport, named: int) -> None:
+        """Add what a share has found. `named`: see `VerifySettings`."""
+        for name in ("buckets", "buckets_done", "timelines", "equal", "differing", "behind", "undecided", "mended"):
+            setattr(self, name, getattr(self, name) + getattr(share, name))
+        self.groups = max(self.groups, share.groups)
+        self.differences = (self.differences + share.differences)[:named]
+        self.not_compared += [one for one in share.not_compared if one not in self.not_compared]
+        self.stale_caches |= share.stale_caches
+
 
 @dataclass(frozen=True, slots=True)
 class VerifyProgress:
@@ -128,6 +145,48 @@ class VerifyProgress:
     buckets: int
     timelines: int
     found: int  # timelines that are not equal
+
+
+async def verify_in_shares(
+    runner: Runner,
+    view: View,
+    *,
+    settings: VerifySettings | None = None,
+    table: bytes | None = None,
+    mend: bool = False,
+    progress: Callable[[VerifyProgress], None] = lambda _: None,
+) -> VerifyReport:
+    """Do `verify_replicas` for the buckets of each storage group, side by side."""
+    routing, settings, began_s = view.routing, settings or VerifySettings(), view.now()
+    _require_comparable(routing, settings)
+    buckets, report = routing.topology.buckets, VerifyReport()
+    progress_sum = ProgressSum(lambda done, timelines, found: progress(VerifyProgress(done, buckets, timelines, found)))
+    shares = [
+        Share(
+            f"{'repair' if mend else 'verify'} of storage group {group}",
+            partial(_verify_share, its.tolist(), settings, table, mend),
+            routing.storage_nodes(group),
+            on_progress=progress_sum.of_share(),
+        )
+        for group in range(routing.topology.storage_groups)
+        if len(its := routing.buckets_of_storage_group(group))
+    ]
+    for share in await runner.results(shares):
+        report.add(share, settings.named)
+    report.seconds = view.now() - began_s
+    return report
+
+
+async def _verify_share(
+    buckets: Sequence[int], settings: VerifySettings, table: bytes | None, mend: bool, site: Site
+) -> VerifyReport:
+    def progress(now: VerifyProgress) -> None:
+        site.progress((now.buckets_done, now.timelines, now.found))
+
+    comparison = _Comparison(site.view.routing, settings, table, mend, progress, buckets)
+    if settings.limits_all_groups:
+        comparison.rate_portion = site.rate_portion
+    return await drive(comparison.run(), site.carrier)
 
 
 def verify_replicas(
@@ -143,13 +202,17 @@ def verify_replicas(
     `table`: only its timelines; else all, including the cold links of each bucket. `mend`: replace what a majority of
     the replicas disagrees with.
     """
+    settings = settings or VerifySettings()
+    _require_comparable(routing, settings)
+    return (yield from _Comparison(routing, settings, table, mend, progress, range(routing.topology.buckets)).run())
+
+
+def _require_comparable(routing: Routing, settings: VerifySettings) -> None:
     if routing.topology.storage_replicas < 2:
         raise InvalidRequest("the groups of this cluster have one replica each: there is nothing to compare")
-    settings = settings or VerifySettings()
     nodes = [node for group in range(routing.topology.storage_groups) for node in routing.storage_nodes(group)]
     if settings.trusted not in (None, *nodes):
         raise InvalidRequest(f"{settings.trusted!r} is no storage node of this cluster: name one such as {nodes[0]}")
-    return (yield from _Comparison(routing, settings, table, mend, progress).run())
 
 
 Reports = dict[int, DigestReport]
@@ -157,7 +220,7 @@ Reports = dict[int, DigestReport]
 
 
 class _Comparison:
-    """One run. `live`: replicas of the current group that respond."""
+    """The comparison of some buckets, in whichever groups have them. `live`: the replicas that respond."""
 
     def __init__(
         self,
@@ -166,17 +229,19 @@ class _Comparison:
         table: bytes | None,
         mend: bool,
         progress: Callable[[VerifyProgress], None],
+        buckets: Sequence[int],
     ) -> None:
         self.routing = routing
         self.settings = settings
         self.table = table
         self.mend = mend
         self.progress = progress
-        self.report = VerifyReport()
+        self.rate_portion: Callable[[], float] = lambda: 1.0
+        self.report = VerifyReport(buckets=len(buckets))
         self.group = 0
         self.live: list[int] = []
         self.at = b""  # position of the comparison: a timeline key, or a prefix of one
-        self.left = np.ones(routing.topology.buckets, np.bool_)  # buckets that are still to be compared
+        self.left = BucketSet.of(buckets, routing.topology.buckets).mask  # buckets that are still to be compared
         self.served = self.left  # buckets that all live replicas have served since the comparison of the group began
         self.growth = routing.topology.growth  # the latest state that any replica has reported
         self.first: dict[int, Rebalancing | None] = {}  # states of the replicas when the comparison of the group began
@@ -187,7 +252,6 @@ class _Comparison:
         topology = self.routing.topology
         began_s = yield Sleep(0)
         self.report.groups = topology.storage_groups
-        self.report.buckets = topology.buckets
         idle = 0
         while idle < _IDLE_ROUNDS:
             before = int(self.left.sum())
@@ -205,8 +269,7 @@ class _Comparison:
 
     def _wanted(self, group: int) -> list[int]:
         """Return the buckets of a group that are still to be compared, as far as known."""
-        owned: list[int] = np.flatnonzero(served_between(self.routing, group, self.growth, self.growth)).tolist()
-        return [bucket for bucket in owned if self.left[bucket]]
+        return list(BucketSet(served_between(self.routing, group, self.growth, self.growth) & self.left))
 
     def _update_served(self) -> Script[None]:
         """Ask the live replicas how far a rebalancing is, and update `served`."""
@@ -248,7 +311,7 @@ class _Comparison:
                 self._go_to_wanted(last)
             self._report_progress()
             spent_s = (yield Sleep(0)) - began_s
-            yield Sleep(max(0.0, len(reports) / self.settings.timelines_per_s - spent_s))
+            yield Sleep(max(0.0, len(reports) / (self.settings.timelines_per_s * self.rate_portion()) - spent_s))
         self._report_progress()
 
     def _go_to_wanted(self, bucket: int) -> None:

@@ -8,11 +8,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from ...cluster.errors import Unavailable
 from ...cluster.support.formatting import count, text_fields
 from . import losses
-from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of
+from .common import ClusterOptions, bytes_text, cluster_options, one_line, progress, run_async, show, table_of, warn
 
 if TYPE_CHECKING:
     from ...cluster.admin.compare import Difference
@@ -31,8 +32,7 @@ rate_option = click.option(
     metavar="TIMELINES/s",
     type=click.FloatRange(min=1.0),
     default=20_000.0,
-    show_default=True,
-    help="Maximum rate of comparison.",
+    help="Maximum rate of comparison, of all groups together.  [default: 20000 for each group]",
 )
 named_option = click.option(
     "--named",
@@ -156,7 +156,8 @@ def _run(
     cluster.enter()
     from ...cluster.admin.verify import VerifySettings
 
-    settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted)
+    is_given = click.get_current_context().get_parameter_source("timelines_per_s") is not ParameterSource.DEFAULT
+    settings = VerifySettings(timelines_per_s=timelines_per_s, named=named, trusted=trusted, limits_all_groups=is_given)
     with progress(f"{what} buckets") as advance:
         report, files = run_async(
             _compare(
@@ -193,17 +194,18 @@ async def _compare(
     Raises Unavailable when there is no such cluster, InvalidRequest when it has no such table or nothing to compare.
     """
     from ...actors.client.connection import connect_async
-    from ...cluster.admin.verify import verify_replicas
-    from ...cluster.scripting.drive import drive
+    from ...cluster.admin.verify import verify_in_shares
 
     async with await connect_async(namespace=namespace) as store:
-        routing = store.view.routing
         encoded = None
         if table is not None:
             store.table(table)
             encoded = table.encode()
-        script = verify_replicas(routing, settings=settings, table=encoded, mend=mend, progress=progress)
-        return await drive(script, store.carrier), await check_files(store, encoded)
+        runner = await store.runner(warn)
+        report = await verify_in_shares(
+            runner, store.view, settings=settings, table=encoded, mend=mend, progress=progress
+        )
+        return report, await check_files(store, encoded)
 
 
 async def _find_items(namespace: str, report: VerifyReport, limit: int) -> dict[int, list[DifferingItem] | str]:
