@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import pyarrow as pa
@@ -32,6 +32,7 @@ from ..cluster.object_stores.files import BucketFiles
 from ..cluster.support.durable_file import sync_folder
 from ..cluster.timelines import chunks
 from .loading.item_fields import BASE64_SUFFIX
+from .parquet_joining import MAGIC, JoinedParquet
 
 SCHEMA = pa.schema({"owner": pa.binary(), "timestamp": pa.int64(), "id": pa.binary(), "value": pa.binary()})
 ROW_GROUP_BYTES = 16 << 20
@@ -56,6 +57,12 @@ class Tally:
         """The owners of references that came without all their chunks."""
         return sorted({owner for (owner, _), (_, has_reference) in self._open.items() if has_reference})
 
+    def add(self, other: Tally) -> None:
+        """Add the tally of other owners."""
+        self.items += other.items
+        self.longest_value = max(self.longest_value, other.longest_value)
+        self._open |= other._open
+
     def watch(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Pass the batches on."""
         for batch in batches:
@@ -76,24 +83,34 @@ class Tally:
 
 
 def _parquet(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
-    sink = io.BytesIO()  # Arrow counts positions itself, so it may be emptied
-    # Without a dictionary of values, the size of a row group tells readers how much memory its rows take.
-    options = {"compression": "zstd", "use_dictionary": ["owner"], "write_statistics": ["owner", "timestamp"]}
+    """Yield a file for each row group."""
     group: list[pa.RecordBatch] = []
     size = 0
-    with pa.parquet.ParquetWriter(sink, SCHEMA, **options) as writer:
-        for batch in batches:
-            group.append(batch.select(SCHEMA.names).cast(SCHEMA))
-            size += batch.get_total_buffer_size()
-            if size >= ROW_GROUP_BYTES:
-                writer.write_table(pa.Table.from_batches(group))
-                group, size = [], 0
-                yield sink.getvalue()
-                sink.seek(0)
-                sink.truncate()
-        if group:
-            writer.write_table(pa.Table.from_batches(group))
-    yield sink.getvalue()
+    for batch in batches:
+        group.append(batch.select(SCHEMA.names).cast(SCHEMA))
+        size += batch.get_total_buffer_size()
+        if size >= ROW_GROUP_BYTES:
+            yield _parquet_file(group)
+            group, size = [], 0
+    if group:
+        yield _parquet_file(group)
+
+
+def _parquet_file(batches: list[pa.RecordBatch]) -> bytes:
+    sink = io.BytesIO()
+    # Without a dictionary of values, the size of a row group tells readers how much memory its rows take.
+    options = {"compression": "zstd", "use_dictionary": ["owner"], "write_statistics": ["owner", "timestamp"]}
+    with pa.parquet.ParquetWriter(sink, SCHEMA, write_page_index=False, **options) as writer:
+        if batches:
+            writer.write_table(pa.Table.from_batches(batches))
+    return sink.getvalue()
+
+
+def _joined_parquet(files: Iterable[bytes]) -> Iterator[bytes]:
+    joined = JoinedParquet(_parquet_file([]))
+    yield MAGIC
+    yield from map(joined.add, files)
+    yield joined.footer()
 
 
 def _json_lines(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
@@ -113,7 +130,6 @@ def _json_lines(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
 
 
 def _csv(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
-    yield _csv_lines([[*SCHEMA.names, *(name + BASE64_SUFFIX for name in _NO_TEXT)]])
     for batch in batches:
         columns = {name: batch.column(name).to_pylist() for name in SCHEMA.names}
         for name in _NO_TEXT:
@@ -125,6 +141,11 @@ def _csv(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
                     encoded[at] = _no_formula(base64.b64encode(cells[at]).decode())
             columns |= {name: texts, name + BASE64_SUFFIX: encoded}
         yield _csv_lines(zip(*columns.values(), strict=True))
+
+
+def _joined_csv(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    yield _csv_lines([[*SCHEMA.names, *(name + BASE64_SUFFIX for name in _NO_TEXT)]])
+    yield from pieces
 
 
 def _texts(cells: list[bytes], column: str) -> list[str | None]:
@@ -149,10 +170,21 @@ def _csv_lines(rows: Iterable[Iterable[object]]) -> bytes:
     return lines.getvalue().encode()
 
 
-FORMATS: dict[str, Callable[[Iterable[pa.RecordBatch]], Iterator[bytes]]] = {
-    "parquet": _parquet,
-    "jsonl": _json_lines,
-    "csv": _csv,
+class Format(NamedTuple):
+    """`encode`: makes pieces of some items, in any process. `join`: makes the file of all pieces, in any order."""
+
+    encode: Callable[[Iterable[pa.RecordBatch]], Iterator[bytes]]
+    join: Callable[[Iterable[bytes]], Iterator[bytes]]
+
+    def __call__(self, batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
+        """Yield the file of these items."""
+        return self.join(self.encode(batches))
+
+
+FORMATS = {
+    "parquet": Format(_parquet, _joined_parquet),
+    "jsonl": Format(_json_lines, iter),
+    "csv": Format(_csv, _joined_csv),
 }
 
 

@@ -40,6 +40,7 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import AskItems, BucketItems, Items, Settle, pack_i64
+from ..placement.bucket_set import BucketSet
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, reason_of
@@ -61,12 +62,16 @@ _EVERY_VERSION = MAX_TIMESTAMP
 
 
 class Selection(NamedTuple):
-    """The items of `owners` (None: all) with `oldest` <= timestamp <= `newest`, in `buckets` (None: all)."""
+    """The items of `owners` (None: all) with `oldest` <= timestamp <= `newest`, in `buckets` (None: all).
+
+    `only`: narrows `buckets` further, where no `owners` are given.
+    """
 
     owners: frozenset[bytes] | None = None
     oldest: int = MIN_TIMESTAMP
     newest: int = MAX_TIMESTAMP
     buckets: range | None = None
+    only: BucketSet | None = None
 
 
 class _Work(NamedTuple):
@@ -152,7 +157,7 @@ class TableScan:
             floors: dict[bytes, int] = {}
             if selection.owners is None:
                 listing = table.list_timelines(
-                    table.name.encode(), b"", cursor, LISTED, brief=True, end_bucket=buckets.stop
+                    table.name.encode(), b"", cursor, LISTED, brief=True, end_bucket=buckets.stop, only=selection.only
                 )
                 found, cursor = self._run(drive(listing, table.carrier))
                 floors = {one.timeline: one.version for one in found}

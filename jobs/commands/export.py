@@ -6,19 +6,21 @@ import math
 import os
 import shlex
 from collections.abc import Iterable
-from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from contextlib import closing, nullcontext
+from typing import TYPE_CHECKING, cast
 
 import click
 
 from ...cluster.support import formatting
 from ..time_argument import TIME
-from .common import ClusterOptions, cluster_options, note, progress, results, show
+from .common import ClusterOptions, cluster_options, note, progress, results, show, warn
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.datasets.whole_table import Selection
 
+_ATTEMPTS = 3  # if tasks are killed
 _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv"}
 
 
@@ -62,10 +64,10 @@ def export(
         raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
     from ...cluster.client.catalog.table_drop import require_table
     from ...cluster.client.table import access_to
-    from ...cluster.datasets.dataset import DatasetColumns
-    from ...cluster.datasets.whole_table import TableScan
     from ...cluster.scripting.drive import drive
+    from ...cluster.scripting.shares import Connection, Runner, TaskLost
     from ..export import FORMATS, ExportFile, Tally
+    from ..export_shares import ExportOrder, exported_pieces
 
     file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
     by_name = _ENDINGS.get(file.ending) if file else None
@@ -80,13 +82,23 @@ def export(
         selection = _selection(source, owners, after, before)
         access = access_to(source.asynchronous)
         store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
-        columns = DatasetColumns(source.policy, text=False, times=False)
-        scan = TableScan(access, store.run, columns)
+        order = ExportOrder(table, source.policy, selection, file_format)
+        runner = Runner(Connection(access.view, access.carrier))  # a task that is killed could not take back its output
+        if file and not owners:
+            runner = store.run(cast("ClusterStore", source.asynchronous.store).runner(warn))
         # On a terminal the items would tear the bar.
         is_shown = file is None and results().isatty()
         with nullcontext(lambda done, total: None) if is_shown else progress("exporting buckets") as advance:
-            pieces = FORMATS[file_format](tally.watch(scan.batches(selection, progress=advance)))
-            size = file.write(pieces) if file else _print(pieces)
+            for attempts_left in reversed(range(_ATTEMPTS)):
+                try:
+                    with closing(exported_pieces(order, runner, store.run, tally, advance)) as pieces:
+                        joined = FORMATS[file_format].join(pieces)
+                        size = file.write(joined) if file else _print(joined)
+                    break
+                except TaskLost as error:
+                    if not attempts_left:
+                        raise
+                    warn(f"{error.message}: the export begins again")
         per_second = source.policy.per_second
     name = file.uri if file else "-"
     load = _load_command(

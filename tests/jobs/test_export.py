@@ -171,3 +171,22 @@ def test_an_object_appears_whole_or_not_at_all(s3_server: S3Server) -> None:
 def test_keys_in_an_address_are_not_shown() -> None:
     place = "bucket/a.csv?region=us-east-1&endpoint_override=127.0.0.1:9"
     assert ExportFile(f"s3://KEY:hush-hush@{place}", overwrite=False).uri == f"s3://{place}"
+
+
+# ---------------------------------------------------------------- pieces of several shares
+
+
+@pytest.mark.parametrize("groups", [0, 1, 14, 15, 200])
+def test_joined_row_groups_are_read_by_others(groups: int, tmp_path: Path) -> None:
+    import duckdb  # they take long to import
+    import polars
+
+    shares = [{(b"o%d" % at, row, b""): os.urandom(at % 7 * 300) for row in range(1 + at % 5)} for at in range(groups)]
+    parquet, path = FORMATS["parquet"], tmp_path / "joined.parquet"
+    path.write_bytes(b"".join(parquet.join(piece for items in shares for piece in parquet.encode(batches_of(items)))))
+    expected = [(*key, value) for items in shares for key, value in items.items()]
+    assert pa.parquet.ParquetFile(path).metadata.num_row_groups == groups
+    assert [tuple(row.values()) for row in pa.parquet.read_table(path).to_pylist()] == expected
+    assert polars.read_parquet(path).rows() == expected
+    found = duckdb.execute("SELECT * FROM read_parquet(?) WHERE owner = 'o13'", [str(path)])
+    assert found.fetchall() == [row for row in expected if row[0] == b"o13"]

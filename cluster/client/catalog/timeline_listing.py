@@ -19,6 +19,7 @@ from ...errors import Unavailable
 from ...identity.incarnations import Incarnations
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix
 from ...messages import HAS_MORE, HOLDS_ROWS, IS_OPEN, IS_PURGING, IS_UNSURE, AskOwners, Message, OwnersList, unpack_i64
+from ...placement.bucket_set import BucketSet
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
 from ...scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
@@ -76,24 +77,25 @@ def list_timelines(
     *,
     brief: bool = False,
     end_bucket: int | None = None,
+    only: BucketSet | None = None,
 ) -> Script[TimelineListing]:
     """Return up to `limit` timelines of a table from `cursor` on, whose owners begin with `prefix`.
 
     There may be fewer although more follow. Timelines without items are included. `brief`: see `ListedTimeline`.
-    `end_bucket`: the list ends before this one. Raises Unavailable.
+    `end_bucket`: the list ends before this one. `only`: no group is asked about other buckets. Raises Unavailable.
     """
     began_s = view.now()
     found: list[ListedTimeline] = []
     failures = parts = 0
     topology = view.routing.topology
-    width = topology.buckets if topology.storage_groups <= _GROUPS_AT_ONCE else _GROUPS_AT_ONCE
+    width = topology.buckets if topology.storage_groups <= _GROUPS_AT_ONCE or only is not None else _GROUPS_AT_ONCE
     end = topology.buckets if end_bucket is None else end_bucket
     while cursor and len(found) < limit:
         if parts and view.now() > began_s + (ENOUGH_S if found else EMPTY_S):
             break
         query = AskOwners(table, prefix, cursor, b"", limit - len(found), is_brief=brief)
         try:
-            part = yield from _part(view, query, width, end)
+            part = yield from _part(view, query, width, end, only)
         except Unavailable as error:
             failures += 1
             if failures == MOVE_ATTEMPTS or error.group:
@@ -113,13 +115,15 @@ class IdlePage(NamedTuple):
     next: bytes
 
 
-def find_idle(view: View, table: bytes, cursor: bytes, idle_us: int, now_us: int) -> Script[IdlePage]:
+def find_idle(
+    view: View, table: bytes, cursor: bytes, idle_us: int, now_us: int, only: BucketSet | None = None
+) -> Script[IdlePage]:
     """Return the non-empty timelines from `cursor` on that were last written over `idle_us` before `now_us`.
 
     The clocks of the storage nodes that answer have to agree, so that no single clock decides by running ahead.
     Raises Unavailable.
     """
-    found, next_cursor = yield from list_timelines(view, table, b"", cursor, _IDLE_PAGE, brief=True)
+    found, next_cursor = yield from list_timelines(view, table, b"", cursor, _IDLE_PAGE, brief=True, only=only)
     idle = [one for one in found if 0 < one.written_us < min(now_us, one.now_us) - idle_us]
     return IdlePage(idle, [one.timeline for one in found if not one.is_sure], next_cursor)
 
@@ -230,19 +234,20 @@ def _with_agreed_times(facts: _ReplicaFacts, reported: list[_ReplicaFacts], majo
     return facts._replace(written_us=written_us, now_us=min(one.now_us for one in reported))
 
 
-def _part(view: View, query: AskOwners, width: int, end_bucket: int) -> Script[TimelineListing]:
+def _part(view: View, query: AskOwners, width: int, end_bucket: int, only: BucketSet | None) -> Script[TimelineListing]:
     """Return timelines in the next `width` buckets below `end_bucket`, as many as fit. Raises Unavailable."""
     routing = view.routing
     first = bucket_of(query.cursor)
     last = min(first + width, end_bucket)
     owners = routing.storage_owners(first, last)
-    present = np.unique(owners).tolist()
+    wanted = np.ones(len(owners), np.bool_) if only is None else only.mask[first:last]
+    present = np.unique(owners[wanted]).tolist()
     if down := view.read_outages.down.intersection(present):
         raise view.refusal(min(down))
-    share = query.limit if len(present) == 1 else query.limit * 5 // (4 * len(present)) + _SPARE
+    share = query.limit if len(present) <= 1 else query.limit * 5 // (4 * len(present)) + _SPARE
     groups = []
     for group in present:
-        buckets = np.packbits(owners == group, bitorder="little").tobytes()
+        buckets = np.packbits((owners == group) & wanted, bitorder="little").tobytes()
         groups.append(_GroupAnswers(view, group, msgspec.structs.replace(query, buckets=buckets, limit=share)))
     waiting = groups
     while waiting:
