@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from ..gates import Gate
 from ..keys import item_key, timeline_key
 
+SINK_SHARES = Gate(6)  # the record of the runs may have a section for each cold group
 RECORD_KEY = item_key(0, b"run")
 POPPED_SHARE = 0.25  # the fraction of `erase_within` for which a popped item may be kept
 
@@ -22,6 +26,7 @@ class ErasureRound(msgspec.Struct, frozen=True):
     - `epoch`: the epoch of the sink run that finished step `FILES`.
     - `skipped`: a block that the round could not rewrite, and the reason.
     - `quiet_us`: until this time, a file written before step `REMOVAL` may still appear in an object store.
+    - `missed`: the groups that it has left out since they were down. It begins anew when one of them is back.
     """
 
     began_us: int
@@ -32,6 +37,7 @@ class ErasureRound(msgspec.Struct, frozen=True):
     epoch: int = 0
     skipped: str = ""
     quiet_us: int | msgspec.UnsetType = msgspec.UNSET
+    missed: Annotated[list[str] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
 
 
 class ErasureRounds(msgspec.Struct, frozen=True):

@@ -3,6 +3,9 @@
 They are the items of one internal timeline. Chunks still arrive from old clients through a gateway, and from old
 exports and backups of a table: whoever passes them on to the storage nodes has *announced* them first. All others are
 *found* by the sink's search. The sink deletes a note once its timeline has no chunks.
+
+Each note is preceded by a write to a timeline beside the record of the sink's runs. So while the group with the notes
+is down, the sink can still tell that there are none.
 """
 
 from __future__ import annotations
@@ -10,9 +13,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 
+from ..blocks.erasure_rounds import SINK_SHARES, run_timeline
 from ..errors import TimeTierError, Unavailable
-from ..keys import item_key, timeline_key
-from ..messages import PUT
+from ..keys import bucket_of, item_key, timeline_key
+from ..messages import DELETE, PUT
+from ..placement.bucket_timelines import timeline_in_bucket
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
@@ -26,6 +31,12 @@ _NOTES_AT_ONCE = 1_000
 def notes_timeline(view: View) -> bytes:
     """Return the key of the timeline that holds the notes."""
     return timeline_key(b"_timetier", b"chunks", view.routing.topology.buckets)
+
+
+def flag_timeline(view: View) -> bytes:
+    """Return the key of the timeline that has a version once there may be notes. It never has an item."""
+    buckets = view.routing.topology.buckets
+    return timeline_in_bucket(b"chunks", bucket_of(run_timeline(buckets)), buckets)
 
 
 def note_key(kind: int, timeline: bytes) -> bytes:
@@ -52,10 +63,14 @@ def to_announce(requests: Sequence[WriteRequest]) -> set[bytes]:
 def write_notes(view: View, kind: int, timelines: Collection[bytes], timeout_s: float) -> Script[None]:
     """Write a note for each timeline. Raises Unavailable."""
     ordered = sorted(timelines)
+    requests = []
+    if ordered and SINK_SHARES.is_open(view.routing.topology.cluster_version):
+        requests.append(WriteRequest(flag_timeline(view), bytes((DELETE,)), [item_key(0)], [b""]))
     for start in range(0, len(ordered), _NOTES_AT_ONCE):
         part = ordered[start : start + _NOTES_AT_ONCE]
         keys = [note_key(kind, timeline) for timeline in part]
-        request = WriteRequest(notes_timeline(view), bytes((PUT,)) * len(part), keys, part)
+        requests.append(WriteRequest(notes_timeline(view), bytes((PUT,)) * len(part), keys, part))
+    for request in requests:
         (outcome,) = yield from write(view, [request], timeout_s)
         if isinstance(outcome, TimeTierError):
             raise Unavailable(f"the chunks of a large value can't be noted for the sink ({outcome.message})")

@@ -1,6 +1,6 @@
 """One run of the sink with a connected store: its tables and cut-offs, and its reports to the Router.
 
-`cluster/sink/script.py` does the work. A Ray job (`jobs/sink.py`) and a local store both begin with `sink_once`.
+`cluster/sink/` does the work. A Ray job (`jobs/sink.py`) and a local store both begin with `sink_once`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -24,8 +24,10 @@ from ..messages import CLOCK_TOLERANCE_US
 from ..placement.topology import Topology
 from ..scripting.clocks import cluster_time
 from ..scripting.drive import drive
+from ..scripting.effects import side_by_side
+from ..sink.in_shares import SinkWork, find_absent, sink_in_shares
 from ..sink.plan import CutOffs, chosen_cut_offs, wait_limit_of
-from ..sink.script import SinkProgress, SinkReport, TableSink, sink
+from ..sink.script import SinkProgress, SinkReport, TableSink
 from ..sink.settings import SinkSettings, settings_of
 from ..sink.storage_calls import strong_links, tables_in_use
 from ..sink.turns import Cadence
@@ -62,14 +64,17 @@ async def sink_once(
         return await _end(store, run, SinkReport(name_for_files(run), errors=[f"not erased: {loss}"]))
     next_in_s = every_s or await _time_to_next_run(store, run)
     cadence = None if next_in_s is None else Cadence(next_in_s, store.config.sink.max_wait)
-    now_us = await time_of_run(store)
-    tables = tables or await _tables_with_data(store, warn)
+    absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
+    tables = tables or await _tables_with_data(store, warn, absent)
+    now_us = await time_of_run(store, absent)
     topology = store.view.routing.topology
     for warning in _unit_warnings(topology, tables, before) if isinstance(before, int) else ():
         warn(warning)
     tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
-    report = await run_sink(store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence)
+    report = await run_sink(
+        store, tasks, run, now_us, check_files=check_files, purge=purge, cadence=cadence, absent=absent, warn=warn
+    )
     if report.expiry_held_at and cadence is not None:  # nobody reads the report of a scheduled run
         warn("expiry waits after a long stop or a jump of the clock: if that is right, run `timetier clocks --confirm`")
     return await _end(store, run, report)
@@ -152,7 +157,8 @@ async def unit_warnings_of_run(store: AsyncStore, table: str | None, before: int
     policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
     if not any(unit_warning("before", before, "", policy.per_second) for policy in policies):
         return []  # spares the search for tables, which scans every bucket
-    return _unit_warnings(topology, await _tables_with_data(store, logger.warning), before)
+    absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
+    return _unit_warnings(topology, await _tables_with_data(store, logger.warning, absent), before)
 
 
 def _unit_warnings(topology: Topology, names: tuple[str, ...], before: int) -> list[str]:
@@ -169,8 +175,13 @@ async def run_sink(
     check_files: bool = False,
     purge: bool = False,
     cadence: Cadence | None = None,
+    absent: Mapping[int, str] | None = None,
+    warn: Callable[[str], None] = logger.warning,
 ) -> SinkReport:
-    """Run the sink with a connected store, and report its progress to the Router if that responds."""
+    """Run the sink with a connected store, and report its progress to the Router if that responds.
+
+    `absent`: the storage groups to leave out; by default those that are down.
+    """
     config = store.config
     settings = replace(
         settings_of(config.sink),
@@ -179,22 +190,22 @@ async def run_sink(
         expects_long_stops=not store.is_in_ray,
     )
     last: list[SinkProgress] = []
-    script = sink(
-        store.view,
-        tasks,
-        run=name_for_files(run),
-        now_us=now_us,
-        settings=settings,
-        check_files=check_files,
-        erase_within_s=store.config.erase_within,
-        purge=purge,
-        cadence=cadence,
-        progress=lambda p: last.append(p),
-    )
+    if absent is None:
+        absent = await drive(find_absent(store.view, settings), store.carrier)
     reporter = asyncio.create_task(_report_periodically(store, run, last))
     try:
-        report = await drive(script, store.carrier)
-        await review_damage(store, report)
+        report = await sink_in_shares(
+            await store.runner(warn),
+            tasks,
+            run=name_for_files(run),
+            now_us=now_us,
+            settings=settings,
+            work=SinkWork(check_files, config.erase_within, purge, cadence),
+            absent=absent,
+            progress=last.append,
+        )
+        if not absent:  # it needs all links
+            await review_damage(store, report)
     finally:
         reporter.cancel()
         await asyncio.gather(reporter, return_exceptions=True)
@@ -240,10 +251,11 @@ async def _report(store: ClusterStore, report: SinkRun) -> None:
         logger.warning("can't report to the Router: %s", error)
 
 
-async def time_of_run(store: AsyncStore) -> int:
+async def time_of_run(store: AsyncStore, absent: Collection[int] = ()) -> int:
     """Return the storage nodes' time in microseconds. A slow local clock would delay sinking and expiry."""
+    group = next((one for one in range(store.view.routing.topology.storage_groups) if one not in absent), 0)
     try:
-        now_us = (await drive(cluster_time(store.view), store.carrier)).now_us
+        now_us = (await drive(cluster_time(store.view, group), store.carrier)).now_us
     except Unavailable:  # safe, because the run itself never deletes by a time later than the nodes' time
         return time.time_ns() // 1_000
     if (error_us := abs(store.view.wall_s() * 1e6 - now_us)) > CLOCK_TOLERANCE_US:
@@ -266,10 +278,18 @@ def _log_end(run: str, report: SinkReport) -> None:
     )
 
 
-async def _tables_with_data(store: AsyncStore, warn: Callable[[str], None]) -> tuple[str, ...]:
+async def _tables_with_data(
+    store: AsyncStore, warn: Callable[[str], None], absent: Collection[int] = ()
+) -> tuple[str, ...]:
     """Return the tables that have rows and a policy; tables without a policy do not sink."""
-    in_use = await drive(tables_in_use(store.view, SinkSettings()), store.carrier)
-    names = sorted({main_table(name).decode() for name in in_use})
+    topology = store.view.routing.topology
+    present = [group for group in range(topology.storage_groups) if group not in absent]
+    is_moving = topology.growth is not None and not topology.growth.done  # then their order matters
+    searches = [
+        tables_in_use(store.view, SinkSettings(), groups=its) for its in ([present] if is_moving else zip(present))
+    ]
+    in_use = await drive(side_by_side(searches), store.carrier)
+    names = sorted({main_table(name).decode() for its in in_use for name in its})
     known = tuple(name for name in names if store.view.routing.topology.policy(name) is not None)
     for name in sorted(set(names) - set(known)):
         warn(f"table {name!r} has data but no policy in the configuration: it does not sink")

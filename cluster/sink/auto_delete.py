@@ -16,6 +16,7 @@ from ..client.transport.reads_and_writes import write
 from ..client.transport.write_requests import wipe_of
 from ..errors import TimeTierError, VersionConflict
 from ..keys import bucket_prefix
+from ..placement.bucket_set import BucketSet
 from ..scripting.effects import Script
 from ..scripting.view import View
 from .run import SinkRun, TableSink
@@ -31,10 +32,10 @@ def delete_idle(run: SinkRun, task: TableSink) -> Script[None]:
     """Delete the idle timelines of a table, if its policy says so. A failure goes to the report."""
     idle_us = task.policy.idle_after * 1_000_000 // task.policy.per_second
     cursor = bucket_prefix(0) if task.policy.idle_after else b""
-    now_us = run.confirmed(run.now_us)
+    now_us, only = run.confirmed(run.now_us), run.reachable() if cursor else None
     try:
         while cursor:
-            idle, unsettled, cursor = yield from find_idle(run.view, task.table, cursor, idle_us, now_us)
+            idle, unsettled, cursor = yield from find_idle(run.view, task.table, cursor, idle_us, now_us, only)
             for start in range(0, len(idle), _WIPES_AT_ONCE):
                 requests = [wipe_of(one.timeline, one.version) for one in idle[start : start + _WIPES_AT_ONCE]]
                 outcomes = yield from write(run.view, requests, run.settings.write_timeout_s)
@@ -48,15 +49,15 @@ def delete_idle(run: SinkRun, task: TableSink) -> Script[None]:
         run.report.add_error(f"table {task.table.decode()} may still have idle timelines: {error.message}")
 
 
-def keep_newest(view: View, table: bytes, count: int, timeout_s: float) -> Script[int]:
+def keep_newest(view: View, table: bytes, count: int, timeout_s: float, only: BucketSet | None = None) -> Script[int]:
     """Delete all but the newest `count` items of each timeline of a table. Return how many timelines had more.
 
-    Raises the first error; what was done until then stays.
+    `only`: the buckets to look at, None for all. Raises the first error; what was done until then stays.
     """
     shortened = 0
     cursor = bucket_prefix(0)
     while cursor:
-        listing = yield from list_timelines(view, table, b"", cursor, _TIMELINES_PER_PAGE)
+        listing = yield from list_timelines(view, table, b"", cursor, _TIMELINES_PER_PAGE, only=only)
         cursor = listing.next
         long = [one.timeline for one in listing.found if one.items > count or one.has_more or not one.is_sure]
         for start in range(0, len(long), _TRIMS_AT_ONCE):

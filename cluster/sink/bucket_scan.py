@@ -104,6 +104,13 @@ def _scan_once(
         if end is not None and not 0 <= page.scanned_bucket < end:
             now_us = _agreed_now_us(run, task.policy, run.confirmed(page.now_us))
             return ScannedBucket(-1, end, [], [], 0, MIN_TIMESTAMP, now_us)
+        if found is None and _is_foreign(run, page.scanned_bucket):
+            following = next_own_bucket(run, group, page.scanned_bucket)
+            if following < 0 or (end is not None and following >= end):
+                now_us = _agreed_now_us(run, task.policy, run.confirmed(page.now_us))
+                return ScannedBucket(-1, following, [], [], 0, MIN_TIMESTAMP, now_us)
+            position = ScanPosition(following)
+            continue
         if 0 <= page.next_bucket == page.scanned_bucket and not page.next_cursor:
             # The replica stopped before this bucket, after many buckets with nothing to sink.
             if timelines or found is not None or page.next_bucket <= bucket:
@@ -138,6 +145,20 @@ def _scan_once(
             found.resume_at = position
             found.whole = False
             return found
+
+
+def _is_foreign(run: SinkRun, bucket: int) -> bool:
+    """Return whether a replica has gone on to a bucket of another share."""
+    return run.own is not None and bucket >= 0 and bucket not in run.own
+
+
+def next_own_bucket(run: SinkRun, group: int, bucket: int) -> int:
+    """Return where a share's scan of a storage group resumes, from `bucket` on; -1 at the end."""
+    routing = run.view.routing
+    if run.own is None or bucket < 0:
+        return bucket
+    wanted = run.own.mask[bucket:] & (routing.storage_owners(bucket, routing.topology.buckets) == group)
+    return bucket + int(wanted.argmax()) if wanted.any() else -1
 
 
 def _links_of(run: SinkRun, task: TableSink, page: Scanned) -> Script[list[Link]]:
@@ -252,7 +273,7 @@ def _scan_page(
         _, page = yield from ask_first(view, order, message, Scanned, settings)
         if cursor and page.scanned_bucket != bucket:
             raise BucketMoved
-        if end is not None and page.scanned_bucket >= end:
+        if (end is not None and page.scanned_bucket >= end) or _is_foreign(run, page.scanned_bucket):
             return page, []
         run.scanning = max(bucket, page.scanned_bucket)
         timelines = timelines_of(page, task.table, task.cut_offs)

@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ..client.chunk_notes import ANNOUNCED, note_key, notes_timeline
+from ..blocks.erasure_rounds import SINK_SHARES
+from ..client.chunk_notes import ANNOUNCED, flag_timeline, note_key, notes_timeline
 from ..client.large.upload import Upload, large_in
 from ..client.spans import TimelineSpan, read_span
 from ..client.transport.batch import describe_timeline
@@ -24,7 +25,7 @@ from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest, wipe_of
 from ..client.types import Item
 from ..errors import TimeTierError, Unavailable, VersionConflict
-from ..keys import decode_token, item_key
+from ..keys import bucket_of, decode_token, item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -59,13 +60,21 @@ def find_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[Non
 def _report(run: SinkRun, error: TimeTierError, *, is_error: bool = True) -> None:
     what = "chunks of large values from an earlier release may be left"
     run.uncollected = f"{what}: {error.message}"
+    run.awaited.update(run.absent)
     if is_error:
         run.add_error(what, error)
 
 
 def _migrate_noted(run: SinkRun, purge: bool) -> Script[None]:
     view, timeout_s, notes = run.view, run.settings.write_timeout_s, notes_timeline(run.view)
+    if run.is_absent(notes):
+        flag = flag_timeline(view)
+        if run.epoch.record.without_chunks and not (yield from current_versions(view, [flag], run.settings))[flag]:
+            return
+        raise Unavailable(run.absent[view.routing.storage_group_of(bucket_of(notes))])
+    is_flagged = SINK_SHARES.is_open(view.routing.topology.cluster_version)  # any note that comes after this look
     if not (yield from current_versions(view, [notes], run.settings))[notes]:
+        run.has_no_chunks = is_flagged
         return
     span = whole = TimelineSpan(notes, b"", b"", oldest=True)
     failures, has_deleted = 0, False

@@ -49,6 +49,9 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
     """Take the steps that are due. Raises Fenced, TimeTierError."""
     if run.epoch.record.chunk_search < ROWS and (yield from _are_all_announced(run)):
         yield from run.epoch.write(chunk_search=BLOCKS)
+    step = BLOCKS if purge or run.settings.block_bytes > MAX_VALUE_BYTES else LINKS
+    if run.epoch.record.chunk_search < step and run.absent:
+        raise Unavailable(run.absent[min(run.absent)])
     if run.epoch.record.chunk_search < ROWS:
         growth = run.view.routing.topology.growth
         if growth is not None and not growth.done:
@@ -56,7 +59,6 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
         for group in range(run.view.routing.topology.storage_groups):
             yield from _search_rows(run, group, 0 if growth is None else growth.version)
         yield from run.epoch.write(chunk_search=BLOCKS if has_no_blocks else ROWS)
-    step = BLOCKS if purge or run.settings.block_bytes > MAX_VALUE_BYTES else LINKS
     if run.epoch.record.chunk_search < step:
         total = run.view.routing.topology.buckets
         for start in range(0, total, _BUCKETS_AT_ONCE):

@@ -108,6 +108,37 @@ def _fetch_block(view: View, link: Link, block: Block, settings: SinkSettings) -
     raise kind(f"no good copy of the block at {block.offset} of {block.file} ({'; '.join(reasons)})")
 
 
+def find_unfit_groups(run: SinkRun) -> Script[None]:
+    """Set `run.unfit` and `run.silent`, and report these groups. With only one cold group there is nothing to gain."""
+    groups = run.cold_groups if len(run.view.routing.topology.used_cold_groups) > 1 else []
+    for attempt in range(run.settings.attempts):
+        if not groups:
+            break
+        if attempt:
+            yield Sleep(run.settings.back_off_s * 2 ** (attempt - 1))
+        nodes = [node for group in groups for node in run.cold_nodes(group)]
+        answers = yield [Call(node, AskDisks(), run.settings.call_timeout_s) for node in nodes]
+        by_node = dict(zip(nodes, answers, strict=True))
+        by_group = {group: {node: by_node[node] for node in run.cold_nodes(group)} for group in groups}
+        run.unfit = {group: why for group, its in by_group.items() if (why := _why_unfit(its, bool(run.url_of(group))))}
+        run.silent = {one for one in run.unfit if all(isinstance(its, CallFailed) for its in by_group[one].values())}
+        groups = list(run.unfit)
+    for group, why in run.unfit.items():
+        run.report.add_error(f"cold group {group} takes no files, so its items do not sink: {why}")
+
+
+def _why_unfit(answers: Mapping[str, object], is_in_store: bool) -> str:
+    """Return why a group with these responses to `AskDisks` can't take a file, "" if it can."""
+    silent = [f"{node}: {reason_of(answer)}" for node, answer in answers.items() if isinstance(answer, CallFailed)]
+    if is_in_store:  # any node will do
+        return silent[0] if len(silent) == len(answers) else ""
+    states = [answer.states for answer in answers.values() if isinstance(answer, Disks)]
+    usable = [{disk for disk, state in enumerate(its) if state in (DISK_SERVES, DISK_LEAVES)} for its in states]
+    if silent or not usable:
+        return next(iter(silent), "")
+    return "" if set.intersection(*usable) else "no disk serves on all its nodes"
+
+
 def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettings) -> Script[int]:
     """Return the ordinal of the disk for a file of `size` bytes: one that serves on all `nodes`, with most free space.
 

@@ -17,6 +17,10 @@ In an object store a PUT without a known outcome may take effect later, even aft
 a listing that begins `orphan_grace` after the last such PUT of the time before it, in a purge too. A file that turns up
 later still is removed by the next round.
 
+**A group that is down holds up only its own buckets and files.** A round leaves these out and erases the rest, but does
+not count. It begins anew when one of those groups is back. With a share for each cold group (`in_shares.py`), each has
+rounds of its own.
+
 A round is due half of `erase_within` after the previous one began, so a file is rewritten at most twice in that
 time, however often something is deleted. Each run rewrites `rewrite_bytes`, and more if the first two steps would
 otherwise take longer than an eighth of that time.
@@ -33,23 +37,25 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from math import ceil
 from typing import Any
 
 import msgspec
 
 from ..admin.lasting_losses import lasting_loss
-from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
+from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, SINK_SHARES, ErasureRound, ErasureRounds
 from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import MIN_TIMESTAMP, is_parts_table, timestamp_floor
 from ..messages import DELETE, DISK_CACHES, Purge, Purged
-from ..node_names import in_tiers
+from ..node_names import group_of, in_tiers
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.health.outages import storage_group_name
 from ..support.backoff import Backoff
 from ..timelines.heads import MANIFEST_TIMESTAMP
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
@@ -96,17 +102,20 @@ class ColdErasure:
         self._state = msgspec.structs.replace(run.epoch.record.erasure, within_s=within_s)
         self._spent = 0  # bytes of blocks that it has read
         self._waits: list[str] = []
+        self._away = run.unfit if len(run.cold_groups) > 1 else {}  # the only cold group of a round is never left out
 
     def keep_up(self) -> Script[None]:
         """Do this run's share of the round, after beginning one if that is due. Raises Fenced."""
         now_us, last = self._run.time_us(), self._state.last
-        if last is None and self._garbage.was_empty and self._run.epoch.number == 1:  # all files are of this run
+        if last is None and self._garbage.was_empty and self._run.epoch.is_first:  # all files are of this run
             began_us = self._run.now_us
             self._state = ErasureRounds(
                 began_us, began_us, self._state.within_s, ErasureRound(began_us, began_us, ENDED)
             )
         elif last is None or last.began_us > now_us:  # or a clock was ahead
             self.begin(now_us)
+        elif last.missed and set(last.missed) - self._down_now():
+            self.begin(last.due_us if last.step in (BLOCKS, FILES) else now_us)
         yield from self.continue_round(hurry=False)
         last = self._round
         due_us = last.began_us + int(self._within_us * _PERIOD_SHARE)
@@ -122,11 +131,14 @@ class ColdErasure:
         # The parts of a large value are hidden only once they are collected.
         new = ErasureRound(self._run.collected_us or now_us, due_us, skipped=self._run.uncollected[:_SKIPPED_CHARS])
         self._state = ErasureRounds(erased_us, min(state.first_us or now_us, now_us), state.within_s, new)
+        self._note_missed(map(storage_group_name, self._run.awaited))
 
     def continue_round(self, *, hurry: bool) -> Script[bool]:
         """Continue the round; return whether it has ended. `hurry`: ignore `rewrite_bytes`. Raises Fenced."""
         self._waits = []
         try:
+            if self._round.step in (BLOCKS, FILES):
+                self._leave_out_down_groups()
             if self._round.step != ENDED:
                 self._require_settled()
             if self._round.step == BLOCKS:
@@ -172,8 +184,31 @@ class ColdErasure:
         report.erasure_waits_for = self._waits
 
     def _require_settled(self) -> None:
-        if not self._garbage.is_settled:
+        leaves_out = self._round.skipped and (self._away or self._run.lacking)  # then they can't be, and need not
+        if not self._garbage.is_settled and not leaves_out:
             raise Unavailable("files of a run that did not end are not yet judged")
+
+    def _down_now(self) -> set[str]:
+        return {*map(storage_group_name, self._run.absent), *(f"cold group {group}" for group in self._away)}
+
+    def _leave_out_down_groups(self) -> None:
+        down = {storage_group_name(group): self._run.absent[group] for group in self._run.lacking}
+        down |= {f"cold group {group}": reason for group, reason in self._away.items()}
+        if down:
+            self._advance(skipped=f"the round leaves out {min(down)}: {down[min(down)]}"[:_SKIPPED_CHARS])
+            self._note_missed(down)
+
+    def _note_missed(self, names: Iterable[str]) -> None:
+        missed = sorted({*(self._round.missed or ()), *names})
+        if missed and SINK_SHARES.is_open(self._run.view.routing.topology.cluster_version):
+            self._advance(missed=missed)
+
+    def _is_left_out(self, buckets: Collection[int], cold_groups: Iterable[int]) -> bool:
+        """Return whether the rewriting of blocks needs a group that is down, given their buckets and where they are."""
+        if len(self._run.present_of(buckets)) < len(buckets):
+            return True
+        needed = chain(cold_groups, map(self._run.view.routing.cold_group_of, buckets))
+        return bool(self._away) and any(group in self._away for group in needed)
 
     def _may_defer(self, done: float) -> bool:
         """Return whether later runs can do the remainder, given the share of the first two steps that is done."""
@@ -223,8 +258,10 @@ class ColdErasure:
                 return
             high, spent = min(low + _BUCKETS_PER_STEP, total), self._spent
             linked: dict[bytes, list[int]] = {}
-            part = [bucket for bucket in range(low, high) if used is None or bucket in used]
+            part = run.reachable_of(bucket for bucket in range(low, high) if used is None or bucket in used)
             for bucket, links in (yield from strong_links(run.view, part, run.settings, owners=False)).items():
+                if self._is_left_out([bucket], (group for link in links for group in run.files_of(link).values())):
+                    continue
                 for table in {link.table for link in links}:
                     linked.setdefault(table, []).append(bucket)
             for table, buckets in sorted(linked.items()):
@@ -303,8 +340,8 @@ class ColdErasure:
 
     def _rewrite_files(self, hurry: bool) -> Script[None]:
         run = self._run
-        named = yield from linked_files(run)
-        names = sorted(named)
+        named = yield from linked_files(run, may_lack=True)
+        names = sorted(name for name, file in named.items() if not self._is_left_out((), [file.group]))
         unsure = [
             name for name in names if name > self._round.file and named[name].live_bytes != named[name].block_bytes
         ]
@@ -326,9 +363,10 @@ class ColdErasure:
             raise Unavailable(f"no cold node describes {min(named.keys() - found.keys())}")
         for table in sorted({file.table for file in named.values()}):
             footers = {name: one for name, one in found.items() if one is not None and named[name].table == table}
+            footers = {name: one for name, one in footers.items() if not self._is_left_out(one.buckets, ())}
             with_dead = {name for name, footer in footers.items() if named[name].live_bytes < footer.block_bytes}
             whole = {name: footer.block_bytes for name, footer in footers.items() if name not in with_dead}
-            buckets = sorted({bucket for footer in footers.values() for bucket in footer.buckets})
+            buckets = self._run.reachable_of(sorted({one for footer in footers.values() for one in footer.buckets}))
             task = self._task(table)
             yield from self._write_and_link(task, self._copy_live(task, with_dead, whole, buckets))
             self._garbage.rewrite |= with_dead
@@ -411,17 +449,22 @@ def _parts(buckets: Sequence[int]) -> Iterator[Sequence[int]]:
 
 def purge_all(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -> Script[None]:
     """Purge the files of all tiers. What is left goes to the report's errors. Raises Fenced."""
-    left = yield from _purge_cold(run, garbage, erasure)
+    yield from purge_cold(run, garbage, erasure)
+    yield from purge_nodes(run)
+
+
+def purge_nodes(run: SinkRun) -> Script[None]:
+    """Purge the files of storage and cache nodes, which is the last step of a purge."""
     # Twice, since a node that is done may catch up from one that is not.
-    left += (yield from _purge_storage(run)) or (yield from _purge_storage(run))
+    left = (yield from _purge_storage(run)) or (yield from _purge_storage(run))
     left += yield from _purge_caches(run)
     for reason in left:
         run.report.add_error(f"not erased: {reason}")
     run.report.purged = not run.report.errors
 
 
-def _purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -> Script[list[str]]:
-    """Do a whole round. Return what could not be erased, as reasons."""
+def purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -> Script[None]:
+    """Do a whole round. What could not be erased goes to the report's errors. Raises Fenced."""
     erasure.begin(run.time_us())
     errors = len(run.report.errors)
     for _ in range(_MAX_GRACE_PERIODS):
@@ -432,7 +475,8 @@ def _purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) -
         yield from garbage.collect()
     else:
         yield from erasure.continue_round(hurry=True)
-    return [f"cold files: {reason}" for reason in run.report.erasure_waits_for]
+    for reason in run.report.erasure_waits_for:
+        run.report.add_error(f"not erased: cold files: {reason}")
 
 
 def _purge_caches(run: SinkRun) -> Script[list[str]]:
@@ -462,9 +506,8 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     """Have all storage nodes purge, and wait for them. Return what is left."""
     view, settings = run.view, run.settings
     growth = view.routing.topology.growth
-    nodes = [
-        node for group in range(view.routing.topology.storage_groups) for node in view.routing.storage_nodes(group)
-    ]
+    nodes = [node for group in run.storage_groups for node in view.routing.storage_nodes(group)]
+    left = list(run.absent.values())
     message = Purge(view.random.randbytes(16))
     waiting, failures = dict.fromkeys(nodes, ""), dict.fromkeys(nodes, 0)
     recent: deque[list[str]] = deque(maxlen=_RECENT_STATES)
@@ -472,7 +515,7 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
     # A move may bring rows from a node that has yet to purge to one that is done.
     while view.routing.topology.growth == growth and (growth is None or not growth.is_under_way):
         if not waiting:
-            return []
+            return left
         answers = yield [Call(node, message, settings.call_timeout_s) for node in waiting]
         unfinished, lacking = {}, {}
         for node, answer in zip(waiting, answers, strict=True):
@@ -497,8 +540,11 @@ def _purge_storage(run: SinkRun) -> Script[list[str]]:
         # Nodes may share a disk, so that one which goes on makes room for the others.
         if lacking and (lacking.keys() == waiting.keys() or view.now() - changed_s > _NO_ROOM_S):
             return list((waiting | lacking).values())
-        if max(failures.values()) >= settings.attempts or view.now() - changed_s > STALL_TIMEOUT_S:
-            return [waiting[node] for node in sorted(waiting, key=lambda node: not failures[node])]
+        is_stalled = view.now() - changed_s > STALL_TIMEOUT_S
+        failed = {group_of(node) for node in waiting if is_stalled or failures[node] >= settings.attempts}
+        for node in sorted(waiting, key=lambda node: not failures[node]):
+            if group_of(node) in failed:  # its peers may wait for it
+                left.append(waiting.pop(node))
         if waiting:
             yield Sleep(backoff.next_s())
     return [_MOVING]

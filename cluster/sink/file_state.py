@@ -174,7 +174,7 @@ def files_on_disks(run: SinkRun) -> Script[tuple[dict[str, int], list[str]]]:
     files: dict[str, int] = {}
     unlisted: list[str] = []
     timeout_s = run.settings.call_timeout_s
-    for group in run.view.routing.topology.used_cold_groups:
+    for group in run.cold_groups:
         nodes = run.cold_nodes(group)
         answers = yield [Call(node, FileRemove([], run.epoch.number, partial=True), timeout_s) for node in nodes]
         if run.url_of(group):  # a node that is down has no file, and one that refuses may be making a PUT
@@ -212,12 +212,17 @@ def _files_on(node: str, disk: int, timeout_s: float) -> Script[list[str]]:
             return [name for name in names if is_own(name)]
 
 
-def linked_files(run: SinkRun) -> Script[dict[str, LinkedFile]]:
-    """Return the files that the links of all buckets name. Raises Unavailable, ProtocolError."""
+def linked_files(run: SinkRun, *, may_lack: bool = False) -> Script[dict[str, LinkedFile]]:
+    """Return the files that the links of the run's buckets name. Raises Unavailable, ProtocolError.
+
+    `may_lack`: leave out the links of absent groups, instead of failing for them.
+    """
+    if run.lacking and not may_lack:
+        raise Unavailable(run.absent[run.lacking[0]])
     named: dict[str, LinkedFile] = {}
-    total = run.view.routing.topology.buckets
-    for start in range(0, total, _BUCKETS_AT_ONCE):
-        part = range(start, min(start + _BUCKETS_AT_ONCE, total))
+    buckets = run.reachable_of(range(run.view.routing.topology.buckets))
+    for start in range(0, len(buckets), _BUCKETS_AT_ONCE):
+        part = buckets[start : start + _BUCKETS_AT_ONCE]
         links = yield from strong_links(run.view, part, run.settings, owners=False)
         for link in (link for its in links.values() for link in its):
             groups = run.files_of(link)
@@ -249,7 +254,7 @@ def inspect_files(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Sc
     """
     found = yield from read_footers(run, files)
     present = {name: file for name, file in found.items() if file is not None}
-    buckets = sorted({bucket for file in present.values() for bucket in file.buckets})
+    buckets = run.present_of(sorted({bucket for file in present.values() for bucket in file.buckets}))
     links = yield from (_fenced_links(run, buckets) if fenced else _links(run, buckets))
     for bucket, its in links.items():
         for link in its:
@@ -263,6 +268,7 @@ def inspect_files(run: SinkRun, files: Mapping[str, int], *, fenced: bool) -> Sc
 
 def read_footers(run: SinkRun, files: Mapping[str, int]) -> Script[dict[str, InspectedFile | None]]:
     """Like `inspect_files`, but without reading links."""
+    files = {name: group for name, group in files.items() if group not in run.silent}  # each would take a time-out
     found: dict[str, InspectedFile | None] = {}
     for group in sorted(filter(run.url_of, set(files.values()))):
         found |= yield from _footers_in_store(run, group, [name for name in files if files[name] == group])
@@ -346,9 +352,9 @@ def _fenced_links(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, list
 
 
 def fence_all(run: SinkRun) -> Script[bool]:
-    """Fence every bucket. Return whether that succeeded: then no link of an earlier run can arrive any more."""
-    buckets = sorted(run.settings.used_buckets or range(run.view.routing.topology.buckets))
-    return len((yield from _fence(run, buckets))) == len(buckets)
+    """Fence its buckets. Return whether that succeeded: then no link of an earlier run can arrive any more."""
+    buckets = run.reachable_of(sorted(run.settings.used_buckets or range(run.view.routing.topology.buckets)))
+    return len((yield from _fence(run, buckets))) == len(buckets) and not run.lacking
 
 
 def _fence(run: SinkRun, buckets: Sequence[int]) -> Script[dict[int, int]]:

@@ -226,6 +226,7 @@ class FileWriter:
 
     def _batch_of(self, task: TableSink, cold_group: int) -> _OpenBatch:
         if cold_group not in self._open:
+            self._run.require_own([cold_group])
             new_builder = partial(self._new_builder, task, cold_group)
             batch = FileBatch(self._run.settings, new_builder, may_split=self._run.may_rearrange)
             self._open[cold_group] = _OpenBatch(batch)

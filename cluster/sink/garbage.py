@@ -128,6 +128,7 @@ class GarbageCollector:
 
         `are_late`: they may have lost them before this run, so a round of erasure has to wait for them.
         """
+        self._run.require_own(files.values())
         now_us, epoch = self._run.time_us(), 0 if are_late else self._run.epoch.number
         fresh = [file for file in files if file not in self._lost]
         for file in fresh:
@@ -286,7 +287,7 @@ class GarbageCollector:
 
     def _remove_orphans(self) -> Script[None]:
         """Remove unnamed files of runs that did not end, and drop the runs that have nothing left to judge."""
-        groups = self._run.view.routing.topology.used_cold_groups
+        groups = self._run.cold_groups
         fenced_groups = yield from announce(self._run, groups)
         open_runs = set() if fenced_groups >= set(groups) else {run.prefix for run in self._unclean}
         for group in sorted(fenced_groups):
@@ -323,7 +324,7 @@ class GarbageCollector:
         Return whether there is no file at all.
         """
         run, began_us = self._run, self._run.time_us()
-        groups = run.view.routing.topology.used_cold_groups
+        groups = run.cold_groups
         fenced_groups = yield from announce(run, groups)
         is_complete = fenced_groups >= set(groups)
         listed: dict[str, tuple[int, ListedFile]] = {}
@@ -420,7 +421,7 @@ def take_dropped_files(run: SinkRun, garbage: GarbageCollector) -> Script[None]:
     """Have this run judge the files that drops have noted. A failure goes to the report. Raises Fenced."""
     timeline = notes_timeline(run.view.routing.topology.buckets)
     try:
-        if (yield from current_versions(run.view, [timeline], run.settings))[timeline]:
+        if not run.is_absent(timeline) and (yield from current_versions(run.view, [timeline], run.settings))[timeline]:
             yield from _take_notes(run, garbage, timeline)
     except TimeTierError as error:
         run.report.add_error(f"files of dropped tables are kept: {error.message}")
@@ -432,6 +433,8 @@ def _maybe_dropped(run: SinkRun, files: list[str]) -> Script[list[str]]:
     A drop may have deleted their links after this run took the notes. Then readers may still need them.
     """
     timeline = notes_timeline(run.view.routing.topology.buckets)
+    if run.is_absent(timeline):
+        return files
     try:
         if not files or not (yield from current_versions(run.view, [timeline], run.settings))[timeline]:
             return []
@@ -449,8 +452,8 @@ def _take_notes(run: SinkRun, garbage: GarbageCollector, timeline: bytes) -> Scr
         # A cold group is only removed when it has no files.
         used = run.view.routing.topology.used_cold_groups
         gone = [name for name, group in files.items() if group not in used]
-        for name in gone:
-            del files[name]
+        own = run.cold_groups
+        files = {name: group for name, group in files.items() if group in own}
         found = yield from inspect_files(run, files, fenced=False)
         yield from garbage.note(files, are_late=True)
         gone += [name for name, file in found.items() if file is None or not file.live_bytes]

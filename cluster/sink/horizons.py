@@ -32,7 +32,7 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
     if horizon == reached:
         return
     try:
-        if not run.epoch.record.horizons and not (yield from tables_in_use(run.view, run.settings, any_will_do=True)):
+        if not (run.epoch.record.horizons or (yield from _has_data(run))):
             return  # a backup can only be restored to a cluster in which no bucket has anything
         if (yield from _raise_all(run, task.table, horizon)):
             others = [(table, at) for table, at in run.epoch.record.horizons.items() if table != name]
@@ -42,12 +42,17 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
         run.report.add_error(f"items of table {name} may not have expired: {error.message}")
 
 
+def _has_data(run: SinkRun) -> Script[bool]:
+    present = set(range(run.view.routing.topology.storage_groups)) - run.absent.keys()
+    return bool((yield from tables_in_use(run.view, run.settings, any_will_do=True, groups=present)))
+
+
 def _raise_all(run: SinkRun, table: bytes, horizon: int) -> Script[bool]:
     """Return whether all buckets have the horizon by now. A storage group that fails does not stop the others."""
     routing = run.view.routing
-    is_complete = True
-    for group in range(routing.topology.storage_groups):
-        buckets: list[int] = routing.buckets_of_storage_group(group).tolist()
+    is_complete = not run.lacking
+    for group in run.storage_groups:
+        buckets = run.reachable_of(routing.buckets_of_storage_group(group).tolist())
         if run.settings.used_buckets is not None:
             buckets = sorted(run.settings.used_buckets.intersection(buckets))
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import cast
 
 from ..status.sink_runs import SinkFigures
@@ -53,6 +53,7 @@ class SinkReport:
     # No cold file has a value that was deleted, replaced or had expired before this time. Seconds since 1970; 0 if the
     # time is unknown.
     erased_before: float = 0.0
+    erased_by_cold_group: dict[str, float] = field(default_factory=dict)  # the same, if each had a share of its own
     erasure_overdue_s: float = 0.0  # by how much the age of `erased_before` exceeds `erase_within`
     erasure_waits_for: list[str] = field(default_factory=list)  # why the round of erasure has not ended
     purged: bool = False  # a purge has erased all such values, on storage nodes too
@@ -74,17 +75,36 @@ class SinkReport:
         elif len(self.errors) == MAX_ERRORS:
             self.errors.append("further errors omitted")
 
+    def add_share(self, share: SinkReport) -> None:
+        """Add the figures and errors of a share, but nothing about erasure."""
+        for name in _SUMMED:
+            setattr(self, name, getattr(self, name) + getattr(share, name))
+        for name in ("block_sizes", "file_sizes", "step_seconds"):
+            sums = getattr(self, name)
+            sums.update({key: sums.get(key, 0) + value for key, value in getattr(share, name).items()})
+        for table, before in share.expired_before.items():
+            self.expired_before[table] = min(before, self.expired_before.get(table, before))
+        self.fenced = self.fenced or share.fenced
+        if not self.errors:
+            self.waits_for_store = share.waits_for_store
+        for error in share.errors:
+            if error not in self.errors:
+                self.add_error(error)
+
     def to_json(self) -> str:
         """Return the fields as one JSON object."""
         return json.dumps(self.to_dict())
 
     def to_dict(self) -> SinkFigures:
         """Return the fields, with sizes in order and seconds rounded to milliseconds."""
-        fields = asdict(self)
+        found = asdict(self)
         for name in ("block_sizes", "file_sizes"):
-            fields[name] = {label: fields[name][label] for label in sorted(fields[name], key=_label_bytes)}
-        fields["step_seconds"] = {step: round(spent, 3) for step, spent in self.step_seconds.items()}
-        return cast(SinkFigures, fields)
+            found[name] = {label: found[name][label] for label in sorted(found[name], key=_label_bytes)}
+        found["step_seconds"] = {step: round(spent, 3) for step, spent in self.step_seconds.items()}
+        return cast(SinkFigures, found)
+
+
+_SUMMED = [one.name for one in fields(SinkReport) if one.type == "int" and one.name != "epoch"] + ["waited_s"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from ..blocks.link import Link
 from ..errors import TimeTierError, Unavailable
+from ..keys import bucket_of
 from ..messages import MERGED_WINDOWS, Message
+from ..placement.bucket_set import BucketSet
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
+from ..scripting.rate_limits import RateLimits, Traffic, rate_limited
 from ..scripting.view import View
 from .plan import CutOffs
 from .report import SinkReport
-from .run_record import Epoch
+from .run_record import Epoch, Fenced
 from .settings import SinkSettings
 
 T = TypeVar("T")
@@ -67,7 +71,7 @@ class ObjectStores:
 
 @dataclass(slots=True)
 class SinkRun:
-    """One run.
+    """One run, or one share of it.
 
     `now_us`: its start in microseconds since 1970; `began_s`: its start on the view's clock. `unclean`: the outcome of
     some write is unknown. `unlinked`: buckets whose rows of the current table were read but may not be named by any
@@ -75,6 +79,11 @@ class SinkRun:
     storage nodes. `collected_us`: large values that were deleted before this time have no parts any more, unless
     `uncollected` says why they may; None if there are no large values. `unconfirmed_us`: nothing is deleted by a later
     time, since some storage node has seen the clocks jump from there.
+
+    `cold_group`: that of a share, and `own` its buckets; None for all. `absent`: the storage groups that were down when
+    the run began, each with the reason. `awaited`: those of them for whose sake something is `uncollected`.
+    `has_no_chunks`: it has seen that no chunk was ever noted. `unfit`: its cold groups that could take no file when it
+    began, each with the reason. `silent`: those of them of which no node answered.
     """
 
     view: View
@@ -93,6 +102,59 @@ class SinkRun:
     collected_us: int | None = None
     uncollected: str = ""
     unconfirmed_us: int | None = None
+    cold_group: int | None = None
+    own: BucketSet | None = None
+    absent: Mapping[int, str] = field(default_factory=dict)
+    awaited: set[int] = field(default_factory=set)
+    has_no_chunks: bool = False
+    unfit: dict[int, str] = field(default_factory=dict)
+    silent: set[int] = field(default_factory=set)
+
+    @property
+    def cold_groups(self) -> list[int]:
+        """Its cold groups that may have files."""
+        return self.view.routing.topology.used_cold_groups if self.cold_group is None else [self.cold_group]
+
+    @property
+    def storage_groups(self) -> list[int]:
+        """The storage groups that have some of its buckets now, unless they are absent."""
+        return [group for group in self._groups_of_buckets() if group not in self.absent]
+
+    @property
+    def lacking(self) -> list[int]:
+        """Those that are absent."""
+        return [group for group in self._groups_of_buckets() if group in self.absent]
+
+    def _groups_of_buckets(self) -> Iterable[int]:
+        routing = self.view.routing
+        if self.own is None:
+            return range(routing.topology.storage_groups)
+        return sorted(set(routing.storage_owners(0, routing.topology.buckets)[self.own.mask].tolist()))
+
+    def reachable(self) -> BucketSet | None:
+        """Return its buckets, but for those of absent groups; None if that is all of the cluster's."""
+        if not self.absent:
+            return self.own
+        buckets = range(self.view.routing.topology.buckets)
+        return BucketSet.of(self.reachable_of(buckets), len(buckets))
+
+    def reachable_of(self, buckets: Iterable[int]) -> list[int]:
+        """Return those of some buckets that are its own, and of no absent group."""
+        return self.present_of(buckets if self.own is None else filter(self.own.__contains__, buckets))
+
+    def present_of(self, buckets: Iterable[int]) -> list[int]:
+        """Return those of some buckets that are of no absent group."""
+        group_of = self.view.routing.storage_group_of
+        return [bucket for bucket in buckets if group_of(bucket) not in self.absent] if self.absent else list(buckets)
+
+    def is_absent(self, timeline: bytes) -> bool:
+        """Return whether a timeline is of an absent group."""
+        return not self.present_of([bucket_of(timeline)])
+
+    def require_own(self, cold_groups: Iterable[int]) -> None:
+        """Raise Fenced if a share is about to touch the files of another: their sections would not know of it."""
+        if self.cold_group is not None and any(group != self.cold_group for group in cold_groups):
+            raise Fenced("blocks have begun to move between cold groups")
 
     @property
     def may_rearrange(self) -> bool:
@@ -123,7 +185,7 @@ class SinkRun:
     @property
     def object_groups(self) -> list[int]:
         """The cold groups in object stores that may have files."""
-        return [group for group in self.view.routing.topology.used_cold_groups if self.url_of(group)]
+        return [group for group in self.cold_groups if self.url_of(group)]
 
     def leaves_to_owner(self, group: int) -> bool:
         """Return whether blocks move away from a group whose files are another cluster's, and so stay."""
@@ -138,6 +200,24 @@ class SinkRun:
         """Return the files with the blocks of a link, and their cold group."""
         group = self.view.routing.cold_group_with(link.bucket, link.cold_group)
         return dict.fromkeys((block.file for block in link.blocks), group)
+
+    @contextmanager
+    def until_fenced(self) -> Iterator[None]:
+        """End a block, and report why, when a later run has begun."""
+        try:
+            yield
+        except Fenced as fenced:
+            self.report.fenced = str(fenced)
+            self.report.add_error(f"this run has stopped: {fenced}")
+
+    def limited(self, script: Script[T], limits: RateLimits | Callable[[], RateLimits]) -> Script[T]:
+        """Run `script` within rate limits, and add its calls and pauses to the report."""
+        traffic = Traffic()
+        result = yield from rate_limited(script, limits, self.view.now, traffic)
+        self.report.calls += traffic.calls
+        self.report.waited_s += traffic.waited_s
+        self.report.seconds = self.view.now() - self.began_s
+        return result
 
     def timed(self, step: str, script: Script[T]) -> Script[T]:
         """Run `script` and record its time under `step`, less that of steps within it."""

@@ -22,24 +22,33 @@ The record also lists what the next run has to check, so that it need not compar
 - `leaks`: when files may have leaked into an object store, and when they were looked for. Absent on disks.
 - `turns`: by period in milliseconds, when each turn was last completed, or 0 (`turns.py`).
 - `merges`: the buckets that are yet to be searched for windows to merge (`window_merger.py`).
+- `without_chunks`: a run has found that no chunk was ever noted (`chunk_migration.py`).
+
+**Sections.** A run with a share for each cold group (`in_shares.py`) *splits* the record: all of the above but what
+concerns chunks moves to one further item of the timeline for each group, its *section*. The first item keeps the run's
+epoch, and lists the `sections`. Each attempt at a share takes its section as a run takes the record, and goes on only
+while both are its own. Any other run first *joins* the sections again. Epochs of sections are versions of the timeline,
+so no two attempts have the same, and whoever comes later has a greater one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds
+from ..blocks.erasure_rounds import RECORD_KEY, SINK_SHARES, ErasureRounds
 from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..client.transport.single_calls import read_version, write_one
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..gates import Gate
-from ..messages import MERGED_WINDOWS, PUT, SINK_TURNS
-from ..scripting.effects import Script
+from ..keys import item_key
+from ..messages import DELETE, MERGED_WINDOWS, PUT, SINK_TURNS
+from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from .settings import SinkSettings
 from .storage_calls import current_versions
@@ -50,6 +59,7 @@ MAX_UNCLEAN = 64
 MAX_LOST = 4_096
 MAX_SMALL = 4_096
 _ATTEMPTS = 5
+_SECTIONS_AT_ONCE = 8  # each may have a MiB
 
 
 class Fenced(Exception):
@@ -147,6 +157,10 @@ class RunRecord(msgspec.Struct, frozen=True):
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
     turns: Annotated[dict[int, list[int]] | msgspec.UnsetType, SINK_TURNS] = msgspec.UNSET
     merges: Annotated[MergeSearch | msgspec.UnsetType, MERGED_WINDOWS] = msgspec.UNSET
+    without_chunks: Annotated[bool | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
+    sections: Annotated[list[int] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
+    # Of a section: the epoch of the run, and the attempt at its share, that have taken it last.
+    taken_by: Annotated[tuple[int, int] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""
@@ -171,8 +185,19 @@ class RunRecord(msgspec.Struct, frozen=True):
             leaks=self.leaks,
             turns=self.turns,
             merges=self.merges,
+            without_chunks=self.without_chunks,
+            sections=self.sections,
         )
         return successor.bounded()
+
+    def section_of(self, group: int) -> RunRecord:
+        """Return the part of an undivided record that concerns a cold group."""
+        lost, small = (
+            [one for one in self.lost if one.group == group],
+            [one for one in self.small if one.group == group],
+        )
+        whole = {"prefix": "", "chunk_search": 0, "without_chunks": msgspec.UNSET}
+        return msgspec.structs.replace(self, state=CLEAN, lost=lost, small=small, **whole)
 
     def bounded(self) -> RunRecord:
         """Return the same record, truncated to the maximum number of entries."""
@@ -187,6 +212,48 @@ class RunRecord(msgspec.Struct, frozen=True):
             lost=sorted(self.lost, key=lambda file: not file.dead_us)[:MAX_LOST],  # those to be removed soonest
             small=self.small[-MAX_SMALL:],
         )
+
+
+def joined(sections: Sequence[RunRecord], now_us: int) -> dict[str, Any]:
+    """Return the fields of an undivided record. Each says no more than what holds for all sections."""
+    sections = [section.following("", "", now_us) for section in sections]
+    first, rounds = sections[0], [section.erasure for section in sections]
+    leaks = [section.leaks or Leaks() for section in sections]
+    turns = [section.turns or {} for section in sections]
+    merges = [section.merges or MergeSearch() for section in sections]
+    left = [search for search in merges if search.low < search.high] or [MergeSearch()]
+    return {
+        "sections": msgspec.UNSET,
+        "full": any(section.full for section in sections),
+        "overflowed": any(section.overflowed for section in sections),
+        "unclean": list({run.prefix: run for section in sections for run in section.unclean}.values()),
+        "lost": [file for section in sections for file in section.lost],
+        "small": [file for section in sections for file in section.small],
+        "horizons": {
+            table: min(section.horizons[table] for section in sections)
+            for table in first.horizons
+            if all(table in section.horizons for section in sections)
+        },
+        "erasure": ErasureRounds(
+            min(one.erased_us for one in rounds),
+            min((one.first_us for one in rounds if one.first_us), default=0),
+            max(one.within_s for one in rounds),
+        ),
+        "leaks": Leaks(max(one.doubt_us for one in leaks), min(one.compared_us for one in leaks)),
+        "turns": {
+            period: [min(times) for times in zip(*(its[period] for its in turns), strict=True)]
+            for period in turns[0]
+            if all(period in its for its in turns)
+        },
+        "merges": MergeSearch(
+            min(one.began_us for one in merges), min(one.low for one in left), max(one.high for one in left)
+        ),
+    }
+
+
+def section_key(group: int) -> bytes:
+    """Return the key of the item with a cold group's section."""
+    return item_key(0, b"cold-group-%d" % group)
 
 
 _decoder = msgspec.json.Decoder(RunRecord)
@@ -208,13 +275,20 @@ def read_record(view: View, settings: SinkSettings) -> Script[tuple[RunRecord, i
 
     Raises Unavailable, ProtocolError.
     """
-    timeline = run_timeline(view.routing.topology.buckets)
-    results = yield from read_items(view, ReadQueries([timeline], [RECORD_KEY]), settings.write_timeout_s)
+    (record,), version = yield from _read_items(view, settings, [RECORD_KEY])
+    return record, version
+
+
+def _read_items(view: View, settings: SinkSettings, keys: list[bytes]) -> Script[tuple[list[RunRecord], int]]:
+    """Return the record or sections of it, and a version that none of them is older than."""
+    timelines = [run_timeline(view.routing.topology.buckets)] * len(keys)
+    results = yield from read_items(view, ReadQueries(timelines, keys), settings.write_timeout_s)
     if results.errors:
-        raise Unavailable(f"the record of the sink's runs can't be read: {results.errors[0].message}")
-    (item,) = results.items
-    record = RunRecord() if item is None else decode_record(item.value)
-    return record, results.versions[0]
+        raise Unavailable(f"the record of the sink's runs can't be read: {results.errors[min(results.errors)].message}")
+    # A section is written before it is listed. So one that is missing was lost, with its notes.
+    empty = [RunRecord(overflowed=key != RECORD_KEY) for key in keys]
+    found = [decode_record(item.value) if item else other for item, other in zip(results.items, empty, strict=True)]
+    return found, min(results.versions)
 
 
 class Epoch:
@@ -229,6 +303,12 @@ class Epoch:
         self._now_us = now_us
         self._version = 0
         self._timeline = run_timeline(view.routing.topology.buckets)
+        self._key = RECORD_KEY
+
+    @property
+    def is_first(self) -> bool:
+        """Whether no run has come before this one."""
+        return self.number == 1
 
     @property
     def number(self) -> int:
@@ -240,24 +320,59 @@ class Epoch:
         """Prefix of the names of the run's files, unique to the run even if another run has the same name."""
         return self.record.prefix
 
-    def take(self) -> Script[None]:
-        """Take the next epoch, which fences any run that is still active. Raises Unavailable, ProtocolError."""
+    def take(self, sections: Sequence[int] = ()) -> Script[None]:
+        """Take the next epoch, which fences any run that is still active. Raises Unavailable, ProtocolError.
+
+        `sections`: the cold groups into which the record is to be split. It stays undivided if it has files of others.
+        """
+        yield from self._take()
+        try:
+            if self.record.sections and self.record.sections != list(sections):
+                yield from self._join(self.record.sections)
+            if sections and not self.record.sections and all(file.group in sections for file in self.record.lost):
+                yield from self._split(sections)
+        except Fenced as fenced:
+            raise Unavailable(f"the run can't take an epoch: {fenced}") from None
+
+    def _take(self) -> Script[None]:
         tried: set[str] = set()  # one for each attempt: after an unknown outcome another run may have followed
-        for _ in range(_ATTEMPTS):
-            last, version = yield from read_record(self._view, self._settings)
+        failures = 0
+        while failures < _ATTEMPTS:
+            last, version = yield from self._read()
             if last.prefix in tried:
                 self.record, self._version = last, version
                 return
             prefix = f"{self._run}-{self._view.random.randbytes(4).hex()}"
             tried.add(prefix)
-            record = last.following(self._run, prefix, self._now_us)
-            outcome = yield from self._put(record, version)
+            record = self._successor(last, prefix, version)
+            outcome = yield from self._put({self._key: record}, version)
             if isinstance(outcome, int):
                 self.record, self._version = record, outcome
                 return
             if not isinstance(outcome, VersionConflict | OutcomeUnknown):
                 raise Unavailable(f"the run can't take an epoch: {outcome.message}")
+            failures += yield from self._counts_as_failure(outcome)
         raise Unavailable("the run can't take an epoch: other runs keep starting")
+
+    def _successor(self, last: RunRecord, prefix: str, version: int) -> RunRecord:
+        record = last.following(self._run, prefix, self._now_us)
+        return msgspec.structs.replace(record, epoch=version + 1) if last.sections else record
+
+    def _split(self, groups: Sequence[int]) -> Script[None]:
+        for start in range(0, len(groups), _SECTIONS_AT_ONCE):
+            part = groups[start : start + _SECTIONS_AT_ONCE]
+            yield from self._write({}, {section_key(group): self.record.section_of(group) for group in part})
+        erasure = msgspec.structs.replace(self.record.erasure, last=None)
+        moved = {"lost": [], "small": [], "unclean": [], "horizons": {}, "full": False, "overflowed": False}
+        unset = dict.fromkeys(("leaks", "turns", "merges"), msgspec.UNSET)
+        yield from self.write(sections=list(groups), erasure=erasure, **moved, **unset)
+
+    def _join(self, groups: Sequence[int]) -> Script[None]:
+        """The sections don't change meanwhile, since their shares are fenced."""
+        keys, sections = list(map(section_key, groups)), []
+        for start in range(0, len(keys), _SECTIONS_AT_ONCE):
+            sections += (yield from _read_items(self._view, self._settings, keys[start : start + _SECTIONS_AT_ONCE]))[0]
+        yield from self._write(joined(sections, self._now_us), dict.fromkeys(keys))
 
     def check(self) -> Script[None]:
         """Check that no later run has begun. Raises Fenced; Unavailable if a majority does not respond."""
@@ -267,31 +382,85 @@ class Epoch:
 
     def write(self, **changes: Any) -> Script[None]:
         """Change fields of the record, which is also a check. Raises Fenced, Unavailable."""
+        yield from self._write(changes, {})
+
+    def _write(self, changes: Mapping[str, Any], sections: Mapping[bytes, RunRecord | None]) -> Script[None]:
         record = msgspec.structs.replace(self.record, **changes).bounded()
-        for _ in range(_ATTEMPTS):
-            outcome = yield from self._put(record, self._version)
+        failures = 0
+        while failures < _ATTEMPTS:
+            outcome = yield from self._put({self._key: record, **sections}, self._version)
             if isinstance(outcome, int):
                 self.record, self._version = record, outcome
                 return
             if not isinstance(outcome, VersionConflict | OutcomeUnknown):
                 raise Unavailable(f"the record of the run can't be written: {outcome.message}")
+            failures += yield from self._counts_as_failure(outcome)
             yield from self._reload()
-            if self.record == record:
+            if self.record == record and (changes or not sections):  # else it tells nothing about the sections
                 return
         raise Unavailable("the record of the run can't be written: the outcome of the write is unknown")
 
+    def _counts_as_failure(self, outcome: VersionConflict | OutcomeUnknown) -> Script[bool]:
+        yield from ()
+        return True
+
+    def _read(self) -> Script[tuple[RunRecord, int]]:
+        return read_record(self._view, self._settings)
+
     def _reload(self) -> Script[None]:
         """Read the record again. Raises Fenced if it is no longer this run's."""
-        last, version = yield from read_record(self._view, self._settings)
+        last, version = yield from self._read()
         if last.prefix != self.prefix:
             raise Fenced(f"fenced by run {last.run}, epoch {last.epoch}")
         self.record, self._version = last, version
 
-    def _put(self, record: RunRecord, version: int) -> Script[int | TimeTierError]:
-        value = msgspec.json.encode(record)
-        request = WriteRequest(self._timeline, bytes((PUT,)), [RECORD_KEY], [value], if_version=version)
+    def _put(self, items: Mapping[bytes, RunRecord | None], version: int) -> Script[int | TimeTierError]:
+        """Write records, and delete those that are None."""
+        kinds = bytes(DELETE if record is None else PUT for record in items.values())
+        values = [b"" if record is None else msgspec.json.encode(record) for record in items.values()]
+        request = WriteRequest(self._timeline, kinds, list(items), values, if_version=version)
         (outcome,) = yield from write(self._view, [request], self._settings.write_timeout_s)
         return outcome
+
+
+class ShareEpoch(Epoch):
+    """The epoch of one attempt at a share, and its access to the section of its cold `group`.
+
+    `head`: the record as its run has taken it. `take` raises Fenced, too.
+    """
+
+    def __init__(self, view: View, settings: SinkSettings, head: RunRecord, group: int, attempt: int) -> None:
+        super().__init__(view, settings, head.run, head.started_us)
+        self._key = section_key(group)
+        self._head = head
+        self._attempt = head.epoch, attempt
+        self._conflicts = 0
+
+    @property
+    def is_first(self) -> bool:
+        return self._attempt == (1, 0)
+
+    def _successor(self, last: RunRecord, prefix: str, version: int) -> RunRecord:
+        if last.taken_by and last.taken_by >= self._attempt:
+            raise Fenced("fenced by a later attempt at its share")
+        record = last.following(self._run, prefix, self._now_us)
+        return msgspec.structs.replace(record, epoch=version + 1, taken_by=self._attempt)
+
+    def _read(self) -> Script[tuple[RunRecord, int]]:
+        (head, section), version = yield from _read_items(self._view, self._settings, [RECORD_KEY, self._key])
+        if head.prefix != self._head.prefix:
+            raise Fenced(f"fenced by run {head.run}, epoch {head.epoch}")
+        if head.state != RUNNING:
+            raise Fenced(f"fenced: run {head.run} has ended")
+        return section, version
+
+    def _counts_as_failure(self, outcome: VersionConflict | OutcomeUnknown) -> Script[bool]:
+        """A conflict means that another share has written its section, and is no reason to give up."""
+        if isinstance(outcome, OutcomeUnknown):
+            return True
+        self._conflicts += 1
+        yield Sleep(self._view.back_off_s(self._conflicts % _ATTEMPTS))
+        return False
 
 
 def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_search: int = 0) -> Script[None]:
@@ -304,7 +473,7 @@ def compare_all_next(view: View, settings: SinkSettings, now_us: int, chunk_sear
     record, _ = yield from read_record(view, settings)
     # Unless the next run does so anyway:
     is_new = (record.state, record.full, record.lost, record.erasure) == (CLEAN, True, [], ErasureRounds())
-    if record.chunk_search != chunk_search or record.turns or record.merges or not is_new:
+    if record.chunk_search != chunk_search or record.turns or record.merges or record.sections or not is_new:
         epoch = Epoch(view, settings, "restore", now_us)
         yield from epoch.take()
         due = {"erasure": ErasureRounds(), "turns": msgspec.UNSET, "merges": msgspec.UNSET}

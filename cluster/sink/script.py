@@ -13,6 +13,9 @@
 7. Erase deleted values from cold files, if that is due or a purge was requested (`erasure.py`).
 8. Judge the files that lost blocks, and record how the run ended.
 
+A cluster with several cold groups takes steps 2 to 8 for each of them at once (`in_shares.py`). The buckets of a
+storage group that is down are left to a later run.
+
 The storage nodes evict by themselves what a chosen link covers.
 
 **After a crash** the storage tier still has all rows, and the cold tier has at most some files that no link names;
@@ -24,7 +27,7 @@ links are applied.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from ..blocks.link import Link, horizon_key
@@ -33,14 +36,13 @@ from ..keys import MIN_TIMESTAMP, is_internal, main_table, timeline_key
 from ..messages import DELETE, PUT
 from ..scripting.clocks import unconfirmed_time
 from ..scripting.effects import Script
-from ..scripting.rate_limits import Traffic, rate_limited
 from ..scripting.view import View
 from ..timelines.deleted_spans import DeletedSpans
 from .auto_delete import delete_idle, keep_newest
-from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, scan_bucket
+from .bucket_scan import BucketMoved, ScannedBucket, ScanPosition, next_own_bucket, scan_bucket
 from .chunk_migration import find_chunks, migrate_chunks
-from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
-from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all
+from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks, find_unfit_groups
+from .erasure import GRACE_SHARE, PURGE_GRACE_S, ColdErasure, purge_all, purge_cold
 from .file_writer import FileWriter, PendingLinks
 from .garbage import GarbageCollector, take_dropped_files
 from .hidden_rows import after_deletions
@@ -59,7 +61,7 @@ from .plan import (
 )
 from .report import SinkProgress, SinkReport
 from .run import ObjectStores, SinkRun, TableSink
-from .run_record import CLEAN, UNCLEAN, Epoch, Fenced
+from .run_record import CLEAN, UNCLEAN, Epoch
 from .settings import SinkSettings
 from .storage_calls import deletions
 from .turns import Cadence, Turns
@@ -83,15 +85,33 @@ def sink(
     purge: bool = False,
     cadence: Cadence | None = None,
     progress: Callable[[SinkProgress], None] = lambda _: None,
+    absent: Mapping[int, str] | None = None,
 ) -> Script[SinkReport]:
-    """Run the sink once.
+    """Run the sink once, for all cold groups together.
 
     `run`: its name in files and links, 1 to 40 of a-z 0-9 -, beginning with a letter or digit. `now_us`: microseconds
     since 1970, for the horizon of retention. `check_files`: compare all files with all links, whatever the record of
     the runs contains. `erase_within_s`: how long cold files may keep deleted values, of any table; 0: no limit.
     `purge`: erase them now, on storage nodes too. `cadence`: only for a scheduled run, of all tables by their policies.
-    Errors that affect part of the data are in the report's `errors`; the rest is done.
+    `absent`: see `SinkRun`. Errors that affect part of the data are in the report's `errors`; the rest is done.
     """
+    shared = new_run(view, tables, run, now_us, settings, erase_within_s, purge, absent or {})
+    steps = Sinker(shared, progress).execute(check_files, erase_within_s, purge, cadence)
+    yield from shared.limited(steps, shared.settings.limits)
+    return shared.report
+
+
+def new_run(
+    view: View,
+    tables: Sequence[TableSink],
+    run: str,
+    now_us: int,
+    settings: SinkSettings,
+    erase_within_s: float,
+    purge: bool,
+    absent: Mapping[int, str],
+) -> SinkRun:
+    """Return a run that has yet to take its epoch; see `sink`. Raises InvalidRequest."""
     if not run or len(run) > 40 or not set(run) <= set("abcdefghijklmnopqrstuvwxyz0123456789-") or run[0] == "-":
         raise InvalidRequest(f"run={run!r}: pass 1 to 40 of a-z 0-9 -, beginning with a letter or digit")
     internal = [task.table.decode() for task in tables if is_internal(task.table)]
@@ -103,19 +123,38 @@ def sink(
         settings = replace(settings, orphan_grace_s=min(grace_s, PURGE_GRACE_S) if purge else grace_s)
     elif purge:
         raise InvalidRequest("purge=True needs erase_within_s")
-    report, traffic = SinkReport(run), Traffic()
-    began_s = view.now()
-    epoch = Epoch(view, settings, run, now_us)
-    shared = SinkRun(view, settings, run, tables, now_us, began_s, epoch, report, ObjectStores(late_s=grace_s))
-    steps = _Sinker(shared, progress).execute(check_files, erase_within_s, purge, cadence)
-    yield from rate_limited(steps, settings.limits, view.now, traffic)
-    report.seconds = view.now() - began_s
-    report.calls, report.waited_s = traffic.calls, traffic.waited_s
-    return report
+    report = SinkReport(run)
+    for reason in absent.values():
+        report.add_error(f"{reason}: its items do not sink or expire")
+    epoch, stores = Epoch(view, settings, run, now_us), ObjectStores(late_s=grace_s)
+    return SinkRun(view, settings, run, tables, now_us, view.now(), epoch, report, stores, absent=absent)
 
 
-class _Sinker:
-    """Carries out the steps of one run."""
+def take_epoch(run: SinkRun, sections: Sequence[int] = ()) -> Script[bool]:
+    """Begin a run or a share, and return whether it may go on. `sections`: see `Epoch.take`. Raises Fenced."""
+    try:
+        yield from run.timed("epoch", run.epoch.take(sections))
+    except TimeTierError as error:
+        run.report.add_error(error.message)
+        return False
+    run.report.epoch = run.epoch.number
+    if run.cold_group is None and any(task.policy.retention or task.policy.idle_after for task in run.tables):
+        run.unconfirmed_us = yield from unconfirmed_time(run.view)
+        run.report.expiry_held_at = (run.unconfirmed_us or 0) / 1e6
+    return True
+
+
+def close_run(run: SinkRun, changes: dict[str, object]) -> Script[None]:
+    """Record how a run or a share has ended, with these changes of its record. Raises Fenced."""
+    changes = changes | ({"without_chunks": True} if run.has_no_chunks else {})
+    try:
+        yield from run.epoch.write(state=UNCLEAN if run.unclean else CLEAN, ended_us=run.time_us(), **changes)
+    except TimeTierError as error:
+        run.report.add_error(error.message)
+
+
+class Sinker:
+    """Carries out the steps of one run, or of one share."""
 
     def __init__(self, run: SinkRun, progress: Callable[[SinkProgress], None]) -> None:
         self.run = run
@@ -131,49 +170,52 @@ class _Sinker:
 
     def execute(self, check_files: bool, erase_within_s: float, purge: bool, cadence: Cadence | None) -> Script[None]:
         run = self.run
-        try:
-            yield from run.timed("epoch", run.epoch.take())
-        except TimeTierError as error:
-            run.report.add_error(error.message)
-            return
-        run.report.epoch = run.epoch.number
-        if any(task.policy.retention or task.policy.idle_after for task in run.tables):
-            run.unconfirmed_us = yield from unconfirmed_time(run.view)
-            run.report.expiry_held_at = (run.unconfirmed_us or 0) / 1e6
+        with run.until_fenced():
+            if (yield from take_epoch(run)):
+                yield from self.work(check_files, erase_within_s, purge, cadence)
+
+    def work(self, check_files: bool, erase_within_s: float, purge: bool, cadence: Cadence | None) -> Script[None]:
+        """Take the steps after the first. Raises Fenced."""
+        run = self.run
+        is_whole = run.cold_group is None  # else its run sees to chunks, and to the purge of other tiers
         if cadence is not None:
             yield from self.turns.choose(cadence)
         self.garbage.recall()
-        try:
-            yield from run.timed("garbage", take_dropped_files(run, self.garbage))
-            yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
-            self.writer.skip_unclaimed()
+        yield from find_unfit_groups(run)
+        self.writer.refused.update(run.unfit)
+        yield from run.timed("garbage", take_dropped_files(run, self.garbage))
+        yield from run.timed("garbage", self.garbage.begin(check_files=check_files))
+        self.writer.skip_unclaimed()
+        if is_whole:
             yield from run.timed("chunks", find_chunks(run, purge=purge, has_no_blocks=self.garbage.was_empty))
-            for task in run.tables:
-                yield from run.timed("idle", delete_idle(run, task))
-                yield from run.timed("keep last", self._apply_keep_last(task))
-                yield from self._sink_table(task)
-                if task.policy.retention and self.now_us is not None:
-                    yield from run.timed("expire", spread_horizon(run, task, self.now_us))
+        for task in run.tables:
+            yield from run.timed("idle", delete_idle(run, task))
+            yield from run.timed("keep last", self._apply_keep_last(task))
+            yield from self._sink_table(task)
+            if task.policy.retention and self.now_us is not None:
+                yield from run.timed("expire", spread_horizon(run, task, self.now_us))
+        if is_whole:
             yield from run.timed("chunks", migrate_chunks(run, purge=purge))
-            for task in (yield from run.timed("parts", collect_parts(run, erase_within_s, purge=purge))):
-                yield from self._sink_table(task)
-            if not self.failed and not self.writer.refused:
-                yield from run.timed("merge", self.merger.keep_up(has_no_blocks=self.garbage.was_empty))
-            if erase_within_s:
-                erasure = ColdErasure(run, self.garbage, self.writer, erase_within_s)
-                yield from run.timed("erase", purge_all(run, self.garbage, erasure) if purge else erasure.keep_up())
-            yield from run.timed("garbage", self.garbage.end())
-            yield from run.timed("epoch", self._close())
-        except Fenced as fenced:
-            run.report.fenced = str(fenced)
-            run.report.add_error(f"this run has stopped: {fenced}")
+        for task in (yield from run.timed("parts", collect_parts(run, erase_within_s, purge=purge))):
+            yield from self._sink_table(task)
+        if not self.failed and not self.writer.refused:
+            yield from run.timed("merge", self.merger.keep_up(has_no_blocks=self.garbage.was_empty))
+        if erase_within_s:
+            erasure = ColdErasure(run, self.garbage, self.writer, erase_within_s)
+            purging = purge_all if is_whole else purge_cold
+            yield from run.timed("erase", purging(run, self.garbage, erasure) if purge else erasure.keep_up())
+        yield from run.timed("garbage", self.garbage.end())
+        changes = self.garbage.changes() | self.turns.changes() | self.merger.changes()
+        yield from run.timed("epoch", close_run(run, changes))
 
     def _sink_table(self, task: TableSink) -> Script[None]:
         self.run.unlinked.clear()
         self.scanned_from.clear()
         topology = self.run.view.routing.topology
-        for group in range(topology.storage_groups):
+        for group in self.run.storage_groups:
             yield from self._sink_group(task, group)
+        if self.run.lacking:
+            self.turns.leave(task, range(topology.buckets))
         yield from self._rewrite_rest(task)
         self.turns.leave(task, self.run.unlinked)
         growth = self.run.view.routing.topology.growth
@@ -186,22 +228,12 @@ class _Sinker:
         if task.policy.keep_last:
             try:
                 timeout_s = run.settings.write_timeout_s
-                count = yield from keep_newest(run.view, task.table, task.policy.keep_last, timeout_s)
+                count = yield from keep_newest(run.view, task.table, task.policy.keep_last, timeout_s, run.reachable())
                 run.report.shortened_timelines += count
             except TimeTierError as error:
                 run.report.add_error(
                     f"table {task.table.decode()} still has more than keep_last items: {error.message}"
                 )
-
-    def _close(self) -> Script[None]:
-        """Record how the run has ended."""
-        run = self.run
-        state = UNCLEAN if run.unclean else CLEAN
-        changes = self.garbage.changes() | self.turns.changes() | self.merger.changes()
-        try:
-            yield from run.epoch.write(state=state, ended_us=run.time_us(), **changes)
-        except TimeTierError as error:
-            run.report.add_error(error.message)
 
     # ------------------------------------------------------------ one storage group
 
@@ -209,7 +241,7 @@ class _Sinker:
         run = self.run
         if group >= run.view.routing.topology.storage_groups:
             return  # it was removed since the run began
-        buckets: list[int] = run.view.routing.buckets_of_storage_group(group).tolist()
+        buckets = run.reachable_of(run.view.routing.buckets_of_storage_group(group).tolist())
         run.report.waiting_buckets += sum(not self.turns.takes(task, group, bucket) for bucket in buckets)
         done_before = self.buckets_done
         failed = 0
@@ -237,6 +269,8 @@ class _Sinker:
                 position = _position_after(buckets, scanned.bucket)
                 continue
             position = yield from self._sink_bucket(task, scanned)
+            if not position.cursor:
+                position = position._replace(bucket=next_own_bucket(run, group, position.bucket))
             at = bisect_left(buckets, position.bucket) if position.bucket >= 0 else len(buckets)
             self._report_progress(task, done_before + at)
         topology = run.view.routing.topology
@@ -247,15 +281,15 @@ class _Sinker:
         self._report_progress(task, self.buckets_done)
 
     def _report_progress(self, task: TableSink, done: int) -> None:
-        report = self.run.report
-        total = self.run.view.routing.topology.buckets * len(self.run.tables)
+        report, own = self.run.report, self.run.own
+        total = (self.run.view.routing.topology.buckets if own is None else len(own)) * len(self.run.tables)
         table = main_table(task.table).decode()
         self.progress(SinkProgress(table, min(done, total), total, report.rows, report.raw_bytes))
 
     def _rewrite_rest(self, task: TableSink) -> Script[None]:
         """Rewrite windows in buckets that had nothing to sink."""
         run = self.run
-        for visit in sorted(self.garbage.visits.get(task.table, ())):
+        for visit in run.reachable_of(sorted(self.garbage.visits.get(task.table, ()))):
             position, group = ScanPosition(visit), run.view.routing.storage_group_of(visit)
             while position.bucket == visit and self.failed.get(group, 0) < _FAILED_BUCKETS:
                 try:

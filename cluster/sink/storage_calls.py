@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
@@ -33,7 +33,7 @@ M = TypeVar("M", bound=Message)
 _RECORDS_PREFIX = item_key(RECORDS_AT)[:8]
 _LINKS_PER_PAGE = 64
 _BUCKETS_AT_ONCE = 16
-_ALL = slice(None)
+ALL_REPLICAS = slice(None)
 _OWNERS_AT_ONCE = 1_000
 _NO_ITEM = item_key(MIN_TIMESTAMP)
 
@@ -71,7 +71,7 @@ def ask_first(
 
 
 def ask_listed_group(
-    view: View, group: int, query: Message, want: type[M], settings: SinkSettings, replicas: slice = _ALL
+    view: View, group: int, query: Message, want: type[M], settings: SinkSettings, replicas: slice = ALL_REPLICAS
 ) -> Script[M | None]:
     """Return the response of a replica of one of the `groups_to_list`, or None: see `ask_group`."""
     found = yield from ask_group(
@@ -81,17 +81,22 @@ def ask_listed_group(
 
 
 def tables_in_use(
-    view: View, settings: SinkSettings, *, any_will_do: bool = False, replicas: slice = _ALL
+    view: View,
+    settings: SinkSettings,
+    *,
+    any_will_do: bool = False,
+    replicas: slice = ALL_REPLICAS,
+    groups: Container[int] | None = None,
 ) -> Script[list[bytes]]:
     """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
 
     A table with a retention counts even if it has only a horizon, which must keep advancing. `any_will_do`: return as
-    soon as one is found. `replicas`: those of each group of which one is asked.
+    soon as one is found. `replicas`: those of each group of which one is asked. `groups`: None for all.
     """
     names: set[bytes] = set()
     routing = view.routing
     for group in groups_to_list(view):
-        bucket = 0
+        bucket = 0 if groups is None or group in groups else -1
         while bucket >= 0:
             answer = yield from ask_listed_group(view, group, AskTables(bucket), Tables, settings, replicas)
             if answer is None:

@@ -8,7 +8,7 @@ The record of the runs has the time at which each turn was last completed. A run
 the next run. If these are fewer than its share, it adds those that have waited longest, which spreads them evenly again
 after an outage. A turn of which anything was left is not recorded, and stays due.
 
-Turns only decide when rows move. Deletions and expiry reach the other buckets too (`_Sinker._scan`).
+Turns only decide when rows move. Deletions and expiry reach the other buckets too (`Sinker._scan`).
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Turns:
 def _filling_groups(run: SinkRun) -> Script[set[int]]:
     """Return the storage groups of which a replica reports that it is short of disk space."""
     routing = run.view.routing
-    groups = {node: group for group in range(routing.topology.storage_groups) for node in routing.storage_nodes(group)}
+    groups = {node: group for group in run.storage_groups for node in routing.storage_nodes(group)}
     answers = yield [Call(node, AskSpace(), run.settings.call_timeout_s) for node in groups]
     reports = zip(groups.values(), answers, strict=True)
     return {group for group, answer in reports if isinstance(answer, SpaceUsed) and answer.is_scarce}

@@ -118,7 +118,7 @@ class WindowMerger:
     def _merge_buckets(self, buckets: range) -> Script[bool]:
         """Merge in some buckets. Return False if the run has had its share before all are done."""
         run, used = self._run, self._run.settings.used_buckets
-        part = [bucket for bucket in buckets if bucket not in self._noted and (used is None or bucket in used)]
+        part = run.reachable_of(one for one in buckets if one not in self._noted and (used is None or one in used))
         found: dict[bytes, dict[int, list[Link]]] = {}
         for bucket, links in (yield from strong_links(run.view, part, run.settings, owners=False)).items():
             for link in links:

@@ -52,6 +52,7 @@ class SinkFigures(TypedDict, total=False):
     unmerged_buckets: int  # since 0.7
     missing_copies: int
     erased_before: float
+    erased_by_cold_group: dict[str, float]  # since 0.8
     erasure_overdue_s: float
     erasure_waits_for: list[str]
     purged: bool

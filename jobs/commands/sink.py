@@ -216,6 +216,12 @@ def _erasure_lines(found: SinkResult) -> list[str]:
         lines.append(f"{files} of the cluster has a value that was deleted, replaced or had expired before this run")
     elif found.get("erased_before"):
         lines.append(f"cold files are erased up to {formatting.instant(int(found['erased_before'] * 1e6))}")
+    by_group = found.get("erased_by_cold_group", {})
+    if found.get("erasure_overdue_s") or found.get("errors"):  # else they differ by little
+        ahead = {group: time_s for group, time_s in by_group.items() if time_s > found.get("erased_before", 0.0)}
+        lines += [
+            f"cold group {group} is erased up to {formatting.instant(int(at * 1e6))}" for group, at in ahead.items()
+        ]
     if found.get("erasure_overdue_s"):
         lines.append(f"erasure is overdue by {formatting.duration(found['erasure_overdue_s'])}")
     return lines + [f"erasure waits: {reason}" for reason in found.get("erasure_waits_for") or ()]

@@ -37,6 +37,7 @@ from ...keys import (
     timestamp_floor,
 )
 from ...messages import DELETE, PUT
+from ...placement.bucket_set import BucketSet
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
@@ -87,17 +88,20 @@ class Collector:
         """Nothing that was left alone belongs to a value that was deleted before this time."""
         return min([self._first_pop_us, *(one.item.written_us for one in self._unfinished)])
 
-    def collect(self, table: bytes, *, is_dropped: bool = False) -> Script[None]:
+    def collect(self, table: bytes, *, is_dropped: bool = False, only: BucketSet | None = None) -> Script[None]:
         """Delete the parts that a table no longer needs. What was deleted stays deleted.
 
         Raises the first error, after the other timelines if only one has it.
 
         `is_dropped`: also wipe the timelines that have no parts left, so that the next sink run removes their blocks.
+        `only`: the buckets to look at, None for all.
         """
         cursor = bucket_prefix(0)
         first_error: TimeTierError | None = None
         while cursor:
-            listing = yield from list_timelines(self._view, parts_table(table), b"", cursor, _PAGE_ITEMS, brief=True)
+            listing = yield from list_timelines(
+                self._view, parts_table(table), b"", cursor, _PAGE_ITEMS, brief=True, only=only
+            )
             cursor = listing.next
             for one in listing.found:
                 if not one.may_hold_rows:

@@ -134,7 +134,7 @@ def test_a_turn_that_fails_is_repeated_by_the_next_run(tmp_path: Path) -> None:
 def test_a_turn_during_which_buckets_move_is_repeated(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await next_day(cluster)
-        real = script._Sinker._rewrite_rest
+        real = script.Sinker._rewrite_rest
 
         def after_the_move(sinker, task):
             moving = asyncio.ensure_future(cluster.add_group())
@@ -143,7 +143,7 @@ def test_a_turn_during_which_buckets_move_is_repeated(tmp_path: Path) -> None:
             moving.result()
             yield from real(sinker, task)
 
-        with mock.patch.object(script._Sinker, "_rewrite_rest", after_the_move):
+        with mock.patch.object(script.Sinker, "_rewrite_rest", after_the_move):
             assert (await next_day(cluster)).waiting_buckets == 128 - 19
         assert [128 - (await next_day(cluster)).waiting_buckets for _ in range(2)] == [19 + 18, 18]
 
