@@ -12,7 +12,8 @@ from itertools import islice, permutations, product
 from random import Random
 from typing import Any
 
-from timetier.cluster.keys import timeline_hash
+from timetier.cluster.blocks.erasure_rounds import run_timeline
+from timetier.cluster.keys import bucket_of, timeline_hash
 from timetier.cluster.placement.rebalancing import moving_buckets
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.paxos.appends import append_id
@@ -262,6 +263,48 @@ def merges(seed: int) -> Plan:
         more.append(Fault(0, at_s + random.uniform(0, 0.1), "full disk", random.choice(COLD_NODES), lasts_s=0.5))
     more = [replace(fault, number=len(plan.faults) + at) for at, fault in enumerate(more)]
     return Plan(seed, shape, [*fills, *operations], [*plan.faults, *more])
+
+
+def shares(seed: int) -> Plan:
+    """Plans with many runs of the sink, each with a task for each of two cold groups, and one or two storage groups.
+
+    Tasks start late, are repeated while they still run, and outlive their run. Buckets and blocks move meanwhile.
+    """
+    planners: list[Planner] = [sinks, stalled_sinks, cold_moves, erasures, retention, objects, moves, drops, merges]
+    plan, random = planners[seed % len(planners)](seed), stream(seed, "shares")
+    first, *_ = plan.shape.owners
+    other = _owner_in(1 - int(load_map(BUCKETS).owners(2)[_bucket_of(first)]), random)
+    shape = replace(plan.shape, in_shares=True, cold_groups=2, owners=(*plan.shape.owners, other))
+    shape = replace(shape, groups=shape.groups if shape.grows else random.choice([1, 2]))
+    operations = []
+    for one in plan.operations:
+        either = random.choice([first, other])
+        operations.append(replace(one, owners=tuple(either if name == first else name for name in one.owners)))
+    more = [Fault(0, random.uniform(0.3, shape.duration_s), "sink") for _ in range(3)]
+    return Plan(seed, shape, operations, [*plan.faults, *_numbered(more, len(plan.faults))])
+
+
+def shares_without_a_group(seed: int) -> Plan:
+    """The sink runs while a storage group, or a cold node, stays down. The numbers of groups are equal or not."""
+    random = stream(seed, "shares without a group")
+    groups, cold_groups, is_cold = [(2, 2, False), (2, 1, False), (2, 2, True), (1, 2, True)][seed % 4]
+    owners = tuple(_owner_in(group, random) for group in (0, 1, 0, 1))
+    shape = replace(_plain(seed, random), in_shares=True, groups=groups, cold_groups=cold_groups, owners=owners)
+    shape = replace(shape, clients=2, cold_after_us=100_000, window_us=8_000_000, duration_s=2.0, timeout_s=0.5)
+    number = random.randrange(2) if is_cold else 1 - int(load_map(BUCKETS).owners(2)[bucket_of(run_timeline(BUCKETS))])
+    replicas = [f"{'cold' if is_cold else 'storage'}-{number}-{replica}" for replica in range(3)]
+    nodes = random.sample(replicas, 1 if is_cold else random.choice([2, 3]))
+    kind = random.choice(["crash", "pause", "isolate"])
+    faults = [Fault(0, 1.0, kind, node, lasts_s=600.0) for node in nodes]
+    faults += [Fault(0, at_s, "sink") for at_s in (0.3, 1.2, 33.0)]  # the second round of erasure is due in the last
+    shape = replace(shape, stays_down=nodes[0] if is_cold else f"storage group {number}", orphan_grace_s=0.0)
+    return Plan(seed, shape, _operations(random, shape, 50, _REWRITES), _numbered(faults))
+
+
+def _owner_in(group: int, random: Random) -> str:
+    """Return an owner of one of two groups."""
+    owners = load_map(BUCKETS).owners(2)
+    return random.choice([name for number in range(200) if owners[_bucket_of(name := f"far{number}")] == group])
 
 
 def _bucket_of(owner: str) -> int:
@@ -1083,8 +1126,8 @@ def _cold_trouble(random: Random, shape: Shape, nodes: Sequence[str]) -> list[Fa
     ]
 
 
-def _numbered(faults: Sequence[Fault]) -> list[Fault]:
-    return [replace(fault, number=number) for number, fault in enumerate(faults)]
+def _numbered(faults: Sequence[Fault], first: int = 0) -> list[Fault]:
+    return [replace(fault, number=number) for number, fault in enumerate(faults, first)]
 
 
 def _movers(random: Random) -> tuple[str, ...]:
@@ -1224,6 +1267,8 @@ PLANS: dict[str, Planner] = {
     "batches": batches,
     "sinks": sinks,
     "merges": merges,
+    "shares": shares,
+    "shares without a group": shares_without_a_group,
     "old entries": old_entries,
     "erasures": erasures,
     "keep last": keep_last,

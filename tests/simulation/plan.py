@@ -79,6 +79,9 @@ class Shape:
     merges: bool = False  # the sink merges old windows, and cuts them into several files
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
     group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
+    in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
+    cold_groups: int = 1  # unless `cold_grows`
+    stays_down: str = ""  # a storage group, or a cold node, without which runs of the sink have to do their work
     contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
 
     @property

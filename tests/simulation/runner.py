@@ -26,7 +26,7 @@ from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
 from timetier.cluster.storage import context, life_cycle
 
-from .checks.independence import check_independence
+from .checks.independence import check_independence, check_sinks_go_on
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
 from .checks.truth import History
@@ -232,6 +232,9 @@ class _Run:
         rest_s = began + max([0.0, *(fault.at_s for fault in self.plan.faults)]) - world.loop.now
         if rest_s > 0:
             world.loop.run(self._given_up, rest_s + 0.001)
+        if self.plan.shape.stays_down:
+            world.loop.run(lambda: self._given_up() or workload.done, WORK_S)
+            check_sinks_go_on(self.plan, workload.jobs.sink_reports, self.report)
         self.faults.end()
         world.slowness.ended(workload.history.operations, began)
         if self.plan.shape.group_down:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block, read_index
@@ -30,8 +31,10 @@ class ErasureChecks:
         self._report = report
         self._of_run: dict[int, Versions] = {}  # of all timelines when an epoch was taken
         self._of_round: dict[int, Versions] = {}  # those of the run that began it, by its `began_us`
-        self._erased: Versions = {}  # those of the last round that has ended
-        self._erased_us = 0
+        self._erased: dict[
+            int | None, Versions
+        ] = {}  # those of the last round that has ended, by cold group or for all
+        self._erased_us: dict[int | None, int] = {}
         self._linked: dict[tuple[int, bytes], set[tuple[bytes, bytes, int]]] = {}  # rows, by bucket and table
 
     def link(self, link: Link, read: Callable[[Link, Block], DecodedBlock | None], horizon: int) -> None:
@@ -59,17 +62,23 @@ class ErasureChecks:
                     f"replica may answer at version {needed}, which has it",
                 )
 
-    def record(self, record: RunRecord) -> None:
-        """Check a chosen state of the record of the sink's runs."""
+    def keep_only(self, groups: Collection[int]) -> None:
+        """Forget what the sections of other cold groups have said: blocks may move now."""
+        for group in self._erased_us.keys() - {None, *groups}:
+            self._erased.pop(group, None)
+            del self._erased_us[group]
+
+    def record(self, record: RunRecord, group: int | None) -> None:
+        """Check a chosen state of the record of the sink's runs, or of the section of a cold group."""
         if record.epoch not in self._of_run:
             self._of_run[record.epoch] = {key: history.version for key, history in self._truth.timelines.items()}
         rounds = record.erasure
         if rounds.last is not None:
             self._of_round.setdefault(rounds.last.began_us, self._of_run[record.epoch])
-        if rounds.erased_us and rounds.erased_us != self._erased_us:
-            self._erased = self._of_round[rounds.erased_us]
+        if rounds.erased_us and rounds.erased_us != self._erased_us.get(group):
+            self._erased[group] = self._of_round[rounds.erased_us]
             self._check_all()
-        self._erased_us = rounds.erased_us
+        self._erased_us[group] = rounds.erased_us
 
     def _check_all(self) -> None:
         for node in self._world.nodes.values():
@@ -83,8 +92,10 @@ class ErasureChecks:
 
     def check_file(self, holder: str, name: str, data: bytes) -> bool:
         """Check, and return whether, a file has no row that was gone before the last round that has ended."""
-        for timeline, key, version in _rows(name, data) if self._erased else ():
-            then = self._erased.get(timeline, 0)
+        group = int(re.findall(r"(?:cold|group)-(\d+)", holder)[-1]) if self._erased.keys() - {None} else None
+        erased = self._erased.get(group) or self._erased.get(None, {})
+        for timeline, key, version in _rows(name, data) if erased else ():
+            then = erased.get(timeline, 0)
             history = self._truth.of(timeline)
             if then < history.jump_to and history.is_accepted(key, version):
                 continue

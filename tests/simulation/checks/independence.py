@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.placement.routing import Routing
+from timetier.cluster.sink.report import SinkReport
 
 from ..histories.history import Operation, Refused
 from ..plan import BUCKETS, TABLE, Plan
@@ -14,6 +16,23 @@ OTHERS_GO_ON = "a group that is down holds up no other"
 LONGEST_CALL_S = 0.2
 _KNOWN_AFTER = 3  # times the time-out: a client has waited for the group once by then, if it has called it at all
 _BACK_WITHIN_S = 1.5
+
+
+def check_sinks_go_on(plan: Plan, runs: Sequence[SinkReport], report: Callable[[str, str], None]) -> None:
+    """Check the runs of a plan with `stays_down`, all but the first of which are made during the outage."""
+    down, (before, *runs) = plan.shape.stays_down, runs
+    number = int(re.findall(r"\d+", down)[0])
+    if not any(run.rows for run in runs):
+        report(OTHERS_GO_ON, f"nothing sinks while {down} is down: {[run.errors for run in runs]}")
+    for run in runs:
+        others = [error for error in run.errors if not re.search(f"(group |cold-|storage-){number}", error)]
+        if others or (down.startswith("storage") and not run.errors):
+            report(OTHERS_GO_ON, f"{run.run} does not name just {down}: {run.errors}")
+    has_own_storage = plan.shape.groups == plan.shape.cold_groups
+    if (down.startswith("cold") or has_own_storage) and not (
+        runs[-1].erased_by_cold_group[str(1 - number)] > before.erased_before
+    ):
+        report(OTHERS_GO_ON, f"the other cold group is not erased: {runs[-1].erasure_waits_for}")
 
 
 def check_independence(

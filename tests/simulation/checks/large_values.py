@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from timetier.cluster.backup.check import check_backup
 from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource
 from timetier.cluster.backup.table_items import TableItems
@@ -14,6 +13,7 @@ from timetier.cluster.keys import item_key, parts_timeline, split_item_key, time
 from timetier.cluster.messages import PUT
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP, head_of
 
+from ...helpers.support.backup_checks import check_backup
 from ..plan import BUCKETS, RESET_TABLE, TABLE
 from .truth import Report, Truth
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock, checksum
+from timetier.cluster.blocks.erasure_rounds import RECORD_KEY
 from timetier.cluster.blocks.link import Block, Link
 from timetier.cluster.cold.fence import EPOCH_FILE
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.replica.state.timeline import Timeline
-from timetier.cluster.sink.run_record import decode_record, run_timeline
+from timetier.cluster.sink.run_record import RUNNING, RunRecord, decode_record, run_timeline, section_key
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, last_version
 
 from ..plan import BUCKETS
@@ -39,6 +40,8 @@ class SinkChecks:
         self._report = report
         self.erasure = ErasureChecks(world, truth, report)
         self._epochs: dict[str, int] = {}  # by file prefix
+        self._last_epochs: dict[bytes, int] = {}  # by item of the record
+        self._takers: defaultdict[bytes, tuple[int, int]] = defaultdict(lambda: (0, 0))  # likewise
         self._told: dict[str, int] = {}  # greatest epoch seen on the disk of each cold node
         self._began_s: dict[str, float] = {}  # by name of the run
         self._named: dict[bytes, Counter[str]] = {}  # files that the links of a bucket refer to, by system timeline
@@ -52,15 +55,36 @@ class SinkChecks:
     def record(self, version: int) -> None:
         """Check a chosen entry of the record's timeline: epochs are unique per run and never decrease."""
         history = self._truth.of(run_timeline(BUCKETS))
-        for row in history.items(version).values():
-            record = decode_record(row.value)
-            known = self._epochs.setdefault(record.prefix, record.epoch)
-            if known != record.epoch or record.epoch < max(self._epochs.values()):
-                self._report("epochs of the sink", f"{record.run} writes epoch {record.epoch}: known {self._epochs}")
-            elif list(self._epochs.values()).count(record.epoch) > 1:
-                self._report("epochs of the sink", f"two runs have epoch {record.epoch}: {self._epochs}")
-            self._began_s.setdefault(record.run, self._world.loop.now)
-            self.erasure.record(record)
+        rows = history.items(version)
+        records = {key: decode_record(row.value) for key, row in rows.items()}
+        head = records.get(RECORD_KEY, RunRecord())
+        groups = {section_key(group): group for group in head.sections or ()}
+        self.erasure.keep_only(groups.values())
+        for key, record in records.items():
+            if rows[key].version == version and (key == RECORD_KEY or record.taken_by):
+                self._check_writer(key, record, head)
+            if key == RECORD_KEY or key in groups:
+                self._began_s.setdefault(record.run, self._world.loop.now)
+                self.erasure.record(record, groups.get(key))
+
+    def _check_writer(self, key: bytes, record: RunRecord, head: RunRecord) -> None:
+        least = (
+            self._last_epochs.get(key, 0) if record.prefix in self._epochs else max(self._epochs.values(), default=0)
+        )
+        known = self._epochs.setdefault(record.prefix, record.epoch)
+        self._last_epochs[key] = record.epoch
+        if known != record.epoch or record.epoch < least:
+            self._report("epochs of the sink", f"{record.run} writes epoch {record.epoch}: known {self._epochs}")
+        elif list(self._epochs.values()).count(record.epoch) > 1:
+            self._report("epochs of the sink", f"two runs have epoch {record.epoch}: {self._epochs}")
+        if record.taken_by:
+            is_current = (
+                record.taken_by[0] == head.epoch and head.state == RUNNING and record.taken_by >= self._takers[key]
+            )
+            if not is_current:
+                self._report("a task of a fenced run stops", f"attempt {record.taken_by} writes its section: {head}")
+            self._takers[key] = record.taken_by
+            self._world.counters["repeated shares"] += record.taken_by[1] > 0 and record.state != RUNNING
 
     def file_named(self, node: str, source: Path, path: Path) -> None:
         """Check a file that a cold node has renamed: its run must not be fenced there by a later one.

@@ -45,7 +45,11 @@ class VersionCacheChecks:
                 for name in (b"prefixes", b"chunks", b"drops", b"erased", b"leases")
             ),
         ]
-        own += [timeline_in_bucket(name, at, BUCKETS) for name in (b"probe", b"erasures") for at in range(BUCKETS)]
+        own += [
+            timeline_in_bucket(name, at, BUCKETS)
+            for name in (b"probe", b"erasures", b"chunks")
+            for at in range(BUCKETS)
+        ]
         owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too
         owners += OF_CONSUMERS
         self._timelines = [*owners, *map(parts_timeline, owners), *map(system_timeline, range(BUCKETS))]

@@ -62,13 +62,13 @@ BUGS = [
     Bug(
         "link for rows that were not read",
         "out of its turn, a wiped timeline is read again with the run's cut-offs",
-        [Edit("_Sinker._scan", "if not scanned.timelines:", "if True:")],
+        [Edit("Sinker._scan", "if not scanned.timelines:", "if True:")],
         schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
     ),
     Bug(
         "wiped rows wait for their turn",
         "the next run takes wiped rows out of the blocks of any bucket",
-        [Edit("_Sinker._windows", "if window.due", "if False")],
+        [Edit("Sinker._windows", "if window.due", "if False")],
         schedule="test_deletions_and_policies_do_not_wait_for_a_turn",
     ),
     Bug(
@@ -166,7 +166,7 @@ BUGS = [
     Bug(
         "rewritten file loses rows",
         "a rewrite keeps each row that is alive",
-        [Edit("_Sinker._write_windows", "window, old_rows, wiped", "window, old_rows[-1:], wiped")],
+        [Edit("Sinker._write_windows", "window, old_rows, wiped", "window, old_rows[-1:], wiped")],
         plans="sunk deletions",
     ),
     Bug(
@@ -228,6 +228,49 @@ BUGS = [
             )
         ],
         schedule="test_a_round_reads_no_file_for_deletions_that_it_has_erased_but_erases_later_ones",
+    ),
+    # ---- shares
+    Bug(
+        "task of a fenced run goes on",
+        "a share stops when a later run has taken the record",
+        [Edit("ShareEpoch._read", "head.prefix != self._head.prefix", "False")],
+        schedule="test_a_task_that_outlives_its_run_is_fenced",
+    ),
+    Bug(
+        "task of an ended run goes on",
+        "a share stops when its run has ended",
+        [Edit("ShareEpoch._read", "head.state != RUNNING", "False")],
+        schedule="test_a_task_that_outlives_its_run_is_fenced",
+    ),
+    Bug(
+        "late task fences its successor",
+        "an attempt at a share does not take the section from a later one",
+        [Edit("ShareEpoch._successor", "last.taken_by >= self._attempt", "False")],
+        plans="shares",
+    ),
+    Bug(
+        "repeated share has the epoch of its run",
+        "each attempt at a share has an epoch of its own, by which cold nodes fence the one before",
+        [Edit("ShareEpoch._successor", "epoch=version + 1", "epoch=self._head.epoch")],
+        plans="shares",
+    ),
+    Bug(
+        "epoch below those of the shares",
+        "a run that follows shares has a greater epoch than all of them",
+        [Edit("Epoch._successor", "if last.sections else", "if False else")],
+        plans="shares",
+    ),
+    Bug(
+        "sections joined without their notes",
+        "an undivided run knows of the files that shares have noted or left",
+        [Edit("joined", "[file for section in sections for file in section.lost]", "[]")],
+        schedule="test_the_record_is_joined_and_split_again_with_all_that_it_knows",
+    ),
+    Bug(
+        "round without a group counts",
+        "a round of erasure that has left out a group does not count",
+        [Edit("ColdErasure._leave_out_down_groups", "if down:", "if False:")],
+        schedule="test_a_round_that_has_left_out_a_group_does_not_count",
     ),
     # ---- merged windows, and windows in several files
     Bug(

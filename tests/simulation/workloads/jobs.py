@@ -34,6 +34,7 @@ from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink import script as sink_script
 from timetier.cluster.sink.block_moves import move_blocks
+from timetier.cluster.sink.in_shares import SinkWork, find_absent, sink_in_shares
 from timetier.cluster.sink.ownership import check_prefix, claim_prefix, follow_folders
 from timetier.cluster.sink.plan import CutOffs, chosen_cut_offs
 from timetier.cluster.sink.settings import SinkSettings
@@ -44,6 +45,7 @@ from ..checks.large_values import OWNER
 from ..plan import BASE_US, BUCKETS, TABLE, stream
 from ..world import World
 from .stalls import with_stalls
+from .tasks import SimulatedTasks
 
 Change = Callable[[Rebalancing | None], Rebalancing]
 Work = Callable[[Any, Any, Callable[[], None]], Coroutine[Any, Any, None]]
@@ -120,17 +122,18 @@ class Jobs:
             cadence = CADENCE
             policy = msgspec.structs.replace(policy, cold_after=int(CADENCE.max_wait_s * policy.per_second))
         task = sink_script.TableSink(TABLE.encode(), policy, cut_offs, longest_wait)
-        script = sink_script.sink(
-            store.view,
-            [task],
-            run=name,
-            now_us=now_us,
-            settings=settings,
-            erase_within_s=within_s,
-            purge=purge,
-            cadence=cadence,
+        work, common = (
+            SinkWork(False, within_s, purge, cadence),
+            dict[str, Any]({"run": name, "now_us": now_us, "settings": settings}),
         )
-        report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
+        if world.plan.shape.in_shares:
+            has_faults = name.removeprefix("sink-").isdigit() and not world.plan.shape.stays_down  # else it is at rest
+            tasks = SimulatedTasks(self, store, name, random, has_faults=has_faults, stall_s=stall_s)
+            absent = await drive(find_absent(store.view, settings), store.carrier)
+            report = await sink_in_shares(tasks, [task], work=work, absent=absent, **common)
+        else:
+            script = sink_script.sink(store.view, [task], **work._asdict(), **common)
+            report = await drive(with_stalls(script, stall_s) if stall_s else script, store.carrier)
         world.trace.note(name, f"ends: {report.to_json()}")
         self.sink_reports.append(report)
         world.counters["merged windows"] += report.merged_windows
