@@ -68,6 +68,7 @@ FULL: Plan = [
         *INSTALLATION[1:],
         Step("machines", "python -m tests.machines", _INSTALLED, after=("chaos",)),
         Step("machines-upgrade", "python -m tests.machines_upgrade", _INSTALLED),
+        Step("machines-jobs", "python -m tests.machines_jobs", _INSTALLED),
         Step("shared-ray", _pytest(f"shared_ray and {_FULL_ONLY}"), _INSTALLED),
         Step("long", _pytest(f"{_WITHOUT_RAY} and {_FULL_ONLY}", "-n 2"), _EXTRAS),
     ],

@@ -1,0 +1,180 @@
+"""Jobs on a real Ray: their shares are named tasks, which are repeated, refused, held back and cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+import logging
+import os
+import re
+import signal
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet as pq
+import pytest
+import timetier
+from timetier.actors.client import share_tasks
+from timetier.actors.client.connection import connect_async
+from timetier.actors.control.launch import start_cluster, stop_cluster
+from timetier.cluster.config.model import Config
+from timetier.cluster.connection.sink_run import sink_once
+from timetier.cluster.errors import Corrupt
+from timetier.cluster.scripting.shares import Runner, Share, TaskLost
+from timetier.jobs.command_line import commands
+from timetier.jobs.commands.common import run_command
+from timetier.tests.helpers.on_ray import sample_shares
+
+NAMESPACE, OTHER = "test-share-tasks", "test-share-tasks-restored"
+ITEMS = {(f"u{number}", at): b"%d at %d" % (number, at) for number in range(40) for at in (1, 5_000)}
+
+
+def config(namespace: str, folder: Path, storage: int, cold: int) -> Config:
+    groups = {"storage": {"groups": storage, "replicas": 1}, "cold": {"groups": cold, "replicas": 1}}
+    usual = {"namespace": namespace, "data_dir": folder, "buckets": 256, "tables": {"t": {}}, "sink": {"every": None}}
+    return Config.model_validate({**usual, **groups, "gateway": {"count": 0}})
+
+
+@pytest.fixture(scope="module")
+def folder(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    folder = tmp_path_factory.mktemp("shares")
+    start_cluster(config(NAMESPACE, folder, 2, 2))
+    yield folder
+    stop_cluster(NAMESPACE)
+
+
+def with_runner(steps: Callable[[Runner], Awaitable[Any]]) -> list[str]:
+    """Return the runner's notes."""
+    notes: list[str] = []
+
+    async def main() -> None:
+        async with await connect_async(namespace=NAMESPACE) as store:
+            await steps(await store.runner(notes.append))
+
+    asyncio.run(main())
+    return notes
+
+
+def test_a_killed_task_is_repeated_and_a_machine_that_cannot_do_a_share_leaves_it_to_the_job(folder: Path) -> None:
+    progress: list[int] = []
+
+    async def steps(runner: Runner) -> None:
+        shares = [Share("trial", partial(sample_shares.die, times), on_progress=progress.append) for times in (0, 1)]
+        (first, pid, nice), (second, *_) = await runner.results(shares)
+        assert (first, second, progress) == (0, 1, [0, 1]) and pid != os.getpid() and nice >= 10
+        with pytest.raises(Corrupt, match="of the share"):
+            await runner.results([Share("trial", sample_shares.fail)] * 2)
+        refused = Share("trial", partial(sample_shares.die, 0), needs=[sample_shares.refuse])
+        assert [pid for _, pid, _ in await runner.results([refused] * 2)] == [os.getpid()] * 2
+
+    lost, refusal = with_runner(steps)
+    assert re.fullmatch(r"the task `trial` on \S+ was lost \(WorkerCrashedError\), and is repeated", lost)
+    assert re.fullmatch(r"tasks on \S+ can't do their share, so this command does it: no such folder", refusal)
+
+
+@pytest.mark.full
+def test_tasks_are_few_wait_for_the_job_and_end_with_it(folder: Path, tmp_path: Path) -> None:
+    async def steps(runner: Runner) -> None:
+        taken: list[int] = []
+
+        async def take_one(piece: int) -> None:
+            taken.append(piece)
+            await asyncio.Event().wait()
+
+        paths = [tmp_path / str(number) for number in range(9)]
+        shares = [Share("trial", partial(sample_shares.flood, path), on_output=take_one) for path in paths]
+        job = asyncio.create_task(runner.results(shares))
+        slots = share_tasks.tasks_on(2, 16 << 30)
+        while len(taken) < slots:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(3)
+        counts = [int(path.read_text()) for path in paths if path.exists()]
+        assert len(counts) == len(taken) == slots and max(counts) < 10
+        job.cancel()
+        await asyncio.gather(job, return_exceptions=True)
+        assert not any(path.exists() for path in paths), "each has cleaned up"
+        with pytest.raises(TaskLost):
+            await runner.results([Share("trial", partial(sample_shares.die, 99))] * 2)
+        assert await runner.results([Share("trial", sample_shares.vanish)] * 2) == [1, 1]
+
+    with_runner(steps)
+
+
+@pytest.mark.full
+def test_a_task_that_has_stopped_is_repeated(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(share_tasks, "SILENCE_S", 15.0)
+    stopped: list[int] = []
+
+    async def steps(runner: Runner) -> None:
+        def on_progress(pid: int) -> None:
+            if not stopped:
+                stopped.append(pid)
+                os.kill(pid, signal.SIGSTOP)
+
+        shares = [Share("trial", sample_shares.take_a_while, on_progress=on_progress)] * 2
+        assert sorted(await runner.results(shares)) == [0, 1]
+
+    try:
+        assert "was silent" in with_runner(steps)[0]
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(stopped[0], signal.SIGKILL)
+
+
+def command(*words: object, namespace: str = NAMESPACE) -> Any:
+    output, notes = io.StringIO(), io.StringIO()
+    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(notes), contextlib.chdir("."):
+        status = run_command(commands, [*map(str, words), "--namespace", namespace, "--json"])
+    assert status == 0 and "this command does" not in notes.getvalue(), notes.getvalue()
+    return json.loads(output.getvalue())
+
+
+def tasks_in(caplog: pytest.LogCaptureFixture) -> set[str]:
+    found = set(re.findall(r"the task `timetier (.*?)` has taken", caplog.text))
+    caplog.clear()
+    return found
+
+
+def test_the_sink_backups_checks_and_exports_run_as_tasks(
+    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def sink() -> Any:
+        async with await connect_async(namespace=NAMESPACE) as store:
+            await store.table("t").put_many([(*key, value) for key, value in ITEMS.items()])
+            options: dict[str, Any] = {"by_event_time": True, "check_files": False, "purge": False, "warn": pytest.fail}
+            return await sink_once(store, f"run-{time.time_ns()}", (), 1_000, **options)
+
+    caplog.set_level(logging.INFO, share_tasks.__name__)
+    report = asyncio.run(sink())
+    assert (report.errors, report.rows) == ([], len(ITEMS) // 2)
+    assert tasks_in(caplog) == {"sink of cold group 0", "sink of cold group 1"}
+    assert command("backup", folder / "backups")["files_copied"] == 2
+    assert tasks_in(caplog) >= {f"backup of {tier}-{group}-0" for tier in ("storage", "cold") for group in (0, 1)}
+    assert command("backup", folder / "backups", "--verify")["ok"] and len(tasks_in(caplog)) == 4
+    assert command("export", "t", tmp_path / "t.parquet")["items"] == len(ITEMS)
+    assert tasks_in(caplog) == {"export of storage group 0", "export of storage group 1"}
+    rows = pq.read_table(tmp_path / "t.parquet").to_pylist()
+    assert {(row["owner"].decode(), row["timestamp"]): row["value"] for row in rows} == ITEMS
+
+
+@pytest.mark.full
+def test_a_restore_to_other_groups_runs_as_tasks(
+    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, share_tasks.__name__)
+    with timetier.connect(namespace=NAMESPACE) as store:
+        store.table("t").put_many([(*key, value) for key, value in ITEMS.items()])
+    command("backup", tmp_path / "backups")
+    start_cluster(config(OTHER, tmp_path / "new", 3, 1))
+    try:
+        command("restore", tmp_path / "backups", namespace=OTHER)
+        assert tasks_in(caplog) >= {f"restore of storage group {group}" for group in range(3)}
+        with timetier.connect(namespace=OTHER) as store:
+            assert [item and item.value for item in store.table("t").get_many(list(ITEMS))] == list(ITEMS.values())
+    finally:
+        stop_cluster(OTHER)
