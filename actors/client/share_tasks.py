@@ -33,8 +33,9 @@ T = TypeVar("T")
 ATTEMPTS = 3  # of a share whose task is killed; more would only feed a lack of memory
 TASK_BYTES = 1 << 30  # of a machine's memory for each task: about what the sink takes at most
 START_S = 120.0  # until a task that Ray does not start is given up
-SILENCE_S = 300.0  # likewise for one that has stopped: it reports each second
+SILENCE_S = 300.0  # likewise for one that has stopped
 _LEAST_TASKS = 4  # on a machine with enough memory: they mostly wait for nodes and disks
+_LONGEST_REPORT_INTERVAL_S = 60.0
 _MESSAGES_AHEAD = 2
 _CANCEL_S = 10.0
 _OWN_WORKERS = {"TIMETIER_SHARE_WORKER": "1"}  # their priority stays low, so Ray must not use them for anything else
@@ -75,6 +76,15 @@ def tasks_on(cpus: float, memory_bytes: float) -> int:
     return max(1, min(max(_LEAST_TASKS, int(cpus) // 4), int(memory_bytes // TASK_BYTES)))
 
 
+def report_interval_s(tasks: int) -> float:
+    """Return how often each of so many tasks reports: the job's cost for that must not grow with them.
+
+    >>> report_interval_s(1), report_interval_s(4), report_interval_s(1_000)
+    (1.0, 4.0, 60.0)
+    """
+    return min(float(tasks), _LONGEST_REPORT_INTERVAL_S)
+
+
 class TaskRunner(Runner):
     """The runner of a cluster in Ray. `python`: what its Router is pinned to. `note`: gets lines for the operator."""
 
@@ -102,7 +112,10 @@ class TaskRunner(Runner):
 
     def _portion_of_a_task(self) -> float:
         """It only grows as shares end, so the portions of those that run never add up to more than 1."""
-        return 1 / max(1, self._at_work + sum(min(one.slots, one.shares) for one in self._machines.values()))
+        return 1 / self._at_once()
+
+    def _at_once(self) -> int:
+        return max(1, self._at_work + sum(min(one.slots, one.shares) for one in self._machines.values()))
 
     # ------------------------------------------------------------ machines
 
@@ -161,9 +174,9 @@ class TaskRunner(Runner):
         return await self._here(share, attempt)()
 
     async def _in_task(self, share: Share[T], machine: _Machine, attempt: int) -> T:
-        portion = self._portion_of_a_task()
+        portion, every_s = self._portion_of_a_task(), report_interval_s(self._at_once())
         pickled = pickle.dumps((share.work, share.needs))
-        order = Order(self._connect, self._topology.cluster_id, pickled, attempt, portion, self._delay_s())
+        order = Order(self._connect, self._topology.cluster_id, pickled, attempt, portion, self._delay_s(), every_s)
         options = {"name": f"timetier {share.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
         task = _Task(options, order)
         self._portions += portion

@@ -23,7 +23,7 @@ from ...cluster.scripting.shares import Connection, Site
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.interruption import interruptible
 
-REPORT_EVERY_S = 1.0
+_WAKE_S = 1.0  # `ray.cancel` does not interrupt a wait
 _NICENESS = 10  # jobs must not take processor time from the nodes beside them
 _CLEAN_UP_S = 5.0
 
@@ -43,6 +43,7 @@ class Order(NamedTuple):
     attempt: int
     rate_portion: float
     delay_s: float
+    report_every_s: float
 
 
 class TaskMessage(NamedTuple):
@@ -54,7 +55,7 @@ class TaskMessage(NamedTuple):
 
 
 def do_share(order: Order) -> Iterator[TaskMessage]:
-    """Do a share. Something is yielded each `REPORT_EVERY_S`. `ray.cancel` ends it as Ctrl-C ends a command."""
+    """Do a share. Something is yielded each `report_every_s`. `ray.cancel` ends it as Ctrl-C ends a command."""
     with contextlib.suppress(OSError):  # it is even higher
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
     use_reserved_places()
@@ -89,15 +90,15 @@ class _Worker(threading.Thread):
             self._loop.run_until_complete(self._main)
 
     def next_message(self) -> TaskMessage:
-        if (wait_s := self._report_at - time.monotonic()) > 0:
+        while (wait_s := self._report_at - time.monotonic()) > 0:
             with contextlib.suppress(queue.Empty):
-                message = self._messages.get(timeout=wait_s)
+                message = self._messages.get(timeout=min(wait_s, _WAKE_S))
                 if message.kind == OUTPUT:
                     self._loop.call_soon_threadsafe(self._taken.set)
                 return message
         if not self.is_alive() and self._messages.empty():  # else the job would take its reports for work
             raise RuntimeError("the share has ended without a result")
-        self._report_at = time.monotonic() + REPORT_EVERY_S
+        self._report_at = time.monotonic() + self._order.report_every_s
         return TaskMessage(PROGRESS, self._progress)
 
     def stop(self) -> None:
