@@ -3,8 +3,8 @@
     python -m benchmarks.size [--part NAME]... [--earlier CHECKOUT] [--json] [--quick]
 
 `phases` takes whole clusters on Ray through a load, the mix, a sink, a rejoin and a restart. `large` wipes a large
-replica while clients call. `scrub` runs the mix with and without scrubbing. The other parts measure one cost each, and
-`--earlier` pairs them with another release.
+replica while clients call. `scrub` runs the mix with and without scrubbing. `groups` runs the daily jobs on 1, 4 and 16
+groups. The other parts measure one cost each. `--earlier` pairs them, and one group, with another release.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import os
 import statistics
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,7 +25,7 @@ from timetier.jobs.commands.common import table_of
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.earlier import earlier_option, with_earlier_release
 from ..harness.processes import ROOT, WorkerError
-from . import phases, scrubbing
+from . import group_jobs, phases, scrubbing
 
 
 class _Part(NamedTuple):
@@ -32,11 +33,12 @@ class _Part(NamedTuple):
 
     module: str
     function: str
-    size: float
-    quick_size: float
+    size: Any
+    quick_size: Any
 
 
 _BULK_ITEMS = 1_000_000
+_ITEMS_WITH_SLOW_LINKS = 10_000
 _COSTS = {
     "rejoin": _Part("rejoin", "measure", 8_000, 100),
     "bad-block": _Part("rejoin", "measure_bad_block", 16_000, 100),
@@ -52,7 +54,7 @@ _COSTS = {
 _BULK = "restores", "loads", "exports", "postgres"
 _ON_RAY = {"killed": "measure", "clock": "measure_by_the_clock"}
 _UNPAIRED = "bad-block", "postgres"  # an earlier release rejoins after a bad block
-_PARTS = (*_COSTS, "large", "killed", "clock", "scrub", "phases")
+_PARTS = (*_COSTS, "large", "killed", "clock", "scrub", "groups", "phases")
 
 
 def _figures(part: _Part, quick: bool, earlier: Path | None = None) -> dict[str, float]:
@@ -81,6 +83,23 @@ def _costs(part: _Part, quick: bool, earlier: Path | None, rounds: int) -> dict[
     return found
 
 
+def _group_runs(
+    counts: Sequence[int], items: int, quick: bool, earlier: Path | None, rounds: int
+) -> dict[str, dict[str, float]]:
+    """Return the figures of `group_jobs.py` by cluster. Those of one group are the medians of some rounds."""
+
+    def figures(groups: int, delay_s: float = 0.0, release: Path | None = None) -> dict[str, float]:
+        # With slow links, the cores must not be the limit.
+        size = {"groups": groups, "items": min(items, _ITEMS_WITH_SLOW_LINKS) if delay_s else items, "delay_s": delay_s}
+        return _figures(_Part("group_jobs", "measure", size, size | {"items": 2_000}), quick, release)
+
+    releases = {"1": None} | ({"1, earlier": earlier} if earlier else {})
+    pairs = [{name: figures(1, release=release) for name, release in releases.items()} for _ in range(rounds)]
+    runs = {name: {of: statistics.median(one[name][of] for one in pairs) for of in pairs[0][name]} for name in releases}
+    runs |= {str(groups): figures(groups) for groups in ((2,) if quick else counts) if groups > 1}
+    return runs if quick else runs | {f"{groups}, slow": figures(groups, group_jobs.DELAY_S) for groups in (1, 4)}
+
+
 def text(report: Report) -> str:
     """Format the report."""
     tables = []
@@ -93,6 +112,8 @@ def text(report: Report) -> str:
         tables.append(table_of(header, rows))
     if scrub := report.get("scrub"):
         tables.append(scrubbing.text(scrub))
+    if groups := report.get("groups"):
+        tables.append(group_jobs.text(groups))
     if report["runs"]:
         tables.append(phases.text(report["runs"]))
     return "\n\n".join(tables)
@@ -134,6 +155,15 @@ def text(report: Report) -> str:
     show_default=True,
     help="Of a cluster in `phases`; repeat it. A million need about 0.5 GB in the temporary folder.",
 )
+@click.option(
+    "--groups",
+    type=click.IntRange(1, 20),
+    multiple=True,
+    default=(4, 16),
+    show_default=True,
+    help="In `groups`, beside 1.",
+)
+@click.option("--group-items", type=click.IntRange(1_000), default=200_000, show_default=True, help="Of each of these.")
 @output_options()
 def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earlier: Path | None, **sizes: Any) -> None:
     def measure() -> Report:
@@ -147,6 +177,8 @@ def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earli
             elif name in _ON_RAY:
                 runs = [_Part("commands_on_ray", _ON_RAY[name], gb, 0.05) for gb in sizes["killed_gb"]]
                 report[name] = [_figures(part, quick) for part in (runs[:1] if quick else runs)]
+            elif name == "groups":
+                report["groups"] = _group_runs(sizes["groups"], sizes["group_items"], quick, earlier, rounds)
             elif name == "scrub":
                 report["scrub"] = scrubbing.measure(quick)
             else:

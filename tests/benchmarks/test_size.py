@@ -26,3 +26,4 @@ def test_a_small_run_measures_each_phase(local_ray: LocalRay, ray_folder: Path) 
     assert report["killed"][0]["restore_again_seconds"] > 0
     assert report["clock"][0]["restore_hours_for_250_gb"] > 0
     assert [side["read_mib_per_s"] > 0 for side in report["scrub"]] == [False, True, True]
+    assert report["groups"]["2"]["backup_tasks"] > 0 and "2 groups to 1" in text(report)
