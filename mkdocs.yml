@@ -85,6 +85,7 @@ nav:
           - Backups: reference/backup.md
       - Operation:
           - Running a cluster: reference/running.md
+          - Jobs and their tasks: reference/jobs.md
           - Security: reference/security.md
           - Clocks: reference/clocks.md
       - Monitoring:
