@@ -7,7 +7,7 @@ import os
 import shlex
 from collections.abc import Iterable
 from contextlib import closing, nullcontext
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,7 +17,6 @@ from .common import ClusterOptions, cluster_options, note, progress, results, sh
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
-    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.datasets.whole_table import Selection
 
 _ATTEMPTS = 3  # if tasks are killed
@@ -64,6 +63,7 @@ def export(
         raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
     from ...cluster.client.catalog.table_drop import require_table
     from ...cluster.client.table import access_to
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.scripting.drive import drive
     from ...cluster.scripting.shares import Connection, Runner, TaskLost
     from ..export import FORMATS, ExportFile, Tally
@@ -84,8 +84,8 @@ def export(
         store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
         order = ExportOrder(table, source.policy, selection, file_format)
         runner = Runner(Connection(access.view, access.carrier))  # a task that is killed could not take back its output
-        if file and not owners:
-            runner = store.run(cast("ClusterStore", source.asynchronous.store).runner(warn))
+        if file and not owners and isinstance(connected := source.asynchronous.store, ClusterStore):
+            runner = store.run(connected.runner(warn))
         # On a terminal the items would tear the bar.
         is_shown = file is None and results().isatty()
         with nullcontext(lambda done, total: None) if is_shown else progress("exporting buckets") as advance:
