@@ -182,8 +182,8 @@ def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_p
 
             def sinks_first(handle: Handler) -> Handler:
                 async def handling(message: Message) -> Message | None:
-                    is_later = isinstance(message, Dump) and message.cursor > min(timelines)
-                    if is_later and bucket_of(message.cursor) == 5 and not sunk.is_set():  # not one of another share
+                    cursor = message.cursor if isinstance(message, Dump) else b""
+                    if cursor > min(timelines) and bucket_of(cursor) == 5 and not sunk.is_set():  # not another share's
                         sunk.set()
                         await old.sink("t", 300, "between")
                         await wait_for(lambda: old.evicted() >= 30 * len(timelines), "rows to be evicted")
