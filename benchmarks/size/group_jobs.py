@@ -1,8 +1,11 @@
 """The daily jobs on clusters of several groups in Ray, with the same data in each group.
 
 Two cores can't show the gain by the clock, so this takes the CPU of the command, of each task and of each node. For the
-clock, each node answers through a slow link. Groups have one replica, but three for `verify`. An owner has 100 items of
-100 bytes of text, of which the older half sinks.
+clock, each node answers through a slow link. Groups have one replica. An owner has 100 items of 100 bytes of text, of
+which the older half sinks.
+
+`verify` gets three replicas, and ten times the owners with two items each. Its own work is for each timeline, and with
+few of them it would be less than what Ray's threads spend in a process that only waits.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ JOBS = "sink", "backup", "check", "export", "restore", "verify"
 DELAY_S = 0.05
 _BUCKETS_A_GROUP = 64
 _PER_OWNER = 100
+_VERIFIED_OWNERS, _PER_VERIFIED_OWNER = 10, 2  # the first is a factor
 _BASE_US, _STEP_US = 1_700_000_000_000_000, 1_000_000
 _RAY_CPUS = 4  # so many idle workers are kept
 
@@ -65,6 +69,7 @@ def _cluster(config: Config, engines: Path, data: Posts | None, delay_s: float) 
     routing = Routing(topology := current_topology(router))
     keys = [timeline_key(TABLE.encode(), name.encode(), topology.buckets) for name in (data.names if data else [])]
     groups = routing.storage_groups(keys)
+    engines.mkdir(exist_ok=True)
     for group in range(topology.storage_groups if data else 0):
         if data and not (engines / str(group)).exists():
             own = sorted((key, number) for number, key in enumerate(keys) if groups[number] == group)
@@ -131,7 +136,7 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
     groups, delay_s, engines, backups = size["groups"], size["delay_s"], folder / "engines", folder / "backups"
     data = Posts("owner-", groups * size["items"] // _PER_OWNER, _BASE_US, _STEP_US, _PER_OWNER, 100)
     figures: dict[str, float] = {}
-    engines.mkdir()
+    short = Posts("owner-", _VERIFIED_OWNERS * len(data.names), _BASE_US, _STEP_US, _PER_VERIFIED_OWNER, 100)
     idle = Config.model_validate({"storage": {"replicas": 1}, "cold": {"replicas": 1}, "gateway": {"count": 0}})
     with running_cluster(idle, namespace="idle", data_dir=folder / "ray", num_cpus=_RAY_CPUS, timeout_s=WAIT_S):
         with _cluster(config := _config("old", folder, groups, 1), engines, data, delay_s) as nodes:
@@ -146,7 +151,7 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
                 counts = {len(page.items) for page in store.table(TABLE).timelines(data.names[::97], limit=200)}
             if counts != {_PER_OWNER}:
                 raise RuntimeError(f"restored timelines have {counts} items")
-        with _cluster(config := _config("three", folder, groups, 3), engines, data, delay_s) as nodes:
+        with _cluster(config := _config("three", folder, groups, 3), folder / "short", short, delay_s) as nodes:
             figures |= _run("verify", folder, config, nodes, "verify")
     return figures
 

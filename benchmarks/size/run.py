@@ -38,7 +38,7 @@ class _Part(NamedTuple):
 
 
 _BULK_ITEMS = 1_000_000
-_ITEMS_WITH_SLOW_LINKS = 10_000
+_ITEMS_WITH_SLOW_LINKS = 60_000
 _COSTS = {
     "rejoin": _Part("rejoin", "measure", 8_000, 100),
     "bad-block": _Part("rejoin", "measure_bad_block", 16_000, 100),
@@ -163,7 +163,7 @@ def text(report: Report) -> str:
     show_default=True,
     help="In `groups`, beside 1.",
 )
-@click.option("--group-items", type=click.IntRange(1_000), default=200_000, show_default=True, help="Of each of these.")
+@click.option("--group-items", type=click.IntRange(1_000), default=400_000, show_default=True, help="Of each of these.")
 @output_options()
 def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earlier: Path | None, **sizes: Any) -> None:
     def measure() -> Report:
