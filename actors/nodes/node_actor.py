@@ -70,7 +70,6 @@ from ...cluster.support.durable_file import write_durably
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.event_loop import new_event_loop
 from ...cluster.support.garbage_collector import collect_rarely
-from ...cluster.support.huge_pages import keep_in_huge_pages
 from ...cluster.support.latencies import Latencies
 from ...cluster.support.open_files import allowed_connections
 from ...cluster.support.own_folder import FolderLost, OwnFolder
@@ -334,7 +333,6 @@ class NodeActor:
             self._state_log.check()
         for peer in peers_of(self.spec.name, self.topology):
             self._ping_s[peer] = watch_peer(self._tasks, self.carrier, peer)
-        keep_in_huge_pages(self._tasks)
 
     async def _wait_until_home(self) -> None:
         """Return once the node may use this machine's disk; see `home_watch.py`."""

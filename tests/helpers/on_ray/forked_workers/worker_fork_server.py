@@ -15,7 +15,6 @@ import sys
 from pathlib import Path
 
 _PIDFD_OPEN = 434  # conda-forge's Python lacks `os.pidfd_open`
-_PR_SET_THP_DISABLE = 41
 _LIBRARIES = ("pyarrow.json", "pydantic.v1", "ray.job_submission", "ray.util.metrics", "starlette.datastructures")
 # Not `timetier.actors`, whose modules keep facts of their process.
 _OF_CLUSTER = (
@@ -67,7 +66,6 @@ def serve(listener: socket.socket, raylet_pid: int) -> None:
 
 
 def _preload() -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)  # else each node copies what they share into huge pages
     gc.disable()
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # as Ray sets it before an actor imports NumPy
     importlib.import_module("ray")
