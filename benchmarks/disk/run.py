@@ -144,6 +144,7 @@ class DiskRun:
         """Run the first mix on the plain disk, in steps of one call an owner. Return the seconds of each."""
         progress(f"warming {name}")
         plan, call = self._plan, self._contenders[name].call
+        _drop_from_page_cache(self._folder / name)
         steps = plan.warm if name in _OURS else min(plan.warm, max(_PEER_STEPS, _PEER_CALLS // plan.owners))
         return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(steps)]
 
@@ -241,6 +242,13 @@ class DiskRun:
         found: dict[str, Any] = contender.slice(workload, api, seconds)
         found["cached_ms"] = latencies_within(contender.prober.call("stop_probe"), *found.pop("span"))
         return found
+
+
+def _drop_from_page_cache(folder: Path) -> None:
+    """Have a system read its files from the disk. A copy is in the kernel's cache, and a hard link may be."""
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:  # the system is running
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 @click.command(help=__doc__)
