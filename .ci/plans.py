@@ -80,7 +80,8 @@ FULL: Plan = [
         Step("client", "bash .ci/client", _PYTHON, niceness=_LOW),
         Step(
             "without-c",
-            "TIMETIER_NATIVE=0 " + _pytest("medium or not long", "tests/cluster/{cache,client,messages,replica}"),
+            "TIMETIER_NATIVE=0 "
+            + _pytest("medium or not long", "tests/cluster/{blocks,cache,client,messages,replica}"),
             _PYTHON,
             after=("machines",),  # each has a full share, which would starve tests that run in real time
         ),

@@ -123,10 +123,11 @@ test_the_wheel() {
     wheel-source/dist/timetier-*manylinux*.whl
   [[ $(PATH=$work/wheel/bin "$python" -I first_program.py) == $'good morning\ncoffee?' ]]
   "$python" -I - <<'PY'
+from timetier.cluster.blocks import open_block as blocks
 from timetier.cluster.cache.pages import native as pages
 from timetier.cluster.messages import native as messages
 from timetier.cluster.replica.state import native as replicas
-assert pages.IN_USE and messages.IN_USE and replicas.IN_USE
+assert blocks.IN_USE and pages.IN_USE and messages.IN_USE and replicas.IN_USE
 PY
 }
 

@@ -19,6 +19,9 @@ import pyarrow as pa
 _TIMESTAMP_BYTES = 8  # length of the timestamp at the start of an item key,
 _END_BYTES = 2  # and of the terminator of the id (see `keys.py`)
 
+Lengths = npt.NDArray[np.int64]
+"""From `Rows.lengths`: int64[3, rows]. They are slow to find, and so passed on."""
+
 
 @dataclass(slots=True)
 class Rows:
@@ -68,18 +71,22 @@ class Rows:
         """Return the size of owners, keys and values before encoding."""
         return sum(map(len, self.owners)) + sum(map(len, self.keys)) + sum(map(len, self.values))
 
-    def cuts(self, block_rows: int, block_bytes: int) -> Iterator[tuple[int, int]]:
+    def lengths(self) -> Lengths:
+        """Return the sizes of each row's owner, key and value."""
+        return np.stack([_lengths(self.owners), _lengths(self.keys), _lengths(self.values)])
+
+    def cuts(self, block_rows: int, block_bytes: int, lengths: Lengths) -> Iterator[tuple[int, int]]:
         """Split into ranges of at most `block_rows` rows and `block_bytes` raw bytes (or one row).
 
         A range ends between two owners if it keeps at least half of its bytes: then an owner is in a single block.
         """
         count = len(self)
         ends = np.zeros(count + 1, dtype=np.int64)  # bytes of all rows before each
-        np.cumsum(_lengths(self.owners) + _lengths(self.keys) + _lengths(self.values), out=ends[1:])
+        lengths.sum(axis=0).cumsum(out=ends[1:])
         start = 0
         while start < count:
             size = int(ends[start])
-            fits = int(np.searchsorted(ends, size + block_bytes, side="right")) - 1
+            fits = int(ends.searchsorted(size + block_bytes, side="right")) - 1
             cut = min(max(fits, start + 1), start + block_rows)
             if cut >= count:
                 yield start, count
@@ -95,18 +102,19 @@ def _lengths(column: list[bytes]) -> npt.NDArray[np.int64]:
     return np.fromiter(map(len, column), dtype=np.int64, count=len(column))
 
 
-def batch_of(rows: Rows, schema: pa.Schema) -> pa.RecordBatch:
+def batch_of(rows: Rows, schema: pa.Schema, lengths: Lengths | None = None) -> pa.RecordBatch:
     """Convert the rows of one block, at least one, to columns. Raises ValueError unless sorted by (owner, key)."""
     places = zip(rows.owners, rows.keys, strict=True)
     following = zip(islice(rows.owners, 1, None), islice(rows.keys, 1, None), strict=True)
     if not all(map(lt, places, following)):
         raise ValueError("the rows of a block are not sorted by (owner, timestamp, id)")
-    keys = _binary(rows.keys)
+    of_owners, of_keys, of_values = rows.lengths() if lengths is None else lengths
+    keys = _binary(rows.keys, of_keys)
     columns = [
-        _binary(rows.owners),
+        _binary(rows.owners, of_owners),
         _timestamps(keys),
         _ids(keys),
-        _binary(rows.values),
+        _binary(rows.values, of_values),
         _int64(np.array(rows.versions, dtype=np.int64)),
         _int64(np.array(rows.written, dtype=np.int64)),
     ]
@@ -116,9 +124,9 @@ def batch_of(rows: Rows, schema: pa.Schema) -> pa.RecordBatch:
 # Not by `pa.array`, which imports pandas where it is installed: that takes longer than a small run of the sink.
 
 
-def _binary(column: list[bytes]) -> Any:
+def _binary(column: list[bytes], lengths: npt.NDArray[np.int64]) -> Any:
     ends = np.zeros(len(column) + 1, dtype=np.int32)
-    np.cumsum(_lengths(column), dtype=np.int32, out=ends[1:])
+    lengths.cumsum(dtype=np.int32, out=ends[1:])
     return pa.Array.from_buffers(pa.binary(), len(column), [None, pa.py_buffer(ends), pa.py_buffer(b"".join(column))])
 
 

@@ -1,7 +1,7 @@
 """The cold node: its disks and files, and their repair. The format of the files is in `blocks/`.
 
 Read `service.py` first, which dispatches the messages, then `file_store.py`, which reads and writes the files.
-`base_service.py` has what it shares with the node of an object store.
+`base_service.py` has what it shares with the node of an object store. `newest_rows.py` serves a batch of first reads.
 
 - Disks: `disk.py`, `disk_set.py`, `disk_markers.py`, `disk_lanes.py` (their threads), `disk_manager.py` (failures).
 - System calls: `file_system.py`, and `own_files.py`, which keeps them within the node's own folders.

@@ -26,10 +26,11 @@ T = TypeVar("T")
 class _Run:
     """One task that a thread runs. `ticks`: counted since it began, or since it last reported progress."""
 
-    __slots__ = ("ticks", "times", "wait")
+    __slots__ = ("accesses", "ticks", "times", "wait")
 
     def __init__(self, times: WaitTimes) -> None:
         self.ticks = 0
+        self.accesses = 1
         self.times = times
         self.wait = times.begin()
 
@@ -46,6 +47,13 @@ def report_progress() -> None:
     if run is not None:
         run.times.end(run.wait)
         run.ticks, run.wait = 0, run.times.begin()
+
+
+def count_accesses(count: int) -> None:
+    """Have short work count as so many accesses of equal length. That costs less than timing each."""
+    run: _Run | None = getattr(_here, "run", None)
+    if run is not None:
+        run.accesses = count
 
 
 class DiskLane:
@@ -109,7 +117,7 @@ class DiskLane:
             return work()
         finally:
             running.discard(run)
-            run.times.end(run.wait)
+            run.times.end(run.wait, run.accesses)
             _here.run = None
 
     def tick(self) -> int:

@@ -83,7 +83,7 @@ class ColdConfig(Section):
         default=defaults.COLD_BLOCK_CACHE_MB,
         ge=0,
         le=1_048_576,
-        description="MiB of decoded blocks cached per cold node; 0 = no cache",
+        description="MiB of blocks cached per cold node; 0 = no cache",
     )
     scrub_mb_per_s: Annotated[float, Field(ge=0, le=100_000, allow_inf_nan=False)] = Field(
         default=defaults.COLD_SCRUB_MB_PER_S,

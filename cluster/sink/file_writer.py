@@ -26,6 +26,7 @@ import msgspec
 from ..blocks.block import FileBuilder, checksum, encode_blocks
 from ..blocks.link import MAX_LINK_BYTES, Block, Link, encode_link
 from ..blocks.rows import Rows
+from ..blocks.striping import Striping
 from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, TooLarge, Unavailable, VersionConflict
 from ..keys import system_timeline, timeline_hash
@@ -105,6 +106,7 @@ class FileWriter:
         self._garbage = garbage
         self._open: dict[int, _OpenBatch] = {}
         self._files = 0
+        self._stripings: dict[bytes, Striping] = {}  # by table
 
     def skip_unclaimed(self) -> None:
         """Fill no file for a prefix that the run could not claim."""
@@ -134,9 +136,10 @@ class FileWriter:
         gone = {one.block for one in read or ()}
         unread = [] if old is None or read is None else [block for block in old.blocks if block not in gone]
         blocks: list[tuple[Block, bytes | None]] = []
+        striping = self._stripings.setdefault(task.table, Striping(settings.stripes))
         for part in in_order(rows, sorted([*unread, *copied], key=_place_in_window)):
             if isinstance(part, Rows):
-                blocks += encode_blocks(part, bucket, settings.block_rows, settings.block_bytes)
+                blocks += encode_blocks(part, bucket, settings.block_rows, settings.block_bytes, striping)
             else:
                 blocks.append((part, copied.get(part)))
         counts = Counter(rows.owners)

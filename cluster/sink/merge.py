@@ -88,8 +88,8 @@ def _by_owner(rows: Rows) -> Iterator[tuple[bytes, _OwnerRows]]:
     while low < len(rows):
         owner = rows.owners[low]
         high = bisect_right(rows.owners, owner, lo=low)
-        part = rows.part(low, high)
-        yield owner, _OwnerRows(bytes((PUT,)) * len(part), part.keys, part.values, part.versions, part.written)
+        cut, kinds = slice(low, high), bytes((PUT,)) * (high - low)
+        yield owner, _OwnerRows(kinds, rows.keys[cut], rows.values[cut], rows.versions[cut], rows.written[cut])
         low = high
 
 

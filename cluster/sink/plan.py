@@ -54,6 +54,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import ge
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -185,8 +186,6 @@ def timelines_of(scanned: Scanned, table: bytes, cut_offs: CutOffs) -> list[Scan
     rows = {sum(counts), len(scanned.kinds), len(scanned.keys), len(scanned.values), len(row_versions), len(written)}
     if len(rows) > 1 or len({len(scanned.timelines), len(counts), len(versions), len(wiped)}) > 1:
         raise ProtocolError("the columns of a Scanned message differ in length")
-    if scanned.keys and bool((item_keys_timestamps(scanned.keys) >= cut_offs.event_before).any()):
-        raise ProtocolError("a Scanned message has rows that are younger than requested")
     if written and max(written) >= cut_offs.written_before:
         raise ProtocolError("a Scanned message has rows that were written later than requested")
     erased = {one.index: one.deleted_spans for one in scanned.erased}
@@ -199,8 +198,10 @@ def timelines_of(scanned: Scanned, table: bytes, cut_offs: CutOffs) -> list[Scan
         keys = scanned.keys[cut]
         if bucket != scanned.scanned_bucket or of_table != table:
             raise ProtocolError("a Scanned message has timelines of another bucket or table")
-        if any(a >= b for a, b in zip(keys, keys[1:], strict=False)):  # noqa: RUF007 (a copy of a list is cheaper)
+        if any(map(ge, keys, keys[1:])):
             raise ProtocolError("a Scanned message has rows that are not in order")
+        if keys and split_item_key(keys[-1])[0] >= cut_offs.event_before:
+            raise ProtocolError("a Scanned message has rows that are younger than requested")
         found.append(
             ScannedTimeline(
                 key,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ..blocks.striping import STRIPE_LIMITS, StripeLimits
 from ..config import defaults
 from ..scripting.rate_limits import NO_LIMITS, RateLimits
 
@@ -43,6 +44,7 @@ class SinkSettings:
 
     block_rows: int = defaults.SINK_BLOCK_ROWS
     block_bytes: int = defaults.SINK_BLOCK_KB << 10
+    stripes: StripeLimits = STRIPE_LIMITS
     file_bytes: int = defaults.SINK_FILE_MB << 20
     owner_bytes: int = 512 << 10
     orphan_grace_s: float = defaults.SINK_ORPHAN_GRACE_S

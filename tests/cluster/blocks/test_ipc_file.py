@@ -108,7 +108,7 @@ def test_blocks_end_where_the_rule_says(sizes: list[tuple[int, int]], block_rows
     rows = Rows()
     for at, (owner, size) in enumerate(sorted(sizes)):
         rows.append(b"%d" % owner, item_key(at), bytes(size), 1, 1)
-    assert list(rows.cuts(block_rows, block_bytes)) == list(slow_cuts(rows, block_rows, block_bytes))
+    assert list(rows.cuts(block_rows, block_bytes, rows.lengths())) == list(slow_cuts(rows, block_rows, block_bytes))
 
 
 I64 = st.integers(-(1 << 63), (1 << 63) - 1)
