@@ -265,6 +265,39 @@ def merges(seed: int) -> Plan:
     return Plan(seed, shape, [*fills, *operations], [*plan.faults, *more])
 
 
+def first_reads(seed: int) -> Plan:
+    """Owners of one bucket sink in several windows and stripes, and are read through a cache that keeps little.
+
+    Most writes come before the sink, so that most reads take the shortcut. Cold nodes and their disks have trouble.
+    """
+    random = stream(seed, "first reads")
+    shape = _plain(seed, random)
+    names = (f"mate-{number}" for number in range(100 * BUCKETS))
+    mates = islice((name for name in names if _bucket_of(name) == _bucket_of(shape.owners[0])), 3)
+    shape = replace(shape, owners=(*shape.owners, *mates), duration_s=3.0, cache_bytes=random.choice([0, 0, 2_000]))
+    shape = replace(shape, cold_after_us=100_000, window_us=random.choice([500_000, 2_000_000]), merges=seed % 3 == 0)
+    shape = replace(shape, block_rows=random.choice([5, 64, 64]), stripe_bytes=random.choice([30, 80, 200]))
+    shape = replace(shape, retention_us=random.choice([0, 0, 0, 5_000_000]))
+    keys = [(BASE_US + number * 250_000, b"\x00" * (number % 3)) for number in range(-12, 0)]
+    fills = [
+        _fill(100 + at, replace(shape, owners=(name,)), random.sample(keys, random.choice([1, 4, 12])))
+        for at, name in enumerate(shape.owners)
+    ]
+    kinds = {"page": 10, "walk": 3, "feed": 3, "count": 3, "get": 2, "put": 2, "delete": 1, "erase": 0.3, "wipe": 0.2}
+    operations = []
+    for one in _operations(random, shape, 80, kinds, [*keys, *_KEYS]):
+        turn = random.randrange(len(shape.owners))
+        others = dict(zip(shape.owners, shape.owners[turn:] + shape.owners[:turn], strict=True))
+        operations.append(replace(one, owners=tuple(others[name] for name in one.owners)))
+    faults = [Fault(0, at_s, "sink") for at_s in (0.25, 0.6, random.uniform(1.0, 3.0))]
+    weak = random.choice(COLD_NODES)  # two good copies remain
+    for kind in random.choices(["crash", "pause", "slow disk", "isolate", "flip cold", "lose cold"], k=seed % 5):
+        amount = float(random.randrange(1 << 30)) if kind.endswith("cold") else 0.0
+        node = weak if amount else random.choice([*COLD_NODES, *shape.storage_nodes()])
+        faults.append(Fault(0, random.uniform(0.5, 3.0), kind, node, lasts_s=random.choice([0.05, 0.5]), amount=amount))
+    return Plan(seed, shape, [*fills, *operations], _numbered(faults))
+
+
 def shares(seed: int) -> Plan:
     """Plans with many runs of the sink, each with a task for each of two cold groups, and one or two storage groups.
 
@@ -1267,6 +1300,7 @@ PLANS: dict[str, Planner] = {
     "batches": batches,
     "sinks": sinks,
     "merges": merges,
+    "first reads": first_reads,
     "shares": shares,
     "shares without a group": shares_without_a_group,
     "old entries": old_entries,

@@ -82,6 +82,7 @@ class Shape:
     in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
     cold_groups: int = 1  # unless `cold_grows`
     stays_down: str = ""  # a storage group, or a cold node, without which runs of the sink have to do their work
+    stripe_bytes: int = 0  # blocks get stripes of this size, whatever they cost; 0: as usual, so they are too small
     contest: str = ""  # how a second cluster tries to get the prefix at the end: "clone", "adoption"
 
     @property

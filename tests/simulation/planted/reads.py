@@ -79,8 +79,8 @@ BUGS = [
         [
             Edit(
                 "StrongReader._round",
-                "verdict.state == PROVEN and slot.data_version >= verdict.version",
-                "verdict.state == PROVEN and slot.data is not None",
+                "verdict.state != PROVEN or slot.data_version < verdict.version",
+                "verdict.state != PROVEN or slot.data is None",
             )
         ],
     ),
@@ -187,6 +187,43 @@ BUGS = [
         ],
         plans="late links",
         schedule="test_a_prefetched_block_is_not_taken_for_another_one_of_the_same_owner",
+    ),
+    # ---- first reads
+    Bug(
+        "older link forgotten",
+        "joined rows end where the first block begins that was not read",
+        [Edit("joined", "answer.refs[len(parts) :]", "[]")],
+        plans="first reads",
+    ),
+    Bug(
+        "older rows of a block forgotten",
+        "joined rows end where a block was cut at the limit",
+        [Edit("joined", "if len(its_keys) >= limit:", "if False:")],
+        plans="first reads",
+    ),
+    Bug(
+        "rows joined without one part",
+        "a block that a cold node has not returned is read by itself",
+        [Edit("_join", "if len(found) == len(parts):", "if found := [part or ([], [], [], []) for part in parts]:")],
+        plans="first reads",
+    ),
+    Bug(
+        "rows joined in spite of deleted spans",
+        "a timeline with deleted spans takes a merge",
+        [Edit("blocks_to_join", "answer.deleted_spans or", "")],
+        plans="first reads",
+    ),
+    Bug(
+        "wrong stripe",
+        "an owner's rows may go on in the stripe that begins with it",
+        [Edit("Stripes.of_owner", "bisect_right(index.first_owners", "bisect_left(index.first_owners")],
+        plans="first reads",
+    ),
+    Bug(
+        "older stripes forgotten",
+        "stripes are read until the limit is met",
+        [Edit("OpenBlock.newest_rows", "if len(found[0]) >= limit:", "if True:")],
+        plans="first reads",
     ),
     # ---- cold datasets
     Bug(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Coroutine
 from typing import Any
 
 import msgspec
 from timetier.cluster.blocks.block import decode_block
+from timetier.cluster.blocks.striping import STRIPE_LIMITS, StripeLimits
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.datasets.block_source import MAX_PARALLEL_READS, BlockSource
 from timetier.cluster.datasets.live_blocks import LiveBlock, live_blocks, visible_rows
@@ -144,6 +146,7 @@ class Jobs:
         owners = [*shape.owners, OWNER] if shape.has_large_values else shape.owners
         return SinkSettings(
             block_rows=shape.block_rows,
+            stripes=StripeLimits(shape.stripe_bytes, 0, math.inf) if shape.stripe_bytes else STRIPE_LIMITS,
             file_bytes=1_000 if shape.merges else 2_000,
             merge_windows=(2, 4, 12) if shape.merges else (),
             merge_every_s=0.0,
