@@ -38,12 +38,19 @@ Figures = dict[str, float]
 Items = list[tuple[int, bytes]]
 
 
-class _OnTimeTier:
+class OnTimeTier:
     def __init__(self, store: AsyncStore) -> None:
         self._table = store.table(TABLE)
 
     async def page(self, owner: bytes) -> Items:
         return [(item.timestamp, item.value) for item in (await self._table.timeline(owner, limit=PAGE)).items]
+
+    async def pages(self, owner: bytes, count: int) -> Items:
+        found, before = Items(), None
+        for _ in range(count):
+            page = await self._table.timeline(owner, limit=PAGE, before=before)
+            found, before = found + [(item.timestamp, item.value) for item in page.items], page.next
+        return found
 
     async def feed(self, owners: list[bytes]) -> Items:
         return [(item.timestamp, item.value) for item in (await self._table.feed(owners, limit=PAGE)).items]
@@ -52,8 +59,9 @@ class _OnTimeTier:
         return await self._table.count(owner)
 
 
-class _OnPostgres:
+class OnPostgres:
     _PAGE = "SELECT timestamp, value FROM items WHERE owner = %s ORDER BY timestamp DESC LIMIT 20"
+    _OLDER = _PAGE % "$1 AND timestamp < $2"
     _FEED = f"SELECT p.* FROM unnest($1::text[]) AS a (o), LATERAL ({_PAGE % 'a.o'}) AS p ORDER BY 1 DESC LIMIT 20"
 
     def __init__(self, connection: Any) -> None:
@@ -61,6 +69,12 @@ class _OnPostgres:
 
     async def page(self, owner: bytes) -> Items:
         return list(map(tuple, await self._connection.fetch(self._PAGE % "$1", owner.decode())))
+
+    async def pages(self, owner: bytes, count: int) -> Items:
+        found = await self.page(owner)
+        for _ in range(count - 1):
+            found += map(tuple, await self._connection.fetch(self._OLDER, owner.decode(), found[-1][0]))
+        return found
 
     async def feed(self, owners: list[bytes]) -> Items:
         return list(map(tuple, await self._connection.fetch(self._FEED, [owner.decode() for owner in owners])))
@@ -72,7 +86,7 @@ class _OnPostgres:
 class _Reader:
     """One caller, who reads owners that nobody has read before. `pids`: of the servers."""
 
-    def __init__(self, model: Model, system: _OnTimeTier | _OnPostgres, pids: Iterable[int]) -> None:
+    def __init__(self, model: Model, system: OnTimeTier | OnPostgres, pids: Iterable[int]) -> None:
         self._model, self._system, self._pids = model, system, [os.getpid(), *pids]
         self._unread = itertools.cycle(random.Random(3).sample(list(model.times), len(model.times)))
         self._share = min(1.0, len(model.times) / 4_000)  # a smaller model gets fewer calls
@@ -153,14 +167,14 @@ async def on_timetier(folder: Path, model: Model) -> Figures:
     prefixes = {"cache-0-0": ssd.prefix} | {f"storage-0-{replica}": small_cache for replica in range(3)}
     config = model.config(**_SCALED_CACHES, client={"timeout_s": 60})  # a feed of release 0.6 takes seconds
     async with running(folder, config, prefixes | {"cold-0-0": hard_disk.prefix}) as (store, nodes):
-        reader = _Reader(model, _OnTimeTier(store), nodes.pids.values())
+        reader = _Reader(model, OnTimeTier(store), nodes.pids.values())
         found |= await reader.all(ssd, hard_disk, lambda: _counted(store, "block_reads"))
     with counted_minio(folder) as (server, proxy, cold):
         for path in cold_files(folder):
             server.put(f"{cold['url']}/group-0/{path.name}", path.read_bytes())
         config = model.config(**_SCALED_CACHES | {"cold": _SCALED_CACHES["cold"] | cold}, client={"timeout_s": 60})
         async with running(folder, config) as (store, nodes):
-            reader = _Reader(model, _OnTimeTier(store), nodes.pids.values())
+            reader = _Reader(model, OnTimeTier(store), nodes.pids.values())
             await reader.pages(reader.take(8))
             proxy.delay_s = GET_S
             found["store_page_ms"] = (await reader.pages(reader.take(30)))[1]
@@ -184,7 +198,7 @@ async def on_postgres(folder: Path, model: Model) -> Figures:
         items = sorted((at, owner.decode()) for owner, times in model.times.items() for at in times)
         await load_timelines(server.client, ((owner, at, value(at)) for at, owner in items))
         connection = await asyncpg.connect(**server.client)
-        reader = _Reader(model, _OnPostgres(connection), server.parts({})["servers"])
+        reader = _Reader(model, OnPostgres(connection), server.parts({})["servers"])
         found = await reader.all(ssd, unused, lambda: asyncio.sleep(0, 0))
         await connection.close()
     finally:

@@ -80,6 +80,14 @@ def test_a_small_model_of_years_is_read_and_erased() -> None:
 
 
 @pytest.mark.soak
+def test_first_reads_of_a_small_sample_are_right_on_every_system() -> None:
+    turns = quick_report("lifetime", "--part", "first", "--from-disk", "0.5")["turns"]
+    systems = ["this release", "nothing sunk"] + ["PostgreSQL"] * (Postgres().why_missing() is None)
+    assert len(turns) == 5 and all(list(of_workload) == systems for of_workload in turns.values())
+    assert turns["page"]["this release"][0]["cold"] > turns["page"]["nothing sunk"][0]["cold"]
+
+
+@pytest.mark.soak
 def test_a_round_among_some_files_gets_only_those_with_deletions() -> None:
     _, quiet, _, busy = quick_report("lifetime", "--part", "files")["MinIO"]
     assert quiet["requests"].get("GET", 0) < 10 < busy["written"] <= busy["requests"]["PUT"]
