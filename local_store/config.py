@@ -16,6 +16,7 @@ from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_doc
 from ..cluster.connection.local_stores import NAMESPACE
 from ..cluster.errors import ConfigError, InvalidRequest
 from ..cluster.identity.folder_identity import Refused
+from ..cluster.support.helper_process import working_folder
 
 ConfigLike = Mapping[str, Any] | str | os.PathLike[str]
 
@@ -51,7 +52,7 @@ _FIXED: dict[str, object] = {
 def local_config(given: ConfigLike, folder: Path) -> Config:
     """Return the configuration with the keys of a mapping or a YAML file. Raises ConfigError, InvalidRequest."""
     if isinstance(given, Mapping):
-        document = ConfigDocument("config", dict(given), folder=Path.cwd())
+        document = ConfigDocument("config", dict(given), folder=working_folder() or Path("/"))
     elif isinstance(given, str | os.PathLike):
         document = read_document(Path(given))
     else:

@@ -33,7 +33,7 @@ _LOOK_S = 5.0
 
 
 class HelperEnded(Unavailable):
-    """It was killed, or can't run at all. Its reason is on stderr."""
+    """It was killed, or can't run at all."""
 
 
 class Start(msgspec.Struct):
@@ -121,5 +121,10 @@ def _open_channel(descriptors: list[int]) -> tuple[socket.socket, int]:
     helpers, user = _helpers(), (os.geteuid(), os.getegid())
     with contextlib.suppress(KeyError, OSError):  # it has ended, as it does when it is idle
         return helpers[user].open_channel(descriptors), helpers[user].pid
-    helper = helpers[user] = HelperProcess(f"{__package__}.server_main")
-    return helper.open_channel(descriptors), helper.pid
+    try:
+        helper = helpers[user] = HelperProcess(f"{__package__}.server_main")
+        return helper.open_channel(descriptors), helper.pid
+    except ConnectionError as error:
+        raise HelperEnded(f"can't run a local store: {error}") from None
+    except TimeoutError as error:
+        raise Unavailable(f"can't run a local store: {error}") from None

@@ -7,7 +7,6 @@ import contextlib
 import logging
 import os
 import socket
-import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -110,7 +109,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    # The application may remove or unmount its working folder.
-    sys.path[:] = [str(Path(entry).absolute()) for entry in sys.path]
-    os.chdir("/")
+    os.chdir("/")  # the application may remove or unmount its working folder
     asyncio.run(main())

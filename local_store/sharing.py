@@ -83,10 +83,10 @@ class Share:
                 self.folder = path = Path(folder).expanduser().resolve()
             except (ValueError, RuntimeError) as error:  # such as "~data" for "~/data"
                 raise InvalidRequest(f"folder={folder!r} is not a valid path: {error}") from None
+            check_access(path)
             if has_data(path) and not is_local_folder(path):
                 raise ConfigError(f"{path} has a cluster's data: start it with `timetier up`, or use another folder")
             self.config = None if config is None else local_config(config, path)
-            check_access(path)
             self._shared = _process().add(self)
             undo.pop_all()
 

@@ -50,8 +50,12 @@ class AsyncLocalStore(LocalClient):
         return await cls._open_share(Share(folder, config, is_guest=is_guest, never_forks=never_forks))
 
     async def _connect_in_child(self) -> Self:
+        from ..cluster.connection.local_claims import check_access
+        from .config import explained_errors
         from .sharing import Share
 
+        with explained_errors(self.folder):
+            check_access(self.folder)  # a server may give its workers to another user
         if not (self.greeting.stub.has_its_folder() and has_data(self.folder)):  # else this would create a store
             raise Unavailable(f"the local store in {self.folder} has ended, and its folder is gone: open another one")
         share = Share(self.folder, None, is_guest=self._server.is_guest)

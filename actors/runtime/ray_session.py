@@ -477,8 +477,10 @@ def _relay_to_successor(namespace: str) -> RelayedRay:
 
 def _cannot_connect(where: str, error: Exception) -> Unavailable:
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
-    # Ray Client appends a traceback of the server to the first line; the last line has the cause.
-    reason = lines[0] if len(lines) == 1 else f"{lines[0]} {lines[-1]}"
+    if any("Version mismatch" in line for line in lines):  # the cluster's versions, and then this process's
+        reason = " ".join(lines[max(at for at, line in enumerate(lines) if "Version mismatch" in line) :])
+    else:  # Ray Client appends a traceback of the server to the first line; the last line has the cause
+        reason = lines[0] if len(lines) == 1 else f"{lines[0]} {lines[-1]}"
     return Unavailable(f"can't connect to Ray at {where}: {reason}")
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from ...cluster.support import formatting
 from ...cluster.support.helper_frames import frame, read_frame, read_frame_blocking
-from ...cluster.support.helper_process import HelperProcess
+from ...cluster.support.helper_process import NO_SIGPIPE, HelperProcess
 
 JOIN_S = 120.0  # how long Ray may take to admit a process
 
@@ -77,7 +77,7 @@ class Relay:
     def _ask(self, timeout_s: float, *request: str) -> Any:
         with self._channel() as channel, channel.makefile("rb") as responses:
             channel.settimeout(timeout_s)
-            channel.sendall(frame(request))
+            channel.sendall(frame(request), NO_SIGPIPE)
             try:
                 response = read_frame_blocking(responses)
             except TimeoutError:

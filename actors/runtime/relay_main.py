@@ -85,7 +85,7 @@ def _end_with_ray() -> None:
 
 
 def main(address: str) -> None:
-    os.dup2(1, 2)  # what Ray prints is not for the application's users
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # its stderr to be: what Ray prints is not for the application's users
     asyncio.run(serve_channels(_Requests(address).serve))
     faulthandler.dump_traceback_later(_LEAVE_S, exit=True)
 

@@ -79,9 +79,16 @@ def claimed(folder: OwnFolder) -> Iterator[None]:
 
 def check_access(folder: Path) -> None:
     """Raise ConfigError if writing to a folder would harm the store in it. Raises OSError."""
-    with contextlib.suppress(FileNotFoundError):  # it has no store yet
-        _check_user(folder, (folder / "router" / "state.json").stat().st_uid)
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # it has no store yet
+        _check_user(folder, _owner_of(folder))
     _checked_claims(folder)
+
+
+def _owner_of(folder: Path) -> int:
+    for path in (folder / "router" / "state.json", folder / "router"):
+        with contextlib.suppress(PermissionError):  # then the folder that hides it tells
+            return path.stat().st_uid
+    return folder.stat().st_uid
 
 
 def _check_user(folder: Path, owner: int) -> None:

@@ -65,9 +65,8 @@ class ClientThread(threading.Thread):
         self._ended_s: float | None = None
 
     def run(self) -> None:
-        if _IS_EMBEDDED and not has_green_threads():
-            # A handler in C runs in whichever thread gets the signal. uWSGI's ends Python, which here would never end.
-            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGBUS})
+        if not has_green_threads() and hasattr(signal, "pthread_sigmask"):
+            signal.pthread_sigmask(signal.SIG_BLOCK, _blocked_signals())
         threads = _threads()
         threads.difference_update([thread for thread in list(threads) if thread._is_gone()])
         threads.add(self)
@@ -124,6 +123,13 @@ class ClientExecutor(ThreadPoolExecutor):
         except RuntimeError:  # from Python 3.12 on, exit handlers can't start threads
             work()
         return future
+
+
+def _blocked_signals() -> set[signal.Signals]:
+    if _IS_EMBEDDED:
+        # A handler in C runs in whichever thread gets the signal. uWSGI's ends Python, which here would never end.
+        return {*signal.valid_signals()} - {signal.SIGSEGV, signal.SIGBUS}
+    return {signal.SIGPIPE}  # with its default action, a write to a node that has ended would kill the application
 
 
 def _before_fork() -> None:

@@ -5,6 +5,9 @@ and no lock, so forked children can use their parent's helper. It ends when the 
 is nobody's child, since servers wait for all of theirs, and it ignores the signals that ask a whole service to stop,
 since the application may still have to write.
 
+Its start inherits the application's environment, and depends on nothing else that the application has done to its own
+process: see `_LAUNCH`, `_command` and `_import_path`.
+
 Each helper has two modules: `*_client.py` runs in the application, and `*_main.py` is the helper's program. They
 exchange the frames of `helper_frames.py`.
 """
@@ -13,10 +16,13 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+import threading
+import time
 import weakref
 from array import array
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -24,19 +30,43 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-_LAUNCH_S = 60.0
+from .monkey_patches import has_green_threads
+
+NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+"""The flag of each send to a helper: it may have ended, and the application may have the default action for SIGPIPE."""
+
+_LAUNCH_S = 120.0
+_REAP_S = 0.5
 _MOST_DESCRIPTORS = 8
+_KEPT_OUTPUT_BYTES = 4096
+_READY = "\0ready\0"  # and the pid
+_PID_BYTES = 8
+_PACKAGE = __name__.partition(".")[0]
+_PACKAGE_FOLDER = Path(__file__).absolute().parents[2]
+
+# Until the path is set, it imports only what Python has loaded by itself. The standard library comes first. Then come
+# the folders of installed packages, the application's before the helper's own, and only then those of the
+# application's modules, one of which may have a library's name. The package is the very one that the application has.
 # The garbage collector would scan the imported modules over and over, and again at the exit.
 _LAUNCH = """\
-import gc, os, runpy, signal, sys
+import gc, os, sys
+package, folder, installed, others = os.environ.pop("TIMETIER_HELPER_PATH").split("\\n\\n")
+library = os.path.dirname(os.__file__)
+own = [entry for entry in sys.path if entry not in others.split("\\n")]
+standard = [entry for entry in sys.path if entry == library or os.path.basename(entry) == "lib-dynload"]
+sys.path[:] = dict.fromkeys(filter(None, [*standard, *installed.split("\\n"), *own, *others.split("\\n")]))
+import importlib.util, runpy, signal
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
     signal.signal(number, signal.SIG_IGN)
+signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 signal.pthread_sigmask(signal.SIG_SETMASK, ())
-if pid := os.fork():
-    os.write(0, b"%d" % pid)
+if os.fork():
     os._exit(0)
-sys.path[:] = os.environ.pop("TIMETIER_HELPER_PATH").split(os.pathsep)
 gc.disable()
+if package not in sys.modules and os.path.isfile(first := os.path.join(folder, "__init__.py")):
+    spec = importlib.util.spec_from_file_location(package, first)
+    sys.modules[package] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(sys.modules[package])
 runpy.run_module(sys.argv.pop(1), run_name="__main__")
 gc.freeze()
 """
@@ -52,30 +82,37 @@ def find_python() -> str | None:
 
 
 class HelperProcess:
-    """Starts a `module` that calls `serve_channels`. Blocks until Python runs. Raises OSError.
+    """Starts a `module` that calls `serve_channels`, and blocks until it does.
 
-    `environment`: None for that of this process.
+    `environment`: None for that of this process. Raises ConnectionError if it ends before, TimeoutError, OSError.
     """
 
     def __init__(self, module: str, *arguments: str, environment: Mapping[str, str] | None = None) -> None:
         variables = dict(os.environ if environment is None else environment)
-        variables["TIMETIER_HELPER_PATH"] = os.pathsep.join(map(str, sys.path))
-        command = [find_python() or sys.executable, "-P", "-c", _LAUNCH, module, *arguments]
+        variables["TIMETIER_HELPER_PATH"] = _import_path()
         ours, theirs = socket.socketpair()
-        with ours, theirs:
-            try:
-                subprocess.run(
-                    command,
+        with ours:
+            with theirs:
+                os.set_blocking(theirs.fileno(), True)
+                launcher = subprocess.Popen(
+                    _command(module, *arguments),
                     stdin=theirs.fileno(),
-                    stdout=subprocess.DEVNULL,
+                    stdout=2 if _has_stderr() else subprocess.DEVNULL,  # see `_report_ready`
+                    stderr=theirs.fileno(),
+                    cwd=None if working_folder() else "/",
                     env=variables,
                     start_new_session=True,
-                    timeout=_LAUNCH_S,
-                    check=True,
                 )
-            except subprocess.SubprocessError:
-                raise ConnectionError(f"{command[0]} did not start a helper process") from None
-            self.pid = int(ours.recv(32) or 0)
+            try:
+                self.pid = _await_ready(ours)
+            except BaseException:
+                with suppress(OSError):
+                    os.killpg(launcher.pid, signal.SIGKILL)
+                raise
+            finally:
+                with suppress(subprocess.TimeoutExpired):
+                    launcher.wait(_LAUNCH_S)
+                _reap_if_adopted(launcher.pid)
             self._identity = os.fstat(ours.fileno())
             self._descriptor = ours.detach()
         self._close = weakref.finalize(self, _close_if_same, self._descriptor, self._identity)
@@ -85,7 +122,7 @@ class HelperProcess:
     def is_running(self) -> bool:
         try:
             with self._control() as control:
-                return bool(control.recv(1))  # it sends nothing but its pid
+                return bool(control.recv(1))  # it sends nothing after its start
         except OSError as error:
             return isinstance(error, BlockingIOError)
 
@@ -94,7 +131,7 @@ class HelperProcess:
         ours, theirs = socket.socketpair()
         with ours, theirs, self._control() as control:
             rights = array("i", [theirs.fileno(), *descriptors])
-            control.sendmsg([b"c"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
+            control.sendmsg([b"c"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)], NO_SIGPIPE)
             return ours.dup()
 
     def close(self) -> None:
@@ -109,6 +146,92 @@ class HelperProcess:
         with socket.fromfd(self._descriptor, socket.AF_UNIX, socket.SOCK_STREAM) as control:
             control.setblocking(False)
             yield control
+
+
+def _command(*arguments: str) -> list[str]:
+    """A debugger attaches to each Python that a program starts, and has it wait for the editor. So `env` starts it."""
+    python = find_python() or sys.executable
+    can_hide = os.access("/usr/bin/env", os.X_OK) and "=" not in python
+    return [*(["/usr/bin/env"] if can_hide else []), python, "-P", "-c", _LAUNCH, *arguments]
+
+
+def _import_path() -> str:
+    """Return what `_LAUNCH` makes its path of."""
+    here = working_folder() or Path("/")
+    entries = [here / entry for entry in sys.path if isinstance(entry, str) and "\n" not in entry]
+    installed: list[str] = []
+    others: list[str] = []
+    # The application may have changed its path or its folder since it has imported the package.
+    for entry in dict.fromkeys([*entries, _PACKAGE_FOLDER.parent]):
+        (installed if _has_installed_packages(entry) else others).append(str(entry))
+    return "\n\n".join([_PACKAGE, str(_PACKAGE_FOLDER), "\n".join(installed), "\n".join(others)])
+
+
+def _has_installed_packages(folder: Path) -> bool:
+    try:
+        return any(path.name.endswith(".dist-info") for path in folder.iterdir())
+    except (OSError, ValueError):
+        return False
+
+
+def working_folder() -> Path | None:
+    """Return that of this process, None if it was removed."""
+    try:
+        return Path.cwd()
+    except OSError:
+        return None
+
+
+def _has_stderr() -> bool:
+    """A daemon may have closed it. The number may then name one of its files, or our own socket."""
+    try:
+        return os.get_inheritable(2)
+    except OSError:
+        return False
+
+
+def _await_ready(control: socket.socket) -> int:
+    """Return the pid that the helper reports. What comes before is its stderr."""
+    deadline, output = time.monotonic() + _LAUNCH_S, b""
+    while not output[:-_PID_BYTES].endswith(_READY.encode()):
+        try:
+            if (left_s := deadline - time.monotonic()) <= 0:
+                raise TimeoutError
+            control.settimeout(left_s)
+            piece = control.recv(_KEPT_OUTPUT_BYTES)
+        except TimeoutError:
+            raise TimeoutError(f"the helper process has not started within {_LAUNCH_S:g} s{_cause(output)}") from None
+        if not piece:
+            raise ConnectionError(f"the helper process has ended at its start{_cause(output)}")
+        output = (output + piece)[-_KEPT_OUTPUT_BYTES:]
+    return int.from_bytes(output[-_PID_BYTES:], "little")
+
+
+def _cause(output: bytes) -> str:
+    """Return the line of a helper's stderr that names its error, as the end of a message."""
+    lines = [line for line in output.decode(errors="replace").splitlines() if line.strip()]
+    errors = [line for line in lines if re.match(r"[\w.]*(Error|Exception)\b", line)]
+    return "".join(f": {line.strip()}" for line in (errors or lines)[-1:])
+
+
+def _reap_if_adopted(group: int) -> None:
+    """Process 1 of a container adopts all orphans, and so its own helpers. It has to collect their exit statuses."""
+
+    def has_children() -> bool:
+        try:
+            os.waitpid(-group, os.WNOHANG)  # a wait that blocks would stop all of gevent
+        except ChildProcessError:
+            return False
+        return True
+
+    def reap() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, () if has_green_threads() else signal.valid_signals())
+        while has_children():
+            time.sleep(_REAP_S)
+
+    if has_children():
+        with suppress(RuntimeError):  # this process ends
+            threading.Thread(target=reap, name="timetier-reaper", daemon=True).start()
 
 
 def _close_if_same(descriptor: int, identity: os.stat_result) -> None:
@@ -130,7 +253,7 @@ async def serve_channels(
     gc.enable()  # see `_LAUNCH`
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     serving: set[asyncio.Task[None]] = set()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the application may have ignored it
+    _report_ready()
     with socket.socket(fileno=os.dup(0)) as control:
         control.setblocking(False)
         loop.add_reader(control, changed.set)
@@ -153,3 +276,13 @@ async def serve_channels(
                 task.add_done_callback(lambda _: changed.set())
         loop.remove_reader(control)
     await asyncio.gather(*serving, return_exceptions=True)
+
+
+def _report_ready() -> None:
+    """Until now stderr was the control socket, for an error of the start, and stdout was the application's stderr."""
+    sys.stderr.flush()
+    os.dup2(1, 2)
+    os.dup2(nowhere := os.open(os.devnull, os.O_WRONLY), 1)
+    os.close(nowhere)
+    with suppress(OSError):  # the application has ended
+        os.write(0, _READY.encode() + os.getpid().to_bytes(_PID_BYTES, "little"))
