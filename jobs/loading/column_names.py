@@ -17,6 +17,9 @@ def loose(name: str) -> str:
     return _IGNORED.sub("", name).casefold()
 
 
+_WRAPPERS = ("$oid", "$date", "$numberLong", "$numberInt", "$uuid")
+
+
 def meant(name: str, names: Iterable[str]) -> str:
     """Return the only one of `names` that is like `name`, or else `name` itself."""
     key = loose(name)
@@ -30,3 +33,15 @@ def dotted_names(record: dict[str, Any], depth: int = _MAX_DEPTH) -> Iterator[st
         yield name
         if depth and isinstance(cell, dict):
             yield from (f"{name}.{inner}" for inner in dotted_names(cell, depth - 1))
+
+
+def remark_on_wrapper(cell: object) -> str:
+    """Say how to name the value within an object such as MongoDB exports, as the end of a message; else "".
+
+    >>> remark_on_wrapper({"$oid": "65a4"})
+    ": add .$oid to the column's name, in single quotes for the shell"
+    """
+    path = ""
+    while isinstance(cell, dict) and len(cell) == 1 and (name := next(iter(cell))) in _WRAPPERS:
+        path, cell = f"{path}.{name}", cell[name]
+    return f": add {path} to the column's name, in single quotes for the shell" if path else ""

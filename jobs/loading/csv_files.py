@@ -2,6 +2,7 @@
 
 The columns that the user asks for determine most of the layout: the header is the line that has them all, and the
 separator is the one that makes it so. A file without such a line is judged by its shape, for the error message only.
+If the user names the columns, their number determines the separator.
 
 The file is parsed here and not by pyarrow, whose reader infers each column's type from the first block, and fails at
 the first value of another type, at a stray quote, and at a record longer than a block. Here fields stay text, exactly
@@ -34,6 +35,8 @@ _NAMED_SEPARATORS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)  # Excel writes and reads this
 _ESCAPED = re.compile(r'(\\+)"')
 _NUMBER = re.compile(r"[0-9]+")
+_DATA = re.compile(r" *[-+]?[0-9][-+0-9.,:/ TZ]*|[0-9]{1,2}[-/ ][A-Za-z]{3}[-/ ][0-9].*")  # a number, date or time
+_NO_HEADER = "the first line looks like data: if the file has no header line, name all its columns by --columns"
 _PANDAS_UNNAMED = re.compile(r"Unnamed: [0-9]+")
 
 Record = tuple[int, list[str]]  # the number of lines above it, and its fields
@@ -50,7 +53,7 @@ CHUNK_CHARS = 8 << 20
 class CsvLayout:
     """How to read a CSV file.
 
-    * `above`: lines above the header.
+    * `above`: lines above the header, or above the records if `has_header` is false.
     * `width`: fields of a record. `names`: the columns to load, `places`: where they are among the fields.
     * `empty`: fields without a name and, as far as seen, without data.
     * `quoted`: whether quotes enclose fields; they are text otherwise.
@@ -60,6 +63,7 @@ class CsvLayout:
 
     separator: str
     above: int = 0
+    has_header: bool = True
     width: int = 0
     names: list[str] = field(default_factory=list)
     places: list[int] = field(default_factory=list)
@@ -73,12 +77,19 @@ class CsvLayout:
     def separator_name(self) -> str:
         return _SEPARATORS.get(self.separator, repr(self.separator))
 
+    def describe(self) -> str:
+        """Say how the columns were found, for a message about one that is missing."""
+        may_be_data = self.has_header and any(map(_DATA.fullmatch, self.names))
+        return f"separated by {self.separator_name}" + (f"; {_NO_HEADER}" if may_be_data else "")
 
-def find_layout(lines: list[str], usual: str, given: str | None, wanted: Sequence[str], file: str) -> CsvLayout:
+
+def find_layout(
+    lines: list[str], usual: str, given: str | None, wanted: Sequence[str], file: str, columns: Sequence[str] = ()
+) -> CsvLayout:
     """Return the layout of a file that begins with these lines.
 
     `usual`: the separator that the format suggests. `given`: the one that the user names. `wanted`: columns that the
-    header must have. Raises InvalidRequest.
+    header must have. `columns`: the names for a file without a header. Raises InvalidRequest.
     """
     if given is not None:
         given = _NAMED_SEPARATORS.get(given, given)
@@ -90,22 +101,27 @@ def find_layout(lines: list[str], usual: str, given: str | None, wanted: Sequenc
         given, first = given or hint[1], 1
     separators = [given] if given else list(dict.fromkeys([usual, *_SEPARATORS]))
     samples = {each: _records(lines, first, each) for each in separators}
-    having_all = _with_columns(samples, wanted)
-    found = having_all or _with_columns(samples, wanted[:2]) or _by_shape(samples)
-    if found is None:
+    having_all = _with_columns(samples, columns or wanted)
+    if columns and not having_all:
+        separator, at, names = _by_width(samples, len(columns), file), -1, list(columns)
+    elif found := having_all or _with_columns(samples, wanted[:2]) or _by_shape(samples):
+        separator, at, names = found
+    else:
         raise InvalidRequest(f"{file} is empty: a CSV file must begin with a header line")
-    separator, at, names = found
     records = samples[separator]
-    layout = CsvLayout(separator, above=records[at][0])
-    if separator != (given or usual) or (wanted and not having_all):  # the latter for the message about the column
+    layout = CsvLayout(separator, above=records[at][0] if at >= 0 else first, has_header=at >= 0)
+    # The latter is for the message about the column.
+    if separator != (given or usual) or (wanted and layout.has_header and not having_all):
         layout.notes.append(f"read as separated by {layout.separator_name}")
-    if at:
+    if at > 0:
         layout.notes.append(f"{layout.above} lines above the header were left out")
+    if having_all and not columns and any(map(_DATA.fullmatch, wanted)):
+        layout.notes.append(_NO_HEADER)
     _choose_columns(layout, names, [fields for _, fields in records[at + 1 :]], wanted, file)
     layout.quoted = separator != "\t" or _has_quoted_fields(lines[layout.above :], layout.width)
     is_export = "value_base64" in names  # lines within its values may look like records with escaped quotes
     layout.escaped = layout.quoted and not is_export and _has_escaped_quotes(lines[layout.above :], layout)
-    layout.spaced = names != records[at][1]
+    layout.spaced = names != records[at][1] if layout.has_header else _is_spaced(records)
     if not layout.quoted:
         layout.notes.append("quotes were read as text, as they don't enclose whole fields")
     return layout
@@ -156,12 +172,34 @@ def _by_shape(samples: dict[str, list[Record]]) -> tuple[str, int, list[str]] | 
     return max(likely, key=lambda each: len(each[2]))
 
 
+def _by_width(samples: dict[str, list[Record]], width: int, file: str) -> str:
+    """Return the separator that gives most records this number of fields. Raises InvalidRequest if none gives any."""
+
+    def fitting(separator: str) -> int:
+        return sum(len(fields) >= width and not any(fields[width:]) for _, fields in samples[separator])
+
+    best = max(samples, key=fitting)
+    if not fitting(best) and (found := _by_shape(samples)):
+        separator, _, fields = found
+        raise InvalidRequest(
+            f"{file} has {len(fields)} fields in a line (separated by {CsvLayout(separator).separator_name}), but "
+            f"--columns has {width} names: name each field"
+        )
+    return best
+
+
+def _is_spaced(records: list[Record]) -> bool:
+    cells = [cell for _, fields in records for cell in fields[1:] if cell]
+    return bool(cells) and all(cell.startswith(" ") for cell in cells)
+
+
 def _choose_columns(
     layout: CsvLayout, names: list[str], rows: list[list[str]], wanted: Sequence[str], file: str
 ) -> None:
     """Leave out columns without data: unnamed empty ones, and the row numbers that pandas and R write."""
     width = Counter(map(len, rows)).most_common(1)[0][0] if rows else len(names)
-    if width == len(names) + 1 and layout.separator != "," and _are_numbers(rows, width, distinct=True):
+    may_be_of_r = layout.has_header and layout.separator != "," and width == len(names) + 1
+    if may_be_of_r and _are_numbers(rows, width, distinct=True):
         names = ["", *names]  # R names all columns but this
     unnamed = [at for at, name in enumerate(names) if not name.strip() and name not in wanted]
     layout.empty = [at for at in unnamed if not any(row[at] for row in rows if len(row) > at)] if rows else unnamed
@@ -260,8 +298,9 @@ def read_csv(
     with open_text() as file:
         lines = _Lines(file, layout, max_chars)
         lines.skip(layout.above)
-        next(csv.reader(lines, delimiter=layout.separator, quoting=quoting), None)
-        lines.finish()
+        if layout.has_header:
+            next(csv.reader(lines, delimiter=layout.separator, quoting=quoting), None)
+            lines.finish()
         reader = csv.reader(
             lines, strict=True, delimiter=layout.separator, quoting=quoting, skipinitialspace=layout.spaced
         )

@@ -26,6 +26,7 @@ from ...cluster.errors import InvalidRequest
 from ...cluster.keys import MAX_ID_BYTES, MAX_LARGE_VALUE_BYTES, MAX_OWNER_BYTES
 from ...cluster.support.arrow_cells import Unreadable, cells_of, decoded
 from ...cluster.support.identifiers import identifier_bytes
+from .column_names import remark_on_wrapper
 
 ID_SEPARATOR = b"\x1f"
 BASE64_SUFFIX = "_base64"  # of the column beside owner, id or value that has the bytes which text can't hold
@@ -84,7 +85,9 @@ def _part(value: object, name: str) -> bytes:
     except ValueError as error:
         raise InvalidRow(f"{name} is {error}", repr(value)) from None
     if text is None:
-        raise InvalidRow(f"{name} is neither text, bytes nor an integer", type(value).__name__)
+        raise InvalidRow(
+            f"{name} is neither text, bytes nor an integer", type(value).__name__ + remark_on_wrapper(value)
+        )
     return text
 
 

@@ -21,6 +21,7 @@ class FileOptions:
     * `separator`: one character between the fields of CSV files.
     * `records`: where the list of records lies in a JSON document, such as "messages" or "data.items".
     * `max_record_mb`: the longest record of CSV or JSON. It bounds the memory that an unclosed quote takes.
+    * `columns`: the names of the fields of CSV files that have no header line.
     """
 
     format: str | None = None
@@ -28,6 +29,7 @@ class FileOptions:
     separator: str | None = None
     records: str | None = None
     max_record_mb: int = MAX_RECORD_MB
+    columns: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ import msgspec
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.support.durable_file import private_opener
+from .options import FIXED_OWNER
 
 MAX_ROW_CHARS = 4 << 20  # maximum length of a row in the file of rejects
 MAX_REASONS = 100  # maximum number of reasons that are counted separately
@@ -56,6 +57,8 @@ class Rejects:
         self.count += 1
         key = reason if reason in self.reasons or len(self.reasons) < MAX_REASONS else OTHER_REASONS
         if key not in self.reasons or self._file is not None:
+            if isinstance(record, dict):
+                record = {name: cell for name, cell in record.items() if name != FIXED_OWNER}
             with contextlib.suppress(RecursionError):  # then it is shown as text
                 record = _with_named_infinities(record)
         if key not in self.reasons:

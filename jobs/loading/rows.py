@@ -39,7 +39,7 @@ from .item_fields import (
     value_of,
     values_of,
 )
-from .options import TimeOptions
+from .options import FIXED_OWNER, TimeOptions
 from .rejects import Rejects
 from .sources import ColumnChunk, RecordChunk, Source
 from .times import TimeReader
@@ -156,9 +156,8 @@ def _cells_in(chunk: ColumnChunk | RecordChunk, name: str) -> list[Any]:
 
 
 def _no_column(option: str, name: str, names: Iterable[str]) -> InvalidRequest:
-    return InvalidRequest(
-        f"--{option} {name!r} is not a column of the file: it has {', '.join(names)}", missing_column=name
-    )
+    known = ", ".join(one for one in names if one != FIXED_OWNER)
+    return InvalidRequest(f"--{option} {name!r} is not a column of the file: it has {known}", missing_column=name)
 
 
 class _ColumnCheck:

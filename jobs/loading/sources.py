@@ -118,6 +118,8 @@ def open_source(
     kind: str = options.format or "file"
     try:
         kind = _recognised_format(place, options.format, notes)
+        if options.columns and kind not in ("csv", "tsv"):
+            raise InvalidRequest(f"{place.name} is read as {kind}, which names its columns: --columns is only for CSV")
         if kind == "parquet":
             source = _open_parquet(place, wanted, notes)
         elif kind == "arrow":
@@ -392,7 +394,7 @@ def _open_csv(
         lines = StringIO(file.read(SAMPLE_CHARS), newline="").readlines()
         if len(lines) > 1 and file.read(1):
             del lines[-1]  # it may be cut
-    layout = find_layout(lines, usual, options.separator, wanted, place.name)
+    layout = find_layout(lines, usual, options.separator, wanted, place.name, options.columns)
     notes += layout.notes
 
     def chunks() -> Iterator[ColumnChunk]:
@@ -400,4 +402,4 @@ def _open_csv(
             arrays = [pa.array(column, pa.string()) for column in columns]
             yield ColumnChunk(pa.RecordBatch.from_arrays(arrays, layout.names), np.array(rows, dtype=np.int64))
 
-    return Source(layout.names, None, chunks(), notes, f"separated by {layout.separator_name}")
+    return Source(layout.names, None, chunks(), notes, layout.describe())

@@ -29,6 +29,7 @@ from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from ...cluster.support import formatting
 from ...cluster.support.arrow_cells import cells_of, decoded, is_text
 from .clock_texts import is_empty, joined, usual_form
+from .column_names import remark_on_wrapper
 from .date_order import DateOrder
 from .options import TimeOptions
 from .repeated_hour import JUMP_S, RepeatedHour
@@ -354,7 +355,7 @@ class TimeReader:
         if isinstance(cell, date):
             return of_datetime(datetime(cell.year, cell.month, cell.day))
         if not isinstance(cell, str):
-            raise ValueError("neither a number nor a date")
+            raise ValueError(f"neither a number nor a date{remark_on_wrapper(cell)}")
         text = cell.strip()
         if not text:
             return None
