@@ -19,12 +19,19 @@ import operator
 import re
 import struct
 from collections.abc import Sequence
-from typing import AnyStr
+from numbers import Integral
+from typing import Any, AnyStr
+from uuid import UUID
 
 import xxhash
 
 from .errors import InvalidRequest, TooLarge
+from .support.identifiers import identifier_bytes
 from .support.lazy_numpy import np, npt
+
+Identifier = str | bytes | int | UUID
+"""An owner, or the id of an item."""
+TEXT_OR_BYTES = (str, bytes, bytearray, memoryview)  # no lists, although their elements would pass for owners
 
 MAX_OWNER_BYTES = 255
 MAX_ID_BYTES = 255
@@ -294,14 +301,12 @@ def decode_token(token: str) -> bytes:
     return key
 
 
-def owner_bytes(owner: str | bytes) -> bytes:
-    """Return the owner as bytes (str as UTF-8). Raises InvalidRequest or TooLarge."""
+def owner_bytes(owner: Identifier) -> bytes:
+    """Return the owner as it is stored. Raises InvalidRequest or TooLarge."""
     if isinstance(owner, str):
         owner = _utf8(owner, "owner")
     elif type(owner) is not bytes:
-        if not isinstance(owner, bytes):
-            raise InvalidRequest(f"owner={owner!r} is a {type(owner).__name__}: pass str or bytes")
-        owner = _exactly(owner)
+        owner = _as_stored(owner, "owner")
     if not owner:
         raise InvalidRequest("owner is empty: pass at least one byte")
     if len(owner) > MAX_OWNER_BYTES:
@@ -312,6 +317,19 @@ def owner_bytes(owner: str | bytes) -> bytes:
 def owner_text(owner: bytes) -> str:
     """Return an owner in quotes for messages, with escapes for bytes that are not text."""
     return repr(owner.decode(errors="backslashreplace"))
+
+
+def _as_stored(given: Any, name: str) -> bytes:
+    """Return the bytes of an owner or id that is neither text nor exactly `bytes`, as `timetier load` stores it."""
+    if isinstance(given, bytes):
+        return _exactly(given)
+    if isinstance(given, Integral) and not isinstance(given, bool) and hasattr(given, "__index__"):  # also NumPy's
+        given = operator.index(given)
+        if given.bit_length() > 8 * MAX_OWNER_BYTES:  # Python would refuse to print it
+            raise TooLarge(f"{name} has more than {MAX_OWNER_BYTES} digits", limit=MAX_OWNER_BYTES)
+    if isinstance(given, int | UUID) and (stored := identifier_bytes(given)):
+        return stored
+    raise InvalidRequest(f"{name}={given!r} is a {type(given).__name__}: pass str, bytes, int or UUID")
 
 
 def _exactly(value: bytes) -> bytes:
@@ -329,14 +347,12 @@ def _utf8(text: str, name: str) -> bytes:
         raise InvalidRequest(f"{name}={text!r} can't be encoded as UTF-8: pass bytes") from None
 
 
-def check_id(item_id: bytes | str) -> bytes:
-    """Return the item id as bytes (str as UTF-8). Raises InvalidRequest or TooLarge."""
+def check_id(item_id: Identifier) -> bytes:
+    """Return the item id as it is stored. Raises InvalidRequest or TooLarge."""
     if isinstance(item_id, str):
         item_id = _utf8(item_id, "id")
     elif type(item_id) is not bytes:
-        if not isinstance(item_id, bytes):
-            raise InvalidRequest(f"id={item_id!r} is a {type(item_id).__name__}: pass bytes or str")
-        item_id = _exactly(item_id)
+        item_id = _as_stored(item_id, "id")
     if len(item_id) > MAX_ID_BYTES:
         raise TooLarge(f"id has {len(item_id)} bytes, the limit is {MAX_ID_BYTES} bytes", limit=MAX_ID_BYTES)
     return item_id

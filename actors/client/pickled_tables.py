@@ -78,7 +78,7 @@ class UnpickledWatch(BaseWatch):
         self,
         store: UnpickledStore,
         table: str,
-        timelines: Mapping[bytes, str | bytes],
+        timelines: Mapping[bytes, Any],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
         restart_limit: int | None,
@@ -91,11 +91,11 @@ class UnpickledWatch(BaseWatch):
         self._closed = False
 
     @property
-    def marks(self) -> dict[str | bytes, str]:
+    def marks(self) -> dict[Any, str]:
         return {} if self._watch is None else self._watch.marks
 
     @property
-    def versions(self) -> dict[str | bytes, int]:
+    def versions(self) -> dict[Any, int]:
         return {} if self._watch is None else self._watch.versions
 
     @property

@@ -24,6 +24,7 @@ from ...cluster.client.types import Item
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.connection.following import FollowingClient
 from ...cluster.errors import InvalidRequest, Unavailable
+from ...cluster.keys import Identifier
 from ..runtime.store_choice import local_store_for
 from .connection import connect_application
 from .redirection import Destination, StoreOfTest, defers_connections, state
@@ -339,7 +340,7 @@ class RedirectedAsyncTable(AsyncTable[Any]):
             raise AttributeError(name)
         return getattr(self._current(), name)
 
-    async def iterate(self, owner: str | bytes, **options: Any) -> AsyncIterator[Item[Any]]:
+    async def iterate(self, owner: Identifier, **options: Any) -> AsyncIterator[Item[Any]]:
         async for item in (await self._connected()).iterate(owner, **options):
             yield item
 

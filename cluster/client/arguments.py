@@ -24,6 +24,8 @@ from ..keys import (
     MIN_ITEM_KEY_BYTES,
     MIN_TIMESTAMP,
     TABLE_NAME,
+    TEXT_OR_BYTES,
+    Identifier,
     check_id,
     check_value,
     item_key,
@@ -35,6 +37,7 @@ from ..keys import (
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
 from ..timelines.deleted_spans import span_key
+from .bounds import Place, time_and_id
 from .columns import item_columns, put_columns, timeline_keys_of
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries
@@ -90,9 +93,10 @@ def table_bytes(name: str) -> bytes:
     return raw
 
 
-def checked_key(timestamp: Time, item_id: bytes | str, per_second: int) -> bytes:
-    """Return the item key for a time and an id; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
+def checked_key(timestamp: Place, item_id: Identifier, per_second: int) -> bytes:
+    """Return the item key for a place and an id; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
     if type(timestamp) is not int or not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
+        timestamp, item_id = time_and_id(timestamp, item_id)
         timestamp = checked_timestamp(timestamp, per_second)
     if type(item_id) is not bytes or item_id:
         return item_key(timestamp, check_id(item_id))
@@ -143,7 +147,7 @@ def checked_keep_last(keep_last: int | None) -> int:
 def put_request(
     table: bytes,
     buckets: int,
-    item: tuple[str | bytes, Time, Any, bytes | str],
+    item: tuple[Identifier, Place, Any, Identifier],
     if_version: int | None,
     per_second: int = MICROSECONDS,
 ) -> WriteRequest:
@@ -161,7 +165,7 @@ def put_request(
 def delete_request(
     table: bytes,
     buckets: int,
-    address: tuple[str | bytes, Time, bytes | str],
+    address: tuple[Identifier, Place, Identifier],
     if_version: int | None,
     per_second: int = MICROSECONDS,
 ) -> WriteRequest:
@@ -170,7 +174,7 @@ def delete_request(
     return WriteRequest(timeline, bytes((DELETE,)), [key], [b""], checked_if_version(if_version))
 
 
-def wipe_request(table: bytes, buckets: int, owner: str | bytes, if_version: int | None) -> WriteRequest:
+def wipe_request(table: bytes, buckets: int, owner: Identifier, if_version: int | None) -> WriteRequest:
     """Create a request that deletes a whole timeline. Raises InvalidRequest or TooLarge."""
     timeline = timeline_of(table, owner, buckets)
     return WriteRequest(timeline, bytes((WIPE,)), [b""], [b""], checked_if_version(if_version))
@@ -185,7 +189,7 @@ def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int, kee
 
 
 def append_request(
-    table: bytes, buckets: int, per_second: int, item: tuple[str | bytes, Any, Time | None], if_version: int | None
+    table: bytes, buckets: int, per_second: int, item: tuple[Identifier, Any, Time | None], if_version: int | None
 ) -> WriteRequest:
     """Create a request that appends one item; `per_second`: the table's unit. Raises InvalidRequest or TooLarge."""
     owner, value, timestamp = item
@@ -323,7 +327,7 @@ def delete_requests(
 
 
 def item_address(
-    table: bytes, buckets: int, address: tuple[str | bytes, Time, bytes | str], per_second: int
+    table: bytes, buckets: int, address: tuple[Identifier, Place, Identifier], per_second: int
 ) -> tuple[bytes, bytes]:
     """Return the timeline key and item key of one item. Raises InvalidRequest or TooLarge."""
     owner, timestamp, item_id = address
@@ -345,7 +349,7 @@ def item_queries(
     for address in addresses:
         if type(address) is tuple and len(address) == 2:
             owner, timestamp = address
-            item_id: bytes | str = b""
+            item_id: Identifier = b""
         else:
             owner, timestamp, item_id = _unpack(len(keys), address)
         try:
@@ -375,25 +379,25 @@ def _plain_addresses(table: bytes, buckets: int, addresses: list[Any]) -> ReadQu
     return None if columns is None else ReadQueries(*columns)
 
 
-def timeline_of(table: bytes, owner: str | bytes, buckets: int) -> bytes:
+def timeline_of(table: bytes, owner: Identifier, buckets: int) -> bytes:
     """Return the timeline key of an owner. Raises InvalidRequest or TooLarge."""
     if type(owner) is not str and type(owner) is not bytes:
         owner = owner_bytes(owner)
     return timeline_keys_of(table, buckets)[owner]
 
 
-def _timeline_at(position: int, table: bytes, owner: str | bytes, buckets: int) -> bytes:
+def _timeline_at(position: int, table: bytes, owner: Identifier, buckets: int) -> bytes:
     try:
         return timeline_of(table, owner, buckets)
     except Rejected as error:
         raise _with_position(position, error) from None
 
 
-def page_queries(table: bytes, buckets: int, owners: Iterable[str | bytes], limit: int) -> ReadQueries:
+def page_queries(table: bytes, buckets: int, owners: Iterable[Identifier], limit: int) -> ReadQueries:
     """Create queries for the newest pages of many timelines. Raises InvalidRequest or TooLarge."""
-    if isinstance(owners, (str, bytes)):
+    if isinstance(owners, TEXT_OR_BYTES):
         raise InvalidRequest(f"owners={owners!r} is one owner: pass a list of them")
-    asked = list(islice(_iterator("owners", owners), MAX_BATCH_ITEMS + 1))
+    asked: list[Any] = list(islice(_iterator("owners", owners), MAX_BATCH_ITEMS + 1))
     try:
         if set(map(type, asked)) <= {str, bytes}:
             timelines = list(map(timeline_keys_of(table, buckets).__getitem__, asked))
@@ -422,7 +426,7 @@ class _Grouping:
         self._several: dict[int, dict[bytes, bytes]] = {}  # items of the timelines that have more than one
         self._size_bytes = 0
 
-    def add(self, owner: str | bytes, key: bytes, value: bytes) -> None:
+    def add(self, owner: Identifier, key: bytes, value: bytes) -> None:
         """Add a mutation. Raises InvalidRequest or TooLarge, for the owner or for the limits of a call."""
         count = len(self.places)
         if count >= MAX_BATCH_ITEMS:
@@ -488,8 +492,12 @@ def _unpack(position: int, address: AddressLike) -> ItemAddress:
 
 
 def _parts(item: Iterable[Any], most: int) -> Iterable[Any]:
-    """Return the elements of an item, at most one more than allowed, since it may be an infinite iterable."""
-    return item if type(item) is tuple else islice(item, most + 1)
+    """Return the elements of an item, at most one more than allowed, since it may be infinite. Raises TypeError."""
+    if type(item) is tuple:
+        return item
+    if isinstance(item, TEXT_OR_BYTES):
+        raise TypeError("it is no sequence of arguments")
+    return islice(item, most + 1)
 
 
 def _iterator(name: str, values: Iterable[T]) -> Iterator[T]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Generic, Literal, NamedTuple, Self
+from typing import Any, Generic, Literal, NamedTuple, Self, cast
 
 from ..errors import InvalidRequest, Rejected, TooLarge
-from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, check_value
+from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, Identifier, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from .arguments import append_time, checked_key
-from .bounds import Bound, after_key, before_key, lies_outside
+from .bounds import Bound, Place, after_key, before_key, lies_outside, refuse_digits
 from .times import Time
 from .transport.write_requests import WriteRequest
 from .types import Appended
@@ -21,9 +21,9 @@ class Operation(NamedTuple):
     """One call of a `Batch`, with its arguments as they were given."""
 
     kind: Literal["put", "append", "delete", "delete_range", "clear"]
-    timestamp: Time | None = None
+    timestamp: Place | None = None
     value: Any = b""
-    id: bytes | str = b""
+    id: Identifier = b""
     after: Bound | None = None
     before: Bound | None = None
 
@@ -51,7 +51,7 @@ class Batch(Generic[V]):
     def __len__(self) -> int:
         return len(self.operations)
 
-    def put(self, timestamp: Time, value: V, *, id: bytes | str = b"") -> Self:
+    def put(self, timestamp: Place, value: V, *, id: Identifier = b"") -> Self:
         """Write one item, as `Table.put` does."""
         return self._add(Operation("put", timestamp, value, id))
 
@@ -62,7 +62,7 @@ class Batch(Generic[V]):
         """
         return self._add(Operation("append", timestamp, value))
 
-    def delete(self, timestamp: Time, *, id: bytes | str = b"") -> Self:
+    def delete(self, timestamp: Place, *, id: Identifier = b"") -> Self:
         """Delete one item, if it exists."""
         return self._add(Operation("delete", timestamp, id=id))
 
@@ -111,8 +111,9 @@ def _mutation(operation: Operation, per_second: int) -> tuple[int, bytes, bytes]
     if kind == "clear":
         return WIPE, b"", b""
     if kind == "append":
-        return APPEND, append_time(timestamp, per_second), check_value(value)
+        return APPEND, append_time(cast("Time | None", timestamp), per_second), check_value(value)
     if kind == "delete_range":
+        refuse_digits(after, before)
         low, high = after_key(after, per_second), before_key(before, per_second)
         if after is None and before is None:
             raise InvalidRequest("pass after or before; clear deletes a whole timeline")

@@ -18,13 +18,14 @@ from ..keys import (
     MAX_OWNER_BYTES,
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
+    Identifier,
     check_id,
     decode_token,
     item_key,
     owner_bytes,
     timestamp_floor,
 )
-from .times import TIMES, Time, checked_timestamp, timestamp_of
+from .times import TIMES, Time, checked_timestamp, is_digits, timestamp_of
 
 
 class ItemLike(Protocol):
@@ -34,11 +35,13 @@ class ItemLike(Protocol):
     def timestamp(self) -> Time: ...
 
     @property
-    def id(self) -> bytes | str: ...
+    def id(self) -> Identifier: ...
 
 
-Bound = Time | ItemLike | tuple[Time, bytes | str]
-"""A time, a page token, an item, or its timestamp and id."""
+Place = Time | ItemLike | tuple[Time, Identifier]
+"""A time, an item, or its timestamp and id."""
+Bound = Place
+"""A place, or a page token."""
 
 _FIRST_KEY, _LAST_KEY = item_key(MIN_TIMESTAMP), item_key(MAX_TIMESTAMP, b"\xff" * MAX_ID_BYTES)
 _END_OF_KEY = b"\x00\x01"
@@ -51,6 +54,33 @@ class FeedPosition(NamedTuple):
 
     key: bytes
     owner: bytes = b""
+
+
+def time_and_id(place: Any, item_id: Identifier) -> tuple[Time, Identifier]:
+    """Return what the arguments `timestamp` and `id` of a call mean. Raises InvalidRequest or TooLarge."""
+    if _is_item_like(place):
+        _require_one_item("timestamp", place)
+        time, own_id = place.timestamp, place.id
+    elif _is_pair(place):
+        time, own_id = place
+    else:
+        return place, item_id
+    if check_id(item_id) not in (b"", check_id(own_id)):
+        raise InvalidRequest(f"id={item_id!r} with an item whose id is {own_id!r}: leave it out, or pass a time")
+    return time, own_id
+
+
+def refuse_digits(after: Any, before: Any) -> None:
+    """Raise InvalidRequest if a bound of a span that is to be deleted is a number as text.
+
+    It may be a date, or in another unit. A read can afford to misunderstand that, and a deletion of many items can't.
+    """
+    for name, bound in (("after", after), ("before", before)):
+        time = bound.timestamp if _is_item_like(bound) else bound[0] if _is_pair(bound) else bound
+        if is_digits(time):
+            given = f"{name}={time!r}"
+            message = f"{given}: a range to delete takes no digits as text. Pass {TIMES}"
+            raise InvalidRequest(message, reason="not a bound", given=given)
 
 
 def before_key(before: Bound | None, per_second: int) -> bytes:
@@ -85,7 +115,7 @@ def is_one_bound(bound: Any) -> bool:
     """Return whether an argument is one bound, not a list of them. Items are tuples, too."""
     if isinstance(bound, str) or not isinstance(bound, Iterable) or _is_item_like(bound):
         return True
-    return isinstance(bound, tuple) and len(bound) == 2 and isinstance(bound[1], bytes)  # a str would be a second bound
+    return _is_pair(bound) and not isinstance(tuple(bound)[1], str | int)  # those would be a second bound
 
 
 def feed_position(before: Bound | None, per_second: int) -> FeedPosition:
@@ -145,9 +175,13 @@ def _key_or_timestamp(name: str, bound: Any, per_second: int, *, round_up: bool)
 
 
 def _key_of_item(name: str, item: Any, per_second: int) -> bytes:
+    _require_one_item(name, item)
+    return item_key(checked_timestamp(item.timestamp, per_second, name), check_id(item.id))
+
+
+def _require_one_item(name: str, item: Any) -> None:
     if getattr(item, "kind", None) in ("clear", "clear_range", "restart"):
         raise InvalidRequest(f"{name} is a change of the kind {item.kind!r}, not of one item: pass a put or a delete")
-    return item_key(checked_timestamp(item.timestamp, per_second, name), check_id(item.id))
 
 
 def _is_item_like(bound: Any) -> bool:
@@ -155,4 +189,4 @@ def _is_item_like(bound: Any) -> bool:
 
 
 def _is_pair(bound: Any) -> bool:
-    return isinstance(bound, tuple) and len(bound) == 2 and isinstance(bound[1], (bytes, str))
+    return isinstance(bound, tuple) and len(bound) == 2 and isinstance(bound[1], Identifier)

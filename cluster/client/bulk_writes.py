@@ -16,6 +16,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
+from ..keys import check_id, owner_bytes
 from ..support.backoff import Backoff
 from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .owner_sort import NoTemporarySpace, OwnerSort
@@ -245,4 +246,4 @@ async def _pause(backoff: Backoff, error: TimeTierError) -> None:
 
 def _json_bytes(row: Put) -> int:
     """Return the most that a row adds to a body: an escape has six bytes, and base64 has four for three."""
-    return _HTTP_ROW_BYTES + 6 * len(row.owner) + (len(row.id) + len(row.value)) * 4 // 3
+    return _HTTP_ROW_BYTES + 6 * len(owner_bytes(row.owner)) + (len(check_id(row.id)) + len(row.value)) * 4 // 3

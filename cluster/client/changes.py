@@ -8,12 +8,13 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from itertools import islice
-from numbers import Real
+from numbers import Integral, Real
 from types import TracebackType
 from typing import Any, Generic, Literal, NamedTuple, Self
+from uuid import UUID
 
 from ..errors import InvalidRequest, TooLarge
-from ..keys import MAX_BATCH_ITEMS
+from ..keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES, Identifier
 from ..support.formatting import seconds
 from ..timelines.packed_items import V
 from . import arguments
@@ -22,7 +23,7 @@ from .watch_marks import NO_CLUSTER, WatchMark
 LONGEST_TIMEOUT_S = 1e9  # a longer time-out counts as none
 
 Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
-OwnersLike = str | bytes | Iterable[str | bytes]
+OwnersLike = Identifier | Iterable[Identifier]
 
 
 class Change(NamedTuple, Generic[V]):
@@ -42,7 +43,7 @@ class Change(NamedTuple, Generic[V]):
     1970; 0 for a restart. `is_last`: no further change has this version, so a watch can resume after it.
     """
 
-    owner: str | bytes
+    owner: Any
     version: int
     kind: Kind
     timestamp: int
@@ -60,7 +61,7 @@ class BaseWatch(ABC, Generic[V]):
     """
 
     def __init__(
-        self, timelines: Mapping[bytes, str | bytes], starts: Mapping[bytes, WatchMark | None], timeout_s: float | None
+        self, timelines: Mapping[bytes, Any], starts: Mapping[bytes, WatchMark | None], timeout_s: float | None
     ) -> None:
         """`timelines`: the owner of each, as the caller wrote it. `starts`: see `watch_marks.starts_of`."""
         self.decode: Callable[[Any, Any], Any] | None = None  # set by a typed table: see `Codec.decode`
@@ -95,7 +96,7 @@ class BaseWatch(ABC, Generic[V]):
         """End the watch. A step that waits raises StopAsyncIteration."""
 
     @property
-    def marks(self) -> dict[str | bytes, str]:
+    def marks(self) -> dict[Any, str]:
         """For each owner, the mark up to which all changes were returned. Pass it as `after` to resume from here.
 
         It includes the change that was returned last, so save it once you have processed that change. It is empty until
@@ -110,7 +111,7 @@ class BaseWatch(ABC, Generic[V]):
             }
 
     @property
-    def versions(self) -> dict[str | bytes, int]:
+    def versions(self) -> dict[Any, int]:
         """The versions in `marks`. They work as `after` too, but don't say which cluster issued them."""
         return {self._owners[timeline]: version for timeline, version in self._delivered.items()}
 
@@ -181,12 +182,11 @@ class BaseWatch(ABC, Generic[V]):
         await self.aclose()
 
 
-def watched_timelines(table: bytes, buckets: int, owners: OwnersLike) -> dict[bytes, str | bytes]:
+def watched_timelines(table: bytes, buckets: int, owners: OwnersLike) -> dict[bytes, Any]:
     """Return the timelines to watch, with the owner of each as it was given. Raises InvalidRequest or TooLarge."""
-    if isinstance(owners, (str, bytes)):
-        owners = [owners]
+    many: Any = [owners] if isinstance(owners, (*TEXT_OR_BYTES, Integral, UUID)) else owners
     try:
-        each = iter(owners)
+        each = iter(many)
     except TypeError:
         raise InvalidRequest(f"owners={owners!r} is a {type(owners).__name__}: pass an owner, or a list") from None
     asked = list(islice(each, MAX_BATCH_ITEMS + 1))
@@ -194,7 +194,7 @@ def watched_timelines(table: bytes, buckets: int, owners: OwnersLike) -> dict[by
         raise InvalidRequest("owners is empty: pass at least one", reason="no owners")
     if len(asked) > MAX_BATCH_ITEMS:
         raise TooLarge(f"owners has more than {MAX_BATCH_ITEMS} elements: use several watches", limit=MAX_BATCH_ITEMS)
-    timelines: dict[bytes, str | bytes] = {}
+    timelines: dict[bytes, Any] = {}
     for owner in asked:
         timelines.setdefault(arguments.timeline_of(table, owner, buckets), owner)
     return timelines

@@ -31,7 +31,7 @@ _BUCKET_BYTES = 4  # of a timeline key, before its name
 class FeedItem(NamedTuple, Generic[V]):
     """One item of a feed. `owner`: as it was passed to `Table.feed`. The other fields are those of an `Item`."""
 
-    owner: str | bytes
+    owner: Any
     timestamp: int
     value: V
     id: bytes
@@ -54,7 +54,7 @@ class PartialFeed(NamedTuple, Generic[V]):
 
     items: list[FeedItem[V]]
     next: str | None
-    missing: list[str | bytes]
+    missing: list[Any]
 
 
 class FeedQuery(NamedTuple):
@@ -264,7 +264,7 @@ def _part_of(answer: Message | CallFailed, indices: Sequence[int]) -> NodeFeed |
     return NodeFeed(answer.items, places, indices, answer.more, answer.is_cut)
 
 
-def to_feed(part: MergedItems, query: FeedQuery, owners: Sequence[str | bytes]) -> Feed[Any]:
+def to_feed(part: MergedItems, query: FeedQuery, owners: Sequence[Any]) -> Feed[Any]:
     """Convert a part with all timelines to a feed. `owners`: of the timelines, as the caller wrote them."""
     items = [FeedItem(owners[index], *item) for index, item in part.rows]
     if not part.more or not part.rows:

@@ -13,6 +13,7 @@ import msgspec
 
 from ..admin.explanation import Explanation
 from ..errors import BadValue, InvalidRequest, TimeTierError
+from ..keys import Identifier, owner_bytes
 from ..placement.topology import TablePolicy
 from ..support.formatting import text_fields
 from .changes import Change
@@ -45,7 +46,7 @@ def to_json(result: Any) -> Any:
 
 
 def _key(key: object) -> str:
-    if not isinstance(key, str | int):
+    if isinstance(key, bytes) or not isinstance(key, Identifier):
         raise InvalidRequest(f"to_json() can't convert a dict whose key is a {type(key).__name__}: use str")
     return str(key)
 
@@ -62,6 +63,8 @@ def _change_fields(change: Change[Any]) -> dict[str, Any]:
 def _object(fields: Mapping[str, Any]) -> dict[str, Any]:
     plain: dict[str, Any] = {}
     for name, one in fields.items():
+        if name == "owner" and not isinstance(one, str | bytes):  # as it was passed to the call
+            one = owner_bytes(one)
         if isinstance(one, bytes | bytearray | memoryview):
             plain |= text_fields(name, bytes(one))
         elif name == "missing":

@@ -16,8 +16,10 @@ from uuid import UUID
 
 from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError
+from ..keys import Identifier
 from ..scripting.view import View
 from . import feeds, spans
+from .bounds import Place
 from .catalog.owner_pages import OwnersPage
 from .catalog.table_changes import ChangesPage
 from .catalog.table_drop import DroppedTable
@@ -25,7 +27,6 @@ from .catalog.table_listing import TableFacts
 from .changes import BaseWatch
 from .group_calls import GroupCalls
 from .keyed_writes import IdempotencyKey
-from .times import Time
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
@@ -100,13 +101,26 @@ class TableStore(Protocol):
         continue its work; the answer counts the timelines of the attempt that finishes.
         """
 
+    @abstractmethod
+    async def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
+        """Delete all that an `owner` has, in every table, and leave the records that keep it out of restores.
+
+        It does what `timetier erase --no-purge` does, but searches no backups: files keep the items until a purge, or
+        for `erase_within`. It returns when no worker of a consumer group hands them out any more. First stop writing
+        for this owner: a write during the call may survive.
+
+        Returns how many items it has found in each table in which the owner has or had a timeline, None where they
+        could not be counted. That is empty for an unknown owner. It needs all storage groups. Repeating it is safe,
+        and finishes its work after `OutcomeUnknown`.
+        """
+
     async def issue_token(
         self,
         subject: str,
         *,
         verbs: Iterable[str],
         tables: Iterable[str] | None = None,
-        owners: Iterable[str | bytes] | None = None,
+        owners: Iterable[Identifier] | None = None,
         prefix: str | bytes | None = None,
         all_owners: bool = False,
         expires_in_s: float = 3600,
@@ -154,10 +168,10 @@ class TableStore(Protocol):
     async def issue_link(
         self,
         table: str,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         *,
-        id: str | bytes = b"",
+        id: Identifier = b"",
         content_type: str | None = None,
         filename: str | None = None,
         subject: str | None = None,
@@ -322,7 +336,7 @@ class TableStore(Protocol):
     def open_watch(
         self,
         table: str,
-        timelines: Mapping[bytes, str | bytes],
+        timelines: Mapping[bytes, Any],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
         *,

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, S
 from uuid import UUID
 
 from ..errors import BadValue, InvalidRequest, OutcomeUnknown, TimeTierError
+from ..keys import Identifier
 from ..placement.topology import TablePolicy
 from ..scripting.drive import drive
 from ..scripting.effects import Script
@@ -29,7 +30,7 @@ from ..support.per_process import PerProcess, this_process
 from ..timelines.packed_items import V
 from . import pickling
 from .batches import Applied, Batch
-from .bounds import Bound
+from .bounds import Bound, Place
 from .bulk_writes import BulkWrite
 from .catalog.owner_pages import OwnersPage
 from .catalog.table_changes import ChangesPage
@@ -218,6 +219,10 @@ class Store:
     ) -> DroppedTable:
         return self.run(self._store.drop_table(name, progress=progress, idempotency_key=idempotency_key))
 
+    @documented_by(TableStore.erase_owner)
+    def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
+        return self.run(self._store.erase_owner(owner))
+
     @documented_by(TableStore.issue_token)
     def issue_token(
         self,
@@ -225,7 +230,7 @@ class Store:
         *,
         verbs: Iterable[str],
         tables: Iterable[str] | None = None,
-        owners: Iterable[str | bytes] | None = None,
+        owners: Iterable[Identifier] | None = None,
         prefix: str | bytes | None = None,
         all_owners: bool = False,
         expires_in_s: float = 3600,
@@ -258,10 +263,10 @@ class Store:
     def issue_link(
         self,
         table: str,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         *,
-        id: str | bytes = b"",
+        id: Identifier = b"",
         content_type: str | None = None,
         filename: str | None = None,
         subject: str | None = None,
@@ -401,11 +406,11 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.put)
     def put(
         self,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         value: V,
         *,
-        id: bytes | str = b"",
+        id: Identifier = b"",
         if_version: int | str | None = None,
         if_absent: bool = False,
         idempotency_key: str | UUID | None = None,
@@ -432,7 +437,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.append)
     def append(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         value: V,
         *,
         timestamp: Time | None = None,
@@ -466,10 +471,10 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.delete)
     def delete(
         self,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         *,
-        id: bytes | str = b"",
+        id: Identifier = b"",
         if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -479,7 +484,7 @@ class Table(Generic[V]):
 
     @documented_by(AsyncTable.pop)
     def pop(
-        self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"", idempotency_key: str | UUID | None = None
+        self, owner: Identifier, timestamp: Place, *, id: Identifier = b"", idempotency_key: str | UUID | None = None
     ) -> Item[V] | None:
         return self.store.run(self._table.pop(owner, timestamp, id=id, idempotency_key=idempotency_key))
 
@@ -495,7 +500,7 @@ class Table(Generic[V]):
 
     @documented_by(AsyncTable.delete_timeline)
     def delete_timeline(
-        self, owner: str | bytes, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
+        self, owner: Identifier, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
     ) -> int:
         return self.store.run(
             self._table.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)
@@ -504,7 +509,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.delete_range)
     def delete_range(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         after: Bound | None = None,
         before: Bound | None = None,
@@ -526,7 +531,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.apply)
     def apply(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         batch: Batch[V],
         *,
         if_version: int | str | None = None,
@@ -537,7 +542,7 @@ class Table(Generic[V]):
     # ------------------------------------------------------------ calls that read items
 
     @documented_by(AsyncTable.get)
-    def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
+    def get(self, owner: Identifier, timestamp: Place, *, id: Identifier = b"") -> Item[V] | None:
         return self.store.run(self._table.get(owner, timestamp, id=id))
 
     @documented_by(AsyncTable.get_many)
@@ -547,7 +552,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.timeline)
     def timeline(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         limit: int = 20,
         before: Bound | None = None,
@@ -559,19 +564,19 @@ class Table(Generic[V]):
         )
 
     @documented_by(AsyncTable.count)
-    def count(self, owner: str | bytes, *, before: Bound | None = None, after: Bound | None = None) -> int:
+    def count(self, owner: Identifier, *, before: Bound | None = None, after: Bound | None = None) -> int:
         return self.store.run(self._table.count(owner, before=before, after=after))
 
     @documented_by(AsyncTable.timelines)
     def timelines(
-        self, owners: Iterable[str | bytes], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None
+        self, owners: Iterable[Identifier], *, limit: int = 20, before: Bound | Iterable[Bound | None] | None = None
     ) -> list[Page[V]]:
         return self.store.run(self._table.timelines(owners, limit=limit, before=before))
 
     @overload
     def feed(
         self,
-        owners: Iterable[str | bytes],
+        owners: Iterable[Identifier],
         *,
         limit: int = ...,
         before: Bound | None = ...,
@@ -581,7 +586,7 @@ class Table(Generic[V]):
     @overload
     def feed(
         self,
-        owners: Iterable[str | bytes],
+        owners: Iterable[Identifier],
         *,
         limit: int = ...,
         before: Bound | None = ...,
@@ -591,7 +596,7 @@ class Table(Generic[V]):
     @overload
     def feed(
         self,
-        owners: Iterable[str | bytes],
+        owners: Iterable[Identifier],
         *,
         limit: int = ...,
         before: Bound | None = ...,
@@ -601,7 +606,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.feed)
     def feed(
         self,
-        owners: Iterable[str | bytes],
+        owners: Iterable[Identifier],
         *,
         limit: int = 20,
         before: Bound | None = None,
@@ -613,7 +618,7 @@ class Table(Generic[V]):
     @documented_by(AsyncTable.iterate)
     def iterate(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         limit_per_page: int = 1_000,
         before: Bound | None = None,
@@ -714,9 +719,7 @@ class Table(Generic[V]):
         return self.store.run(self._table.cold_ray_dataset(text=text, times=times, parallelism=parallelism))
 
     @documented_by(AsyncTable.explain)
-    def explain(
-        self, owner: str | bytes, timestamp: Time | None = None, *, id: bytes | str | None = None
-    ) -> Explanation:
+    def explain(self, owner: Identifier, timestamp: Time | None = None, *, id: Identifier | None = None) -> Explanation:
         return self.store.run(self._table.explain(owner, timestamp, id=id))
 
 
@@ -738,7 +741,7 @@ class Watch(Generic[V]):
         return self._opened
 
     @property
-    def marks(self) -> dict[str | bytes, str]:
+    def marks(self) -> dict[Any, str]:
         """For each owner, the mark up to which all changes were returned. Pass it as `after` to resume from here.
 
         It includes the change that was returned last, so save it once you have processed that change.
@@ -746,7 +749,7 @@ class Watch(Generic[V]):
         return self._watch.marks
 
     @property
-    def versions(self) -> dict[str | bytes, int]:
+    def versions(self) -> dict[Any, int]:
         """The versions in `marks`. They work as `after` too, but don't say which cluster issued them."""
         return self._watch.versions
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import datetime
 import operator
+import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,13 +20,23 @@ from ..support.lazy_numpy import is_numpy, np
 
 if TYPE_CHECKING:
     Time = int | str | datetime.date | np.datetime64
-    """A timestamp in the table's unit, a `datetime` with a time zone, a `date`, or a date or time in ISO 8601."""
+    """A timestamp in the table's unit or its digits, a `datetime` with a time zone, a `date`, or text in ISO 8601."""
 else:
     Time = int | str | datetime.date
 
 MICROSECONDS = 1_000_000  # per second: the unit of a table unless it is configured otherwise
 TIMES = f"a timestamp (int), a datetime with a time zone, or an ISO date such as {EXAMPLES}"
 
+_DIGITS = re.compile(r"0|-?[1-9][0-9]{0,39}")
+_DATE_FORMS = {  # by number of digits
+    4: ["%Y"],
+    6: ["%Y%m", "%y%m%d"],
+    8: ["%Y%m%d", "%d%m%Y", "%m%d%Y"],
+    10: ["%Y%m%d%H"],
+    12: ["%Y%m%d%H%M"],
+    14: ["%Y%m%d%H%M%S"],
+    17: ["%Y%m%d%H%M%S"],  # and milliseconds
+}
 _ATTOSECONDS = {"as": 1, "fs": 10**3, "ps": 10**6, "ns": 10**9, "us": 10**12, "ms": 10**15, "s": 10**18}
 _ATTOSECONDS |= {"m": 60 * 10**18, "h": 3_600 * 10**18, "D": 86_400 * 10**18, "W": 7 * 86_400 * 10**18}
 
@@ -54,6 +66,8 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
 
     Takes all types with `__index__` except bool. Raises InvalidRequest.
     """
+    if is_digits(time):
+        time = _number_in(str.__str__(time), per_second, name)
     if isinstance(time, (str, datetime.date, Instant)) or is_numpy(time, "datetime64"):
         time_ns = _time_ns(time, name)
         if time_ns is None:
@@ -68,6 +82,23 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
     if not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
         raise InvalidRequest(f"{name}={timestamp} does not fit in 64 bits")
     return timestamp
+
+
+def is_digits(time: object) -> bool:
+    """Return whether a time is a number as text, which is how `to_json` gives timestamps."""
+    return isinstance(time, str) and _DIGITS.fullmatch(time) is not None
+
+
+def _number_in(digits: str, per_second: int, name: str) -> int:
+    """Raises InvalidRequest if the digits may mean a date."""
+    is_seconds = per_second == 1 and len(digits) == len("YYYYMMDDHH")  # after 2030 one timestamp in a hundred fits it
+    for form in () if is_seconds else _DATE_FORMS.get(len(digits), ()):
+        with suppress(ValueError):
+            if 1900 <= datetime.datetime.strptime(digits[:14], form).year < 2200:
+                given = f"{name}={digits!r}"
+                message = f"{given} could be a date or a timestamp: pass the int {digits}, or an ISO date such as"
+                raise InvalidRequest(f"{message} {EXAMPLES}", reason="not a time", given=given)
+    return int(digits)
 
 
 def _time_ns(time: str | datetime.date | np.datetime64 | Instant, name: str) -> int | None:

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
-from ..keys import encode_token, item_key
+from ..keys import Identifier, encode_token, item_key
 from ..timelines.packed_items import Item as Item
 from ..timelines.packed_items import V
+from .bounds import Place
 from .columns import page_tokens
 from .times import Time
 from .transport.read_requests import PageResults
@@ -33,10 +34,10 @@ class Put(NamedTuple, Generic[V]):
     Put(owner='alice', timestamp=1700000000000000, value=b'hello', id=b'')
     """
 
-    owner: str | bytes
-    timestamp: Time
+    owner: Identifier
+    timestamp: Place
     value: V
-    id: bytes | str = b""
+    id: Identifier = b""
 
 
 def in_put_order(item: Any) -> Any:
@@ -77,7 +78,7 @@ class IssuedToken(NamedTuple):
 class Appended(NamedTuple):
     """The `timestamp` and `id` that an appended item got, and the timeline's `version` after the write.
 
-    It can be passed as `before` or `after`.
+    It can be passed as `before` or `after`, and as the `timestamp` of `get`, `put` and `delete`.
     """
 
     timestamp: int
@@ -88,14 +89,14 @@ class Appended(NamedTuple):
 class ItemAddress(NamedTuple):
     """Address of an item, for `get_many` and `delete_many`; a plain tuple of two or three works too."""
 
-    owner: str | bytes
-    timestamp: Time
-    id: bytes | str = b""
+    owner: Identifier
+    timestamp: Place
+    id: Identifier = b""
 
 
-AddressLike = ItemAddress | tuple[str | bytes, Time] | tuple[str | bytes, Time, bytes | str]
-AppendLike = tuple[str | bytes, V] | tuple[str | bytes, V, Time | None]
-PutLike = Put[V] | tuple[str | bytes, Time, V] | tuple[str | bytes, Time, V, bytes | str]
+AddressLike = ItemAddress | tuple[Identifier, Place] | tuple[Identifier, Place, Identifier]
+AppendLike = tuple[Identifier, V] | tuple[Identifier, V, Time | None]
+PutLike = Put[V] | tuple[Identifier, Place, V] | tuple[Identifier, Place, V, Identifier]
 
 
 _new_page: Callable[[tuple[list[Item], int, str | None]], Page] = partial(tuple.__new__, Page)  # like `_make`, but in C

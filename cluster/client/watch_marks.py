@@ -13,7 +13,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from ..errors import InvalidRequest
 from ..keys import MAX_TIMESTAMP
@@ -23,7 +23,7 @@ from .transport.batch import OTHER_HISTORY
 NO_CLUSTER = "none"  # in a mark: the watcher's copy matches no version, so the timeline must be reread
 _MARK = re.compile(r"([0-9]{1,19})@([!-~]+)")
 
-After = int | str | Mapping[str | bytes, int | str | None] | None
+After = int | str | Mapping[Any, int | str | None] | None
 
 
 class WatchMark(NamedTuple):
@@ -64,7 +64,9 @@ def starts_of(table: bytes, buckets: int, timelines: Iterable[bytes], after: Aft
     for owner, given in after.items():
         mark = _parsed(given)
         if known.setdefault(arguments.timeline_of(table, owner, buckets), mark) != mark:
-            raise InvalidRequest(f"after= has two marks for owner {owner!r}, as text and as bytes: pass one")
+            raise InvalidRequest(
+                f"after= has two marks for owner {owner!r}, in two forms, such as text and bytes: pass one"
+            )
     return {timeline: known.get(timeline, WatchMark(0)) for timeline in timelines}
 
 

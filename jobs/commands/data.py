@@ -27,7 +27,6 @@ from .common import (
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
-    from ...cluster.client.table import AsyncTable
     from ...cluster.client.types import Item, Page
 
 id_option = click.option(
@@ -37,7 +36,6 @@ if_version_option = click.option(
     "--if-version", type=int, help="Write only if the timeline is at this version; 0: if it was never written."
 )
 _PAGE_ITEMS = 1_000
-_COUNTING_S = 10.0
 
 
 @click.command()
@@ -181,6 +179,8 @@ def delete(
     Says how many items were there just before, and prints the new version of the timeline. Finding nothing is no error.
     It asks first if a bound seems to be in the wrong unit.
     """
+    from ...cluster.client.owner_erasure import if_quick
+
     is_span = any(option is not None for option in (after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):
         raise click.UsageError("pass TIMESTAMP (and --id), or --all, or some of --after, --before and --keep-last")
@@ -189,7 +189,7 @@ def delete(
         low, high = _bound(after), _bound(before)
         confirm_units(_unit_warnings(opened, low, high), "delete all the same?", yes=yes, as_json=cluster.as_json)
         if timestamp is None:
-            found = store.run(count_if_quick(opened.asynchronous, name, after=low, before=high))
+            found = store.run(if_quick(opened.asynchronous.count(name, after=low, before=high)))
             if found is None and must_exist:  # there are many, or this raises the cause
                 found = None if opened.timeline(name, limit=1, after=low, before=high).items else 0
             found = None if found is None else max(0, found - (keep_last or 0))
@@ -213,19 +213,6 @@ def delete(
     elif not cluster.as_json:
         note("deleted, without a count of the items" if found is None else f"deleted {formatting.count(found, 'item')}")
     show({"version": version, "items": found}, f"version {version}", as_json=cluster.as_json)
-
-
-async def count_if_quick(
-    table: AsyncTable, owner: bytes, *, after: str | int | None = None, before: str | int | None = None
-) -> int | None:
-    """Count items that are about to be deleted. None if they are too many, or unreadable: that stops no deletion."""
-    import asyncio
-
-    try:
-        async with asyncio.timeout(_COUNTING_S):
-            return await table.count(owner, after=after, before=before)
-    except (TimeoutError, Unavailable, Corrupt):
-        return None
 
 
 def _count_item(opened: Table, owner: bytes, timestamp: int | str, item_id: bytes, *, is_needed: bool) -> int | None:

@@ -102,21 +102,12 @@ async def _find_damage(namespace: str) -> tuple[str, dict[str, list[str]]]:
 async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[_Result, Config]:
     """Count the owner's items, except in the tables whose timelines are still at the versions in `deleted`."""
     from ...actors.client.connection import connect_async
-    from ...cluster.client.catalog.owner_tables import tables_of_owner
+    from ...cluster.client.owner_erasure import find_owner
     from ...cluster.messages import PAST_TABLES
-    from ...cluster.scripting.drive import drive
-    from .data import count_if_quick
 
-    result = _Result({})
     async with await connect_async(namespace=namespace) as store:
-        growth = store.view.routing.topology.growth
-        for name, version in (await drive(tables_of_owner(store.view, owner), store.carrier)).items():
-            if version != deleted.get(name):
-                is_configured = store.view.routing.topology.policy(name) is not None
-                result.items[name] = await count_if_quick(store.table(name), owner) if is_configured else None
+        result = _Result(await find_owner(store, owner, deleted))
         topology = store.view.routing.topology
-        if growth != topology.growth or (growth is not None and growth.is_under_way):
-            result.unchecked.append("a table may have been missed, since data are moving between storage groups")
         if not (result.items or deleted or PAST_TABLES.is_open(topology.cluster_version)):
             result.unchecked.append("empty and dropped tables can't be searched before `timetier upgrade --finish`")
         outdated = (await store.router_call("status")).get("outdated_folders", {})
@@ -128,23 +119,15 @@ async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[
 
 
 async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, int]:
-    """Delete the owner's timelines, also in tables that are no longer configured. Return their versions.
-
-    It returns when no worker of a consumer group can hand out their items any more.
-    """
     from ...actors.client.connection import connect_async
-    from ...cluster.client.arguments import wipe_request
-    from ...cluster.client.consumers.group_erasure import await_recalls, recall_work
-    from ...cluster.scripting.drive import drive
+    from ...cluster.client.owner_erasure import delete_owner
+
+    def on_wait(most_s: float) -> None:
+        most = formatting.seconds(most_s)
+        note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
 
     async with await connect_async(namespace=namespace) as store:
-        buckets = store.view.routing.topology.buckets
-        versions = {name: await store.write_one(wipe_request(name.encode(), buckets, owner, None)) for name in tables}
-        if recalls := await drive(recall_work(store.view, owner, versions), store.carrier):
-            most = formatting.seconds(max(end for one in recalls for end in one.ends_s.values()) - store.view.now())
-            note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
-            await drive(await_recalls(store.view, recalls), store.carrier)
-        return versions
+        return await delete_owner(store, owner, tables, on_wait)
 
 
 def _look_again(namespace: str, owner: bytes, deleted: dict[str, int]) -> list[str]:

@@ -35,7 +35,7 @@ DEFAULT_POLICY = _policy(1_000_000_000)
 Key = tuple[int, bytes]
 """Timestamp and id."""
 
-Owner = str | bytes
+Owner = str | bytes | int
 
 
 class Row(NamedTuple):
@@ -173,8 +173,8 @@ def policy_of(table: str) -> TablePolicy:
     return POLICIES.get(table, DEFAULT_POLICY)
 
 
-def raw(name: str | bytes) -> bytes:
-    return name.encode() if isinstance(name, str) else name
+def raw(name: object) -> bytes:
+    return name if isinstance(name, bytes) else str(name).encode()
 
 
 def instant(table: str, time: int | datetime | str) -> int | Fraction:

@@ -17,7 +17,7 @@ from .cluster import Shape
 from .model import DAY_S, EPOCH, GREATEST, LEAST, START_S, Key, Owner, instant, policy_of
 
 TABLES = ["plain", "plain", "plain", "expiring", "expiring", "expiring", "short", "unlisted"]
-OWNERS: list[Owner] = ["a", b"a", "ab", "é", b"\x00", b"\xff" * 255]
+OWNERS: list[Owner] = ["a", b"a", "ab", "é", b"\x00", b"\xff" * 255, 7]
 LONG_IDS = [byte * 255 for byte in (b"\x00", b"~", b"\xff")]
 IDS: list[str | bytes] = [b"", b"", b"", b"", "", "é", b"\x00", b"\x00\x01", b"~", *LONG_IDS]
 LIMITS = [1, 1, 2, 7, 20, 100, 10_000]
@@ -55,13 +55,13 @@ _VALID: dict[str, dict[str, Any]] = {
     "owners": {"prefix": "", "after": None, "limit": 1},
 }
 _BAD_LIMITS = [0, -1, 10_001, None, True]
-_BAD_TIMES = [LEAST - 1, GREATEST + 1, 1.5, True, "not a time", datetime(2024, 1, 1)]
+_BAD_TIMES = [LEAST - 1, GREATEST + 1, 1.5, True, "not a time", "20240115", datetime(2024, 1, 1)]
 _BAD: dict[str, list[Any]] = {
-    "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, 1],
+    "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, True, 1.0],
     "owners": [[""], ["a", b"x" * 256], ["a"] * 10_001, None],
     "idempotency_key": ["", 1, b"bytes"],
     "prefix": [b"x" * 256, None],
-    "id": [b"x" * 256, 1],
+    "id": [b"x" * 256, True],
     "value": [TOO_LARGE, "text", None],
     "items": [[("a",)], [("", 0, b"")], [None], None],
     "keys": [[("a",)], [("a", 0, b"x" * 256)], [("a", 0)] * 10_001, None],
@@ -212,6 +212,8 @@ class Steps:
         table, owner, choice = self._table, self._owner, self._random.choice
         if self._once_in(12):
             return step("drop_table", table)
+        if self._once_in(12):
+            return step("erase_owner", owner)
         match choice(
             ["span", "span", "span", "span", "newest", "each", "each", "one", "many", "all", "edge", "edge", "gaps"]
         ):
@@ -229,6 +231,10 @@ class Steps:
                 return step("delete_each", table, owner, *choice([(None, None), (3, None), (None, -3), (-120, None)]))
             case "one":
                 timestamp, item_id = self._address()
+                if self._once_in(3):
+                    return step("delete", table, owner, Appended(*self._key(), 1), **self._condition())
+                if self._once_in(3) and isinstance(timestamp, int) and len(str(timestamp)) in (1, 16, 19):
+                    timestamp = str(timestamp)
                 return step("delete", table, owner, timestamp, id=item_id or None, **self._condition())
             case "many":
                 return step("delete_many", table, self._addresses(), **self._condition())

@@ -131,6 +131,13 @@ class Writes(BadValues):
         if version is not None:
             assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
 
+    def erase_owner(self, owner: Owner) -> None:
+        tables = [table for (table, its), one in self.model.timelines.items() if its == raw(owner) and one.version]
+        found = self.store.erase_owner(owner)
+        assert found == {table: len(self.model.items(table, owner)) for table in tables}
+        for table in tables:
+            self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
+
     def drop_table(self, table: str) -> None:
         timelines = {owner: one for (name, owner), one in self.model.timelines.items() if name == table and one.version}
         if not timelines and table not in POLICIES:
@@ -279,7 +286,11 @@ class Writes(BadValues):
         assert appended.version == timeline.version + 1
 
 
-def key_of(table: str, time: Any, item_id: str | bytes = b"") -> Key:
+def key_of(table: str, time: Any, item_id: object = b"") -> Key:
+    if isinstance(time, Appended):
+        return time.timestamp, time.id
+    if isinstance(time, str) and time.lstrip("-").isdigit():
+        time = int(time)
     return instant(table, time) // 1, raw(item_id)
 
 

@@ -56,6 +56,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (consumers.answering_workers, Work, "key", lambda key: OnceKey(uuid4()), "answers in"),
     (tables.list_and_drop, Table, "owners", lambda page: page._replace(next=None), "owners of"),
     (tables.list_and_drop, Store, "tables", lambda found: [one._replace(policy=None) for one in found], "policy of"),
+    (tables.erased_owner, Store, "erase_owner", lambda found: {}, "tables of"),
     (tables.copy_and_append, Table, "append", lambda place: place._replace(id=b"same"), "has replaced"),
     (tables.idle_timelines, Table, "count", lambda count: count + 1, "which is in use"),
     (tables.expiring_items, Table, "timeline", lambda page: page._replace(items=page.items[:1]), "expired early"),

@@ -253,7 +253,7 @@ def test_owners_and_ids_at_the_limit_pass_and_beyond_it_the_limit_is_named() -> 
 
 
 @pytest.mark.parametrize("check", [keys.owner_bytes, keys.check_id])
-@pytest.mark.parametrize("wrong", [None, 7, bytearray(b"x"), ["x"], "\ud800"])
+@pytest.mark.parametrize("wrong", [None, 7.0, True, bytearray(b"x"), ["x"], "\ud800"])
 def test_owners_and_ids_of_another_type_are_refused(check: Any, wrong: Any) -> None:
     with pytest.raises(InvalidRequest, match=r"pass .*bytes"):
         check(wrong)

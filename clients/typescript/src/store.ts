@@ -3,7 +3,7 @@
 import { text, type Codec } from "./codecs.js";
 import { Table } from "./table.js";
 import { Transport } from "./transport.js";
-import type { Address, CallOptions, ConnectOptions, Link, LinkOptions, TokenOptions } from "./types.js";
+import type { Address, CallOptions, ConnectOptions, Link, LinkOptions, Name, TokenOptions } from "./types.js";
 import { fieldsOf, ownersOf } from "./wire.js";
 
 /** Return the store behind a gateway's URL, which may be relative in a browser. It sends nothing yet. */
@@ -37,6 +37,15 @@ export class Store {
   /** Return the cluster's id. Ask before you read, and `${version}@${id}` is a mark that no restored cluster takes. */
   async clusterId({ signal }: CallOptions = {}): Promise<string> {
     return (await this.transport.call<{ cluster_id: string }>("GET", "/token", { signal })).cluster_id;
+  }
+
+  /**
+   * Delete an owner in all tables, and keep it out of restores and consumer groups. The token must be for all tables.
+   * Returns how many items each of the owner's tables had, null where they could not be counted. Repeating it is safe.
+   */
+  async eraseOwner(owner: Name, { signal }: CallOptions = {}): Promise<Record<string, number | null>> {
+    type Erased = { items: Record<string, number | null> };
+    return (await this.transport.write<Erased>("DELETE", "/owners/-", { signal, owner })).items;
   }
 
   /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */

@@ -56,6 +56,14 @@ test("each kind of write, with its conditions", async () => {
   assert.equal(await table.count(owner), 0);
 });
 
+test("an owner is erased in all tables, also a second time", async () => {
+  const owner = `../leaver ${Math.random()}`;
+  assert.deepEqual(await store.eraseOwner(owner), {});
+  await table.append(owner, "a");
+  assert.deepEqual([await store.eraseOwner(owner), await store.eraseOwner(owner)], [{ t: 1 }, { t: 0 }]);
+  assert.equal(await table.count(owner), 0);
+});
+
 test("a value that can't be decoded fails only where it is read", async () => {
   const typed = store.table("t", json<{ n: number }>());
   await typed.append("json", { n: 1 });

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+from contextlib import suppress
 from typing import NamedTuple
 
 from ...errors import InvalidRequest
@@ -37,12 +38,10 @@ class OwnersPage(NamedTuple):
 
 def prefix_bytes(prefix: str | bytes) -> bytes:
     """Return the prefix as bytes; b"" for any owner. Raises InvalidRequest or TooLarge."""
-    if isinstance(prefix, (str, bytes)) and not prefix:
-        return b""
-    try:
-        return owner_bytes(prefix)
-    except InvalidRequest:
-        raise InvalidRequest(f"prefix={prefix!r}: pass str or bytes") from None
+    with suppress(InvalidRequest):
+        if isinstance(prefix, (str, bytes)):
+            return owner_bytes(prefix) if prefix else b""
+    raise InvalidRequest(f"prefix={prefix!r}: pass str or bytes")
 
 
 def token_of(cursor: bytes, table: bytes) -> str | None:

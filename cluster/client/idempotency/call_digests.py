@@ -19,11 +19,11 @@ from typing import Any
 import msgspec
 
 from ...errors import InvalidRequest
-from ...keys import check_id, check_value, decode_token, owner_bytes
+from ...keys import TEXT_OR_BYTES, check_id, check_value, decode_token, owner_bytes
 from ...support.iso_times import NS_PER_SECOND
 from ..arguments import checked_if_version
 from ..keyed_writes import IdempotencyKey, shortened
-from ..times import timestamp_of
+from ..times import is_digits, timestamp_of
 from ..types import in_put_order
 
 Row = tuple[str, Any, Any, Any, Any, Any]
@@ -72,6 +72,8 @@ def _meant(bound: Any) -> tuple[int | str | bytes, ...]:
         return *_meant(bound.timestamp), check_id(bound.id)
     if isinstance(bound, tuple):
         return *_meant(bound[0]), check_id(bound[1])
+    if is_digits(bound):
+        return (int(bound),)
     if isinstance(bound, str):
         with suppress(InvalidRequest):
             return (decode_token(str.__str__(bound)),)
@@ -90,7 +92,7 @@ def remembered(items: Any, key: IdempotencyKey | None) -> tuple[Any, list[Any]]:
 
     def each() -> Iterator[Any]:
         for item in items:
-            is_kept = isinstance(item, tuple | str | bytes) or not isinstance(item, Iterable)
+            is_kept = isinstance(item, (tuple, *TEXT_OR_BYTES)) or not isinstance(item, Iterable)
             seen.append(item if is_kept else tuple(islice(in_put_order(item), _MOST_PARTS)))
             yield seen[-1]
 

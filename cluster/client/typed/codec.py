@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 from uuid import UUID
 
 from ...errors import BadValue, Corrupt, InvalidRequest, Unavailable, with_results
-from ...keys import MAX_BATCH_ITEMS
+from ...keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES
 from ..batches import Batch
 from ..keyed_writes import IdempotencyKey
 from ..types import Item, Page, in_put_order
@@ -51,7 +51,7 @@ class Codec:
         """Encode the element `place` of each item, only as far as the call reads."""
 
         def one(number: int, item: Any) -> Any:
-            if isinstance(item, str | bytes) or not isinstance(item, Iterable):
+            if isinstance(item, TEXT_OR_BYTES) or not isinstance(item, Iterable):
                 return item
             parts = list(islice(in_put_order(item), place + 3))
             if len(parts) > place:
@@ -131,4 +131,5 @@ class Codec:
 
 def _listed(many: Any, most: int = MAX_BATCH_ITEMS) -> Any:
     """Return a list that can be read twice, with at most one element too many; or the argument if it is no list."""
-    return many if isinstance(many, str | bytes) or not isinstance(many, Iterable) else list(islice(many, most + 1))
+    is_list = isinstance(many, Iterable) and not isinstance(many, TEXT_OR_BYTES)
+    return list(islice(many, most + 1)) if is_list else many

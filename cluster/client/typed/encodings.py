@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...errors import BadValue, InvalidRequest
+from ...keys import Identifier
 from .pydantic_models import dump_model, is_model, load_model
 from .unordered import unordered_form
 
@@ -43,7 +44,7 @@ class Encoding(NamedTuple):
                 "value encoded, pass Put(owner, timestamp, value)"
             ) from None
 
-    def decode(self, table: str, owner: str | bytes, item: Any) -> Any:
+    def decode(self, table: str, owner: Identifier, item: Any) -> Any:
         """Return an `Item`, `FeedItem` or `Change` with its value decoded. Raises BadValue."""
         try:
             return item._replace(value=self.from_bytes(item.value))
@@ -51,7 +52,7 @@ class Encoding(NamedTuple):
             raise bad_value(table, owner, item, f"is not {self.name}: {error}") from None
 
 
-def bad_value(table: str, owner: str | bytes, item: Any, problem: str) -> BadValue:
+def bad_value(table: str, owner: Identifier, item: Any, problem: str) -> BadValue:
     """Return the error that names an item."""
     return BadValue(
         f"the value at timestamp={item.timestamp}, id={item.id!r} of owner {owner!r} in table {table!r} {problem}",

@@ -11,11 +11,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...errors import BadValue
-from ...keys import MAX_BATCH_ITEMS, encode_token, item_key
+from ...keys import MAX_BATCH_ITEMS, Identifier, encode_token, item_key
 from ...timelines.chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, chunks_of, is_reserved, unescaped
 from ..bounds import Bound, after_key, before_key
 from ..table import AsyncTable
-from ..times import Time
 from ..typed.encodings import bad_value
 from ..types import Item, Page
 
@@ -27,7 +26,7 @@ _SPANS_AT_ONCE = 8
 _ATTEMPTS = 100  # to get a page with items; an empty one with a token is right too, but of less use
 
 
-async def read_item(table: AsyncTable, owner: str | bytes, timestamp: Time, id: bytes | str) -> Item | None:
+async def read_item(table: AsyncTable, owner: Identifier, timestamp: Bound, id: Identifier) -> Item | None:
     """Read an item with its whole value."""
     while True:  # again only if a write has replaced a value in chunks
         item = await table.get(owner, timestamp, id=id)
@@ -40,7 +39,7 @@ async def read_item(table: AsyncTable, owner: str | bytes, timestamp: Time, id: 
 class PageReader:
     """Reads one page without chunks and reserved places. It takes several reads to pass them, all of one version."""
 
-    def __init__(self, table: AsyncTable, owner: str | bytes, limit: int, oldest_first: bool) -> None:
+    def __init__(self, table: AsyncTable, owner: Identifier, limit: int, oldest_first: bool) -> None:
         self._table = table
         self._owner = owner
         self._limit = limit
@@ -123,7 +122,7 @@ def without(span: Span, holes: Iterable[tuple[Place, Place]], per_second: int) -
     return [*parts, (after, before)]
 
 
-async def _joined(table: AsyncTable, owner: str | bytes, item: Item[Any]) -> Item[Any] | None:
+async def _joined(table: AsyncTable, owner: Identifier, item: Item[Any]) -> Item[Any] | None:
     """Return an item with the value that it refers to; None if it has been replaced or deleted meanwhile."""
     chunks = chunks_of(item)
     if chunks is None:

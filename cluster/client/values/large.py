@@ -8,11 +8,11 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from uuid import UUID
 
 from ...errors import BadValue, InvalidRequest
-from ...keys import check_id
+from ...keys import Identifier, check_id
 from ...timelines.chunks import chunks_at, escaped, span_above
 from ...timelines.packed_items import V
 from ..batches import Applied, Batch, Operation, batch_request
-from ..bounds import Bound, after_key
+from ..bounds import Bound, Place, after_key, refuse_digits, time_and_id
 from ..idempotency.call_digests import batch_rows, with_digest
 from ..keyed_writes import IdempotencyKey
 from ..sync_store import Table
@@ -45,11 +45,11 @@ class AsyncLargeValues(Generic[V]):
 
     async def put(
         self,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         value: V,
         *,
-        id: bytes | str = b"",
+        id: Identifier = b"",
         if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -59,7 +59,7 @@ class AsyncLargeValues(Generic[V]):
 
     async def append(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         value: V,
         *,
         timestamp: Time | None = None,
@@ -72,10 +72,10 @@ class AsyncLargeValues(Generic[V]):
 
     async def delete(
         self,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         *,
-        id: bytes | str = b"",
+        id: Identifier = b"",
         if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -85,7 +85,7 @@ class AsyncLargeValues(Generic[V]):
 
     async def apply(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         batch: Batch[V],
         *,
         if_version: int | str | None = None,
@@ -99,14 +99,14 @@ class AsyncLargeValues(Generic[V]):
             stored = Batch([safe for one in stored.operations for safe in self._apart_from_chunks(one)])
         return await self._plain.apply(owner, stored, if_version=if_version, idempotency_key=idempotency_key)
 
-    async def get(self, owner: str | bytes, timestamp: Time, *, id: bytes | str = b"") -> Item[V] | None:
+    async def get(self, owner: Identifier, timestamp: Place, *, id: Identifier = b"") -> Item[V] | None:
         """See `Table.get`."""
         item = await read_item(self._plain, owner, timestamp, id)
         return None if item is None else self._decoded(owner, item)
 
     async def timeline(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         limit: int = 20,
         before: Bound | None = None,
@@ -119,7 +119,7 @@ class AsyncLargeValues(Generic[V]):
 
     async def iterate(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         limit_per_page: int = 1_000,
         before: Bound | None = None,
@@ -137,7 +137,7 @@ class AsyncLargeValues(Generic[V]):
 
     async def delete_range(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         after: Bound | None = None,
         before: Bound | None = None,
@@ -149,12 +149,12 @@ class AsyncLargeValues(Generic[V]):
         return (await self.apply(owner, batch, if_version=if_version, idempotency_key=idempotency_key)).version
 
     async def delete_timeline(
-        self, owner: str | bytes, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
+        self, owner: Identifier, *, if_version: int | str | None = None, idempotency_key: str | UUID | None = None
     ) -> int:
         """See `Table.delete_timeline`."""
         return await self._plain.delete_timeline(owner, if_version=if_version, idempotency_key=idempotency_key)
 
-    def _decoded(self, owner: str | bytes, item: Item[Any]) -> Item[V]:
+    def _decoded(self, owner: Identifier, item: Item[Any]) -> Item[V]:
         if not isinstance(item.value, BadValue):
             return item if self.table.codec is None else self.table.codec.decode(owner, item)
         if self.table.codec is None or self.table.codec.bad_values == "raise":
@@ -162,7 +162,7 @@ class AsyncLargeValues(Generic[V]):
         return item
 
     def _key_for(
-        self, owner: str | bytes, batch: Batch[Any], if_version: int | None, key: IdempotencyKey | None
+        self, owner: Identifier, batch: Batch[Any], if_version: int | None, key: IdempotencyKey | None
     ) -> IdempotencyKey | None:
         """Return the key with the digest of a batch as it was given: `_apart_from_chunks` depends on the unit."""
         if key is None:
@@ -176,9 +176,10 @@ class AsyncLargeValues(Generic[V]):
         """Return operations with the same effect that neither tear a value in chunks nor look like one."""
         per_second = self._plain.policy.per_second
         if one.kind == "delete_range":  # the chunks of the item at its lower bound lie within it
+            refuse_digits(one.after, one.before)
             spans = without((one.after, one.before), span_above(after_key(one.after, per_second)), per_second)
             return [one._replace(after=after, before=before) for after, before in spans]
-        if one.kind == "put" and chunks_at(0, check_id(one.id)):
+        if one.kind == "put" and chunks_at(0, check_id(time_and_id(one.timestamp, one.id)[1])):
             raise InvalidRequest(f"id={one.id!r} is reserved for the chunks of a large value: pass another one")
         return [one._replace(value=escaped(one.value)) if isinstance(one.value, bytes) else one]
 
@@ -210,7 +211,7 @@ class LargeValues(Generic[V]):
 
     def iterate(
         self,
-        owner: str | bytes,
+        owner: Identifier,
         *,
         limit_per_page: int = 1_000,
         before: Bound | None = None,

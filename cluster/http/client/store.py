@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from ...client import arguments
-from ...client.bounds import FeedPosition, feed_token
+from ...client.bounds import FeedPosition, Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.catalog.owner_pages import OwnerFacts, OwnersPage
 from ...client.catalog.table_changes import ChangesPage, bad_cursor
@@ -30,7 +30,6 @@ from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import TableStore, check_loop
 from ...client.table import AsyncTable
-from ...client.times import Time
 from ...client.timestamp_units import Warned, other_unit, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
@@ -49,6 +48,8 @@ from ...errors import (
 )
 from ...keys import (
     MAX_TIMESTAMP,
+    TEXT_OR_BYTES,
+    Identifier,
     encode_token,
     item_key,
     owner_bytes,
@@ -182,13 +183,17 @@ class RemoteStore(TableStore):
             self._facts = await _token_facts(self._gateway)
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
 
+    async def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
+        path = f"/v1/owners/-?owner={quote(owner_bytes(owner), safe='')}"
+        return (await self._call("DELETE", path, types.ErasedOwner, effect="drop")).items
+
     async def issue_token(
         self,
         subject: str,
         *,
         verbs: Iterable[str],
         tables: Iterable[str] | None = None,
-        owners: Iterable[str | bytes] | None = None,
+        owners: Iterable[Identifier] | None = None,
         prefix: str | bytes | None = None,
         all_owners: bool = False,
         expires_in_s: float = 3600,
@@ -215,10 +220,10 @@ class RemoteStore(TableStore):
     async def issue_link(
         self,
         table: str,
-        owner: str | bytes,
-        timestamp: Time,
+        owner: Identifier,
+        timestamp: Place,
         *,
-        id: str | bytes = b"",
+        id: Identifier = b"",
         content_type: str | None = None,
         filename: str | None = None,
         subject: str | None = None,
@@ -507,7 +512,7 @@ class RemoteStore(TableStore):
     def open_watch(
         self,
         table: str,
-        timelines: Mapping[bytes, str | bytes],
+        timelines: Mapping[bytes, Any],
         starts: Mapping[bytes, WatchMark | None],
         timeout_s: float | None,
         *,
@@ -632,7 +637,7 @@ def _given(**fields: object) -> dict[str, object]:
 
 def _listed(name: str, values: Iterable[T]) -> list[T]:
     """Convert an argument to a list. Reject a single string, which would be split into characters."""
-    if isinstance(values, str | bytes) or not isinstance(values, Iterable):
+    if isinstance(values, TEXT_OR_BYTES) or not isinstance(values, Iterable):
         raise InvalidRequest(f"{name}={values!r}: pass a list")
     return list(values)
 

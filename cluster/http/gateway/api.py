@@ -26,7 +26,7 @@ from ..schema.idempotency_header import (
     parse_key,
 )
 from ..schema.names import time_of
-from ..schema.types import PYTHON_AGENT
+from ..schema.types import PYTHON_AGENT, OwnerQuery
 from .bodies import read_body
 from .error_messages import in_http_terms
 from .events import is_event_source, retry_response
@@ -157,6 +157,9 @@ class Api:
             rights.require(None, "issue")
             if parts[3:4] not in ([], ["-"]):  # a name here would suggest that it selects the parent token
                 raise NoRoute("there is no such path: write /v1/tokens/-/revoke, which is for the caller's own token")
+        elif route.verb is not None and route.is_of_all_tables:
+            request.owner = _owner_in(parts[-1], request.query)
+            rights.require(None, route.verb, (request.owner,))
         elif route.verb is not None and len(parts) > _TABLE:
             self._parse_path(request, parts)
             rights.require(request.table_name, route.verb, (request.owner,) if hasattr(request, "owner") else ())
@@ -199,14 +202,18 @@ class Api:
         if request.route.verb == "consume":
             request.group = unquoted(parts[_GROUP]).decode(errors="replace")
         elif len(parts) > _OWNER:
-            named = request.query.owner
-            request.owner = unquoted(parts[_OWNER])
-            if isinstance(named, bytes):
-                if request.owner != b"-":
-                    raise InvalidRequest("with `owner` in the query, the path needs `-` in the owner's place")
-                request.owner = named
+            request.owner = _owner_in(parts[_OWNER], request.query)
         if len(parts) > _TIMESTAMP:
             request.timestamp = time_of(unquoted(parts[_TIMESTAMP]).decode(errors="replace"))
+
+
+def _owner_in(segment: str, query: OwnerQuery) -> bytes:
+    owner = unquoted(segment)
+    if not isinstance(query.owner, bytes):
+        return owner
+    if owner != b"-":
+        raise InvalidRequest("with `owner` in the query, the path needs `-` in the owner's place")
+    return query.owner
 
 
 def _with_differed(response: web.StreamResponse, request: Request | None) -> web.StreamResponse:

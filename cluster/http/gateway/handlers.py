@@ -22,7 +22,16 @@ from ...client.spans import TimelineSpan, version_if_short
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Item, Page, to_pages
-from ...errors import Corrupt, InvalidRequest, TooLarge, Unavailable, VersionConflict, WriteManyError, with_results
+from ...errors import (
+    Corrupt,
+    Forbidden,
+    InvalidRequest,
+    TooLarge,
+    Unavailable,
+    VersionConflict,
+    WriteManyError,
+    with_results,
+)
 from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
 from ...messages import DELETE, PUT
 from ...scripting.drive import drive
@@ -35,7 +44,7 @@ from .counted_reads import ITEM_BYTES, ReadReservation, bytes_of, counted_table,
 from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
-from .rights import DerivedRights
+from .rights import ALL_TABLES, DerivedRights
 from .time_checks import check_appended, check_span, check_times
 from .value_checks import check_value
 
@@ -88,6 +97,17 @@ async def drop_table(request: Request) -> types.DroppedTable:
     """
     timelines, expired_before = await scoped.drop_table(request.store, request.rights, request.table_name, request.key)
     return types.DroppedTable(timelines, None if expired_before is None else str(expired_before))
+
+
+async def erase_owner(request: Request) -> types.ErasedOwner:
+    """Delete an owner in all tables, and keep it out of restores and consumer groups.
+
+    The token must be for all tables. Repeating the request is safe, and finishes its work after a failure.
+    """
+    if ALL_TABLES not in request.rights.tables:
+        raise Forbidden(f"{request.rights.title} is not for all tables, and so can't erase an owner")
+    async with scan_slot(request.call):
+        return types.ErasedOwner(await request.store.erase_owner(request.owner))
 
 
 async def list_owners(request: Request) -> types.OwnersPage:

@@ -74,7 +74,12 @@ class Route:
     @property
     def takes_key(self) -> bool:
         """Whether it takes an Idempotency-Key."""
-        return self.changes_data
+        return self.changes_data and not self.is_of_all_tables
+
+    @property
+    def is_of_all_tables(self) -> bool:
+        """Whether the path names an owner, but no table."""
+        return self.path.startswith("/owners")
 
 
 class Request:

@@ -542,6 +542,12 @@ class Tables(Struct):
     tables: list[TableFacts]
 
 
+class ErasedOwner(Struct):
+    """How many `items` were found in each table in which the owner has or had a timeline; null if uncounted."""
+
+    items: dict[str, int | None]
+
+
 class DroppedTable(Struct):
     """The result of dropping a table.
 

@@ -26,6 +26,7 @@ _BOTH_WAYS: dict[Scenario, float] = {
     keys.repeated_job: 30,
     items.busy_queue: 40,
     tables.list_and_drop: 10,
+    tables.erased_owner: 20,
     tables.copy_and_append: 10,
     tables.changes: 10,
     consumers.answering_workers: 20,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 from timetier import OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
 
@@ -58,6 +59,22 @@ def list_and_drop(context: Context) -> None:
     later.put(0)
     later.check()
     drop(context, table)
+
+
+def erased_owner(context: Context) -> None:
+    """Erase an owner that is alone in a new table, which must be found even while its bucket moves."""
+    owner, tables = context.name(), [context.store.table(PRIVATE), context.store.table(context.name())]
+    for table in tables:
+        context.retry(table.put_many, [(owner, 1, b"old"), (owner, SINK_BEFORE, b"new")])
+    if context.random.random() < 0.5:
+        context.wait_for_sink()
+    found = None
+    while found is None:
+        with suppress(OutcomeUnknown):
+            found = context.retry(context.store.erase_owner, owner)
+    expect(sorted(found), sorted(table.name for table in tables), f"tables of {owner}")
+    for table in tables:
+        expect(context.retry(table.timeline, owner).items, [], f"items of {owner} after its erasure")
 
 
 def _owners(context: Context, table: Table) -> list[OwnerFacts]:

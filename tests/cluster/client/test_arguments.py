@@ -130,7 +130,7 @@ def test_what_is_no_bytes_is_refused_by_every_call_that_writes(value: Any) -> No
 
 
 def test_an_id_that_can_not_be_one_is_refused_and_said_which() -> None:
-    wrongs: list[Any] = [bytearray(b"x"), [], 5]
+    wrongs: list[Any] = [bytearray(b"x"), [], 5.0, True]
     for wrong in wrongs:
         with pytest.raises(InvalidRequest, match="item 1: id="):
             arguments.put_requests(TABLE, BUCKETS, [Put("bob", 5, b""), Put("alice", 5, b"", wrong)])

@@ -397,12 +397,12 @@ WHEN = datetime.datetime(2024, 1, 1)
 BIG = b"x" * (1 << 20)
 BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError], str]] = [
     (lambda t: t.put("", 1, b""), InvalidRequest, "owner is empty"),
-    (lambda t: t.put(7, 1, b""), InvalidRequest, "owner=7 is a int"),  # type: ignore[arg-type]
+    (lambda t: t.put(True, 1, b""), InvalidRequest, "owner=True is a bool"),
     (lambda t: t.put("o" * 256, 1, b""), TooLarge, "limit is 255"),
     (lambda t: t.put("\ud800", 1, b""), InvalidRequest, "owner="),
     (lambda t: t.put("a", True, b""), InvalidRequest, "timestamp=True is a bool"),
     (lambda t: t.put("a", 1.5, b""), InvalidRequest, "timestamp=1.5"),  # type: ignore[arg-type]
-    (lambda t: t.put("a", "1", b""), InvalidRequest, "timestamp='1'"),
+    (lambda t: t.put("a", "2024", b""), InvalidRequest, "timestamp='2024'"),
     (lambda t: t.put("a", np.arange(2), b""), InvalidRequest, "timestamp="),  # type: ignore[arg-type]
     (lambda t: t.put("a", WHEN, b""), InvalidRequest, "no time zone"),
     (lambda t: t.put("a", np.datetime64("NaT", "s"), b""), InvalidRequest, "is NaT"),
@@ -410,7 +410,7 @@ BAD_CALLS: list[tuple[Callable[[AsyncTable], Awaitable[Any]], type[TimeTierError
     (lambda t: t.put("a", 1, "text"), InvalidRequest, "value is a str"),  # type: ignore[arg-type]
     (lambda t: t.put("a", 1, bytes((64 << 20) + 1)), TooLarge, "limit is 67108864"),
     (lambda t: t.put("a", 1, b"", id="i" * 256), TooLarge, "limit is 255"),
-    (lambda t: t.put("a", 1, b"", id=3), InvalidRequest, "id=3"),  # type: ignore[arg-type]
+    (lambda t: t.put("a", 1, b"", id=False), InvalidRequest, "id=False"),
     (lambda t: t.put("a", 1, b"", if_version=-1), InvalidRequest, "if_version=-1"),
     (lambda t: t.put("a", 1, b"", if_version=True), InvalidRequest, "if_version=True"),
     (lambda t: t.put("a", 1, b"", if_version="2"), InvalidRequest, "if_version='2'"),

@@ -119,6 +119,7 @@ CALLS = {
     "changes": Row(Needs.ALL_STORAGE, lambda _, t, o: _all_changes(t)),
     "tables": Row(Needs.ALL_STORAGE, lambda s, t, o: s.tables()),
     "drop_table": Row(Needs.ALL_STORAGE, lambda s, t, o: _drop(s)),
+    "erase_owner": Row(Needs.ALL_STORAGE, lambda s, t, o: _erase(s, t)),
     "issue_token": Row(Needs.TOKENS, lambda s, t, o: s.issue_token("ann", verbs=["read"], tables=["t"], owners=o)),
     "issue_link": Row(Needs.TOKENS, lambda s, t, o: s.issue_link("t", o[0], NEW)),
     "revoke_subject": Row(Needs.TOKENS, lambda s, t, o: s.revoke_subject("bob")),
@@ -141,6 +142,12 @@ async def _all_changes(table: Any) -> None:
     page = await table.changes()
     while page.more:
         page = await table.changes(page.cursor)
+
+
+async def _erase(store: Any, table: Any) -> None:
+    assert await store.erase_owner("nobody") == {}
+    await table.put("leaver", NEW, b"x")
+    assert await store.erase_owner("leaver") == {"t": 1}
 
 
 async def _drop(store: Any) -> None:

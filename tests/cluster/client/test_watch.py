@@ -316,7 +316,7 @@ def test_a_watch_ends_with_its_store() -> None:
 def test_wrong_arguments_are_refused_at_once() -> None:
     async def main() -> None:
         async with opened() as (table, _):
-            for owners in ([], 7, [7], ["a", ""]):
+            for owners in ([], 7.0, True, [True], bytearray(b"a"), ["a", ""]):
                 with pytest.raises(InvalidRequest, match="owner"):
                     table.watch(owners)  # type: ignore[arg-type]
             with pytest.raises(TooLarge, match="10000"):

@@ -15,6 +15,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 from timetier.cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
 from timetier.cluster.client.types import AddressLike, Item, Page, PutLike
+from timetier.cluster.keys import owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.rows import Columns
@@ -36,7 +37,7 @@ class MemoryTable:
 
     def put_many(self, items: Sequence[PutLike]) -> list[int]:
         with self._lock:
-            sizes = [len(item[0]) + len(item[2]) for item in items]
+            sizes = [len(owner_bytes(item[0])) + len(item[2]) for item in items]
             self.largest_call = max(self.largest_call[0], len(items)), max(self.largest_call[1], sum(sizes))
             self.before_put(items)
             for item in items:

@@ -56,6 +56,10 @@ parameters = { "path.owner" = "-", "query.after" = "0", "query.before" = "9" }
 [[operations]]
 include-operation-id = ["putItem", "appendItem", "deleteItem", "deleteTimeline", "countItems", "applyBatch"]
 parameters = { "path.owner" = "-" }
+
+[[operations]]
+include-operation-id = "eraseOwner"
+parameters = { "path.owner" = "-", "query.owner" = "nobody" }
 """
 # Runs schemathesis, and ends it before it turns to any other address than the gateway's.
 PROGRAM = """

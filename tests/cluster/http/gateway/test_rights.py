@@ -28,6 +28,7 @@ class Call(NamedTuple):
     """A request for `OWNER` in `TABLE`. A batch begins with OWN, an owner that the token has.
 
     `verbs`: those that it needs. `reach`: the token has to be for "nothing", the "table", the "owner", or "all" owners.
+    A path that names an owner but no table needs all tables, too.
     """
 
     method: str
@@ -55,6 +56,7 @@ CALLS = [
     Call("POST", "/tokens/-/revoke", "issue", "nothing", "", {"subject": "x"}),
     Call("POST", "/links", "issue read", "owner", "", {"table": TABLE, "owner": OWNER, "timestamp": AT}),
     Call("GET", "/tables", "list", "nothing"),
+    Call("DELETE", "/owners/{owner}", "delete", "owner"),
     Call("DELETE", T, "delete", "all"),
     Call("GET", T + "/owners", "list", "table"),
     Call("GET", T + "/changes", "list", "all"),
@@ -197,6 +199,7 @@ def test_a_token_reaches_its_tables_owners_and_verbs_and_nothing_else(gateway: S
         call
         for call in CALLS
         if set(call.verbs.split()) <= verbs and REACHES.index(call.reach) <= REACHES.index(kind.reach)
+        if not (call.path.startswith("/owners") and "tables" in kind.rights | (kind.derived or {}))
     ]
     refused = [call for call in CALLS if call not in allowed]
 
