@@ -74,6 +74,7 @@ nav:
       - Clients:
           - Python calls in detail: reference/calls.md
           - Connecting from Python: reference/connecting.md
+          - The local store: reference/local-store.md
           - The HTTP gateway: reference/gateway.md
           - The TypeScript client: reference/typescript.md
       - Data:
@@ -90,11 +91,11 @@ nav:
           - Clocks: reference/clocks.md
       - Monitoring:
           - States and alarms: reference/alarms.md
-          - The dashboard: reference/dashboard.md
-          - Logs, metrics and tasks: reference/monitoring.md
+          - Dashboard, logs and metrics: reference/monitoring.md
       - Storage:
-          - Replicas and disks: reference/replicas.md
-          - The disk cache: reference/disk-cache.md
+          - Storage replicas: reference/replicas.md
+          - Cold nodes: reference/cold-nodes.md
+          - Memory and caches: reference/memory.md
           - Adding and removing nodes: reference/scaling.md
           - Object stores: reference/object-store.md
   - Internals:
