@@ -9,7 +9,7 @@
 # 3. The cluster starts by itself. Commands run in the head:
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
-# Before you apply this to Pods without the label `timetier`, label them as docs/guide/upgrades.md shows.
+# Before you apply this to Pods without the label `timetier`, label them as docs/reference/releases.md shows.
 # A changed image or template applies to new Pods only. A new release of TimeTier rolls Pod by Pod: see
 # docs/guide/upgrades.md. For another Ray or Python run `timetier down` in the head, then delete its Pod and those of
 # all zones, since all need the same versions. Volumes stay.
@@ -29,6 +29,7 @@ spec:
       spec:
         securityContext: &security
           fsGroup: 1000         # lets the user of the image write to the volumes
+          fsGroupChangePolicy: OnRootMismatch   # else each start of a Pod walks through all cold files
         containers:
           - name: ray-head
             image: &image timetier:0.8.0   # <- the image of step 1

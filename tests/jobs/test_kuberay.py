@@ -51,7 +51,7 @@ TEMPLATE = {
     "spec": {
         "terminationGracePeriodSeconds": int,
         "nodeSelector": TEXTS,
-        "securityContext": {"fsGroup": int},
+        "securityContext": {"fsGroup": int, "fsGroupChangePolicy": str},
         "containers": [CONTAINER],
         "volumes": [VOLUME],
     }
