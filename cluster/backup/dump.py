@@ -238,7 +238,9 @@ class _TimelineNames:
 
 def _end_of(following: DumpPosition | None) -> bytes:
     """Return the bound below which a page has all timelines, the last one maybe in part."""
-    return _END if following is None else following.cursor + b"\x00" * (following.version >= 0)
+    if following is None:
+        return _END
+    return following.cursor + b"\x00" if following.version >= 0 else following.cursor
 
 
 def _has_parts(state: TimelineState) -> bool:

@@ -97,7 +97,8 @@ class Lease:
     def __init__(self, target: Target, folder: str, kind: str, cluster_id: str) -> None:
         self._target = target
         self._kind = kind
-        self._stem = f"{folder}/" * bool(folder) + f"lease.{kind}.{cluster_tag(cluster_id)}.{secrets.token_hex(6)}"
+        name = f"lease.{kind}.{cluster_tag(cluster_id)}.{secrets.token_hex(6)}"
+        self._stem = f"{folder}/{name}" if folder else name
         self._trusted_until_s = 0.0
         self._until_s = 0  # of its latest file
         self._is_dropped = threading.Event()

@@ -140,7 +140,8 @@ class _GroupRestore:
     async def copy(self, blocks: ColdSource | None) -> Restored:
         order, rewriter = self.order, None
         if blocks is not None:
-            cold, name = order.cold_tier(self.site, self.limiter), order.restore + f" {self.group}" * bool(self.group)
+            cold = order.cold_tier(self.site, self.limiter)
+            name = f"{order.restore} {self.group}" if self.group else order.restore
             rewriter = LinkRewriter(
                 self.view.routing, self.manifest, name, blocks, cold, self.limiter, self.settings.file_bytes
             )

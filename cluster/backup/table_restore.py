@@ -366,7 +366,7 @@ class _TableRestore:
                     one.note_written(one.chunk[-1][2], outcome)
                 one.advance()
                 self.report.restored += not one.chunk
-                going_on += [one] * bool(one.chunk)
+                going_on += [one] if one.chunk else []
         return going_on
 
     async def _apply(self, requests: list[WriteRequest]) -> list[int | TimeTierError]:

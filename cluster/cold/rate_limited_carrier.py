@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from ..carriers.base import Carrier, Then
+from ..carriers.layer import CarrierLayer
 from ..messages import FilePiece, Message
-from ..placement.address import Address
 from ..scripting.rate_limits import TokenBucket
 
 
-class RateLimitedCarrier:
+class RateLimitedCarrier(CarrierLayer):
     """Limits the rate at which pieces of files are received.
 
     `on_piece`: called with the node and the bytes of each piece of a file. `clock`: monotonic seconds.
@@ -24,14 +24,14 @@ class RateLimitedCarrier:
         clock: Callable[[], float],
         on_piece: Callable[[str, int], None] = lambda node, nbytes: None,
     ) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._bucket = bucket
         self._clock = clock
         self._on_piece = on_piece
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
         """Call a node; after a piece of a file, wait until the rate allows the next one."""
-        answer = await self._inner.call(node, message, timeout_s)
+        answer = await self._carrier.call(node, message, timeout_s)
         if isinstance(answer, FilePiece):
             self._bucket.take(len(answer.data), self._clock())
             self._on_piece(node, len(answer.data))
@@ -41,13 +41,7 @@ class RateLimitedCarrier:
         return answer
 
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
-        self._inner.begin(node, message, timeout_s, then)
-
-    def send(self, node: str, message: Message) -> bool:
-        return self._inner.send(node, message)
-
-    def update(self, addresses: Mapping[str, Address]) -> None:
-        self._inner.update(addresses)
+        self._carrier.begin(node, message, timeout_s, then)
 
     async def close(self) -> None:
-        await self._inner.close()
+        await self._carrier.close()

@@ -92,12 +92,6 @@ class Merger:
         self.query = self.query._replace(last=None, since_us=max(self.query.since_us, now_us - _CLOCKS_DIFFER_US))
 
 
-def last_events_in(data_dir: Path, count: int, nodes: tuple[str, ...] = ()) -> list[Event]:
-    """Return the last events in the data folder of this machine, oldest first. Raises OSError."""
-    query = Query(nodes, count)
-    return Merger(query).merge([read_folder(data_dir, query, {})])
-
-
 def _read_file(file: BinaryIO, start: int, query: Query) -> tuple[int, list[Event]]:
     """Return the end of the last whole line, and the wanted events between `start` and it."""
     status = os.fstat(file.fileno())

@@ -1,4 +1,4 @@
-"""A storage node's care for its clock: it stores the expected time (`group_clock.py`), and words the alarms."""
+"""Watches a storage node's clock: stores the expected time (`group_clock.py`), and words the alarms."""
 
 from __future__ import annotations
 

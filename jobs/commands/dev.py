@@ -92,7 +92,7 @@ def _text(store: AsyncLocalStore, url: str, token: str, *, is_default: bool) -> 
         [
             f"gateway:  {url}",
             f"token:    {token}",
-            f"data:     {one_line(str(store.folder))}{' (removed at the end)' * bool(store.greeting.temporary)}",
+            f"data:     {one_line(str(store.folder))}{' (removed at the end)' if store.greeting.temporary else ''}",
             f"Python:   timetier.connect(){setting}",
             "Ctrl-C ends it.",
         ]

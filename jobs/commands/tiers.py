@@ -237,7 +237,7 @@ def costs_text(survey: Survey, prices: PricesConfig, topology: Topology) -> str:
     memory = formatting.size(sum(sum(table.memory_bytes) for table in survey.tables))
     lines = [
         table_of(headings, rows),
-        f"disks{' and object store' * bool(survey.requests)}: {money(costs.disks)} {currency}/month; "
+        f"disks{' and object store' if survey.requests else ''}: {money(costs.disks)} {currency}/month; "
         f"all on SSDs: at least {money(costs.all_in_storage)}. {saving_text(survey, costs)}",
         f"memory, not included: {memory}, {money(costs.memory)} {currency}/month; "
         f"one copy of all items in memory: {money(costs.all_in_memory)}",

@@ -309,9 +309,8 @@ def _items_text(difference: Difference, items: list[DifferingItem] | str) -> str
         return f"{title}: {one_line(str(items or 'the items are equal; the ids of their requests differ'))}\n\n"
     lines = [f"{title}:"]
     for item in items:
-        lines.append(
-            f"  timestamp {item.timestamp}, id {item.id!r}" + f", from byte {item.offset:,}" * bool(item.offset)
-        )
+        part = f", from byte {item.offset:,}" if item.offset else ""
+        lines.append(f"  timestamp {item.timestamp}, id {item.id!r}{part}")
         lines += [f"    replica {replica}: {_copy_text(copy)}" for replica, copy in item.copies.items()]
     return "\n".join(lines) + "\n\n"
 

@@ -79,10 +79,6 @@ class Quota:
         self._next: set[asyncio.Future[None]] = set()  # the head of each account's queue at the last tick
         self._is_evicting = False
 
-    @property
-    def has_waiters(self) -> bool:
-        return bool(self._queue)
-
     def has_headroom(self, holder: Holder, amount: int) -> bool:
         """Return whether half of the total and of the share would stay free. Optional read-ahead requires this."""
         account = self._accounts.get(holder.account, 0)

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 import ray
 from support import waiting
+from support.logs import last_events_in
 from timetier.actors.client.connection import ClusterStore, connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import order_bucket_mover, scale_storage
@@ -23,7 +24,6 @@ from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP
-from timetier.cluster.logs.reader import last_events_in
 from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import change, resumed
 from timetier.cluster.scripting.drive import drive

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from support.logs import last_events_in
 from timetier.cluster.logs import reader
 from timetier.cluster.logs.lines import Event
 from timetier.cluster.logs.reader import Merger, Query, read_folder
@@ -79,4 +80,4 @@ def test_a_damaged_file_gives_the_lines_that_it_has_and_controls_no_terminal(tmp
     with path.open("ab") as file:
         file.write(b"\0\0\xff\n2024-13-45T09:30:02.114310Z INFO    router: x\n")
         file.write(b"2024-01-15T09:30:02.114310Z INFO    router: \x1b[2J\n")
-    assert [event.text for event in reader.last_events_in(tmp_path, 9)] == ["text", r"\x1b[2J"]
+    assert [event.text for event in last_events_in(tmp_path, 9)] == ["text", r"\x1b[2J"]

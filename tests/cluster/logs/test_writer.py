@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 from fakes.small_disk import small_disk
+from support.logs import last_events_in
 from support.permissions import generous_umask, readable_by_others
 from support.waiting import until
 from timetier.cluster.logs import writer
 from timetier.cluster.logs.lines import FILES, MAX_TEXT_CHARS
-from timetier.cluster.logs.reader import last_events_in
 from timetier.cluster.logs.writer import LogFile, hide, start_log, stop_log
 from timetier.cluster.version import __version__
 

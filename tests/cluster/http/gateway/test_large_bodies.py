@@ -307,7 +307,7 @@ def test_a_stream_that_is_not_read_loses_its_quota_only_if_others_wait(
         until(lambda: gateway.run(is_stalled_after_ticks()))
         assert gateway.request("GET", "/v1/token").status == 200 and quota.used == 3 * MIB
         waiting = threads.submit(gateway.request, "GET", path_of(owner), headers={"Range": "bytes=0-0"})
-        until(lambda: quota.has_waiters or waiting.done())
+        until(lambda: quota._queue or waiting.done())
         gateway.run(is_stalled_after_ticks())
         assert waiting.result().status == 206
 
@@ -341,7 +341,7 @@ def test_large_values_wait_for_quota_and_small_ones_go_on(
         assert values([table.get(owner, 1)]) == [A], "another token"
         monkeypatch.setattr(limits, "QUEUE_TIMEOUT_S", TIMEOUT_S)
         waiting = threads.submit(gateway.request, "GET", path_of(owner))
-        until(lambda: quota.has_waiters)
+        until(lambda: quota._queue)
         hog.close()
         assert waiting.result().body == A
     until(lambda: not quota.used)
