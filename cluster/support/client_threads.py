@@ -11,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import select
 import signal
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -23,7 +25,7 @@ from typing import Any, TypeVar
 
 from .event_loop import monotonic
 from .monkey_patches import has_green_threads
-from .per_process import PerProcess, this_process
+from .per_process import IS_EMBEDDED, PerProcess, this_process
 
 T = TypeVar("T")
 
@@ -32,7 +34,6 @@ _LONGEST_PAUSE_S = 4 * _PATIENCE_S  # a signal's exception may have cut short th
 _POLL_S = 0.000_2
 _SETTLE_S = 0.02  # for the last steps of a thread, where they can't be observed
 _TASKS = Path("/proc/self/task")
-_IS_EMBEDDED = "uwsgi" in sys.modules or not sys.orig_argv  # in a server that forks and handles signals in C
 
 
 class _Pause:
@@ -49,6 +50,34 @@ class _Pause:
 
     def end(self) -> None:
         self._lasting.release()
+
+
+class _PauseOnPipe(_Pause):
+    """A pause for a fork from C, after which nobody clears Python's lists of the threads that wait for a lock.
+
+    From Python 3.13 on, their entries lie on the stacks of these threads, which the child gives to new ones.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._reader, self._writer = ends = os.pipe()
+        for end in ends:
+            weakref.finalize(self, os.close, end).atexit = False
+
+    def wait(self) -> None:
+        readable = select.poll()
+        readable.register(self._reader, select.POLLIN)
+        readable.poll(1000 * max(0.0, self.ends_s - monotonic()))
+
+    def end(self) -> None:
+        os.write(self._writer, b"\0")
+
+
+def _new_pause() -> _Pause:
+    if IS_EMBEDDED and not has_green_threads():
+        with suppress(OSError):  # too many files are open
+            return _PauseOnPipe()
+    return _Pause()
 
 
 _pauses = PerProcess(dict[int, _Pause])  # by the thread that forks
@@ -126,14 +155,14 @@ class ClientExecutor(ThreadPoolExecutor):
 
 
 def _blocked_signals() -> set[signal.Signals]:
-    if _IS_EMBEDDED:
+    if IS_EMBEDDED:
         # A handler in C runs in whichever thread gets the signal. uWSGI's ends Python, which here would never end.
         return {*signal.valid_signals()} - {signal.SIGSEGV, signal.SIGBUS}
     return {signal.SIGPIPE}  # with its default action, a write to a node that has ended would kill the application
 
 
 def _before_fork() -> None:
-    _pauses().setdefault(threading.get_ident(), _Pause()).ends_s = monotonic() + _LONGEST_PAUSE_S
+    _pauses().setdefault(threading.get_ident(), _new_pause()).ends_s = monotonic() + _LONGEST_PAUSE_S
     others = [thread for thread in list(_threads()) if thread is not threading.current_thread()]
     loops = [thread for thread in others if thread.loop is not None]
     _await_rest([thread for thread in others if thread not in loops])  # first, since they may need a loop
@@ -174,5 +203,5 @@ def _register_with_glibc() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_before_fork, after_in_parent=_after_fork)
-    if _IS_EMBEDDED:
+    if IS_EMBEDDED:
         _register_with_glibc()

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from .monkey_patches import has_green_threads
+from .per_process import IS_EMBEDDED
 
 NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 """The flag of each send to a helper: it may have ended, and the application may have the default action for SIGPIPE."""
@@ -229,7 +230,7 @@ def _reap_if_adopted(group: int) -> None:
         while has_children():
             time.sleep(_REAP_S)
 
-    if has_children():
+    if not IS_EMBEDDED and has_children():
         with suppress(RuntimeError):  # this process ends
             threading.Thread(target=reap, name="timetier-reaper", daemon=True).start()
 

@@ -6,10 +6,14 @@ Each use compares the process's identity, since servers such as uWSGI fork witho
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+
+IS_EMBEDDED = "uwsgi" in sys.modules or not sys.orig_argv
+"""Whether Python runs within a server that forks, handles signals and collects its children in C."""
 
 _forks = 0  # between the first process and this one
 

@@ -60,7 +60,7 @@ _BAD: dict[str, list[Any]] = {
     "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, True, 1.0],
     "owners": [[""], ["a", b"x" * 256], ["a"] * 10_001, None],
     "idempotency_key": ["", 1, b"bytes"],
-    "prefix": [b"x" * 256, None],
+    "prefix": [b"x" * 256, None, 7],
     "id": [b"x" * 256, True],
     "value": [TOO_LARGE, "text", None],
     "items": [[("a",)], [("", 0, b"")], [None], None],
@@ -287,7 +287,7 @@ class Steps:
         table, choice = self._table, self._random.choice
         match choice(["owners", "owners", "owners", "explain", "explain", "dataset", "dataset", "tables", "other"]):
             case "owners":
-                return step("owners", table, prefix=choice([None, None, b"", "a", *OWNERS]), limit=choice(LIMITS))
+                return step("owners", table, prefix=choice([None, None, b"", "a", *OWNERS[:-1]]), limit=choice(LIMITS))
             case "explain":
                 timestamp, item_id = self._address()
                 if self._once_in(4):

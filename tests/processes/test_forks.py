@@ -172,3 +172,30 @@ print(table.count("a"))
 )
 def test_under_gevent_a_child_leaves_its_parents_loop_alone(program):
     assert program(IN_CHILD + GREENLETS, before="from gevent import monkey; monkey.patch_all()") == "6"
+
+
+FORK_FROM_C = """
+import ctypes
+
+def contend(locks):
+    for lock in locks:
+        time.sleep(0.0002)
+        lock.release()
+
+table = store.table("t")
+for _ in range(3):
+    table.append("a", b"x")
+    if not ctypes.PyDLL(None).fork():
+        table.append("a", b"x")
+        locks = [threading.Lock() for _ in range(2000)]  # enough to meet each of Python's lists of waiting threads
+        assert all(lock.acquire() for lock in locks)
+        threading.Thread(target=contend, args=[locks]).start()
+        os._exit(not all(lock.acquire() for lock in locks))
+    print(os.wait()[1])
+"""
+
+
+@pytest.mark.parametrize("opening", ["local"], indirect=True)
+def test_a_fork_from_c_leaves_no_thread_among_the_waiters_for_a_lock(program):
+    """From Python 3.13 on, their entries lie on their stacks, which the child gives to new threads."""
+    assert program(FORK_FROM_C, before="import sys; sys.modules['uwsgi'] = sys", timeout_s=60).split() == ["0"] * 3
