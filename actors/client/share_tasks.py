@@ -223,7 +223,8 @@ class _Task:
             elif message.kind == FAILED:
                 raise message.value
             elif message.kind == ENDED:
-                logger.info("the task `%s` has taken %.3f s of CPU", self._name, message.cpu_s)
+                taken = message.cpu_s, message.ray_cpu_s
+                logger.info("the task `%s` has taken %.3f s of CPU, %.3f of them in Ray's threads", self._name, *taken)
                 result: T = message.value
                 return result
 

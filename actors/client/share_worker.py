@@ -22,6 +22,7 @@ from ...cluster.errors import TimeTierError
 from ...cluster.scripting.shares import Connection, Site
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.interruption import interruptible
+from ..runtime.process_facts import ray_threads_cpu_s
 
 _WAKE_S = 1.0  # `ray.cancel` does not interrupt a wait
 _NICENESS = 10  # jobs must not take processor time from the nodes beside them
@@ -47,11 +48,12 @@ class Order(NamedTuple):
 
 
 class TaskMessage(NamedTuple):
-    """`cpu_s`: the processor time that the share has taken so far."""
+    """`cpu_s`: the processor time that the share has taken so far. `ray_cpu_s`: at its end, that of Ray's threads."""
 
     kind: str
     value: Any = None
     cpu_s: float = 0.0
+    ray_cpu_s: float = 0.0
 
 
 def do_share(order: Order) -> Iterator[TaskMessage]:
@@ -80,7 +82,7 @@ class _Worker(threading.Thread):
         self._messages: queue.SimpleQueue[TaskMessage] = queue.SimpleQueue()
         self._progress: Any = None
         self._report_at = 0.0
-        self._began_cpu_s = time.process_time()
+        self._began_cpu_s, self._began_ray_cpu_s = time.process_time(), 0.0
         self._loop = asyncio.new_event_loop()
         self._taken = asyncio.Event()  # the last output has left the queue
         self._main = self._loop.create_task(interruptible(self._work()))
@@ -107,7 +109,9 @@ class _Worker(threading.Thread):
         self.join(_CLEAN_UP_S)
 
     def _tell(self, kind: str, value: Any = None) -> None:
-        self._messages.put(TaskMessage(kind, value, time.process_time() - self._began_cpu_s))
+        cpu_s = time.process_time() - self._began_cpu_s
+        ray_cpu_s = max(0.0, ray_threads_cpu_s() - self._began_ray_cpu_s) if kind == ENDED else 0.0
+        self._messages.put(TaskMessage(kind, value, cpu_s, ray_cpu_s))
 
     def _note_progress(self, value: Any) -> None:
         self._progress = value
@@ -121,6 +125,7 @@ class _Worker(threading.Thread):
         order, has_begun, began_s = self._order, False, time.monotonic()
         try:
             work = await asyncio.to_thread(_prepared, order.pickled)
+            self._began_ray_cpu_s = ray_threads_cpu_s()
             self._began_cpu_s = time.process_time()  # imports are part of the worker's start
             async with await order.connect() as store:
                 if store.view.routing.topology.cluster_id != order.cluster_id:

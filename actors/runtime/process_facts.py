@@ -6,6 +6,8 @@ import os
 import socket
 import sys
 import time
+from contextlib import suppress
+from pathlib import Path
 from typing import TypeVar, cast
 
 from ...cluster.status.actors import ProcessFacts
@@ -14,6 +16,7 @@ from .environments import lost_environment
 from .ray_nodes import own_actor_id, own_machine
 
 _STARTED_S = time.monotonic()  # each actor has a process of its own
+_RAY_THREADS = (b"client.poll", b"server.poll", b"worker.io", b"event_engine", b"task_event")
 
 S = TypeVar("S", bound=ProcessFacts)
 
@@ -42,3 +45,13 @@ def with_process_facts(status: S) -> S:
     """Return an actor's status with the facts of this process added."""
     # Strict mypy rejects `**` in a literal that leaves out optional keys, as every actor's status does.
     return cast("S", {**status, **process_facts()})
+
+
+def ray_threads_cpu_s() -> float:
+    """Return the CPU time of Ray's own threads in this process, which poll also while it only waits. 0 off Linux."""
+    total_ns = 0
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # it has ended
+            if (thread / "comm").read_bytes().startswith(_RAY_THREADS):
+                total_ns += int((thread / "schedstat").read_bytes().split()[0])
+    return total_ns / 1e9

@@ -4,8 +4,10 @@ Two cores can't show the gain by the clock, so this takes the CPU of the command
 clock, each node answers through a slow link. Groups have one replica. An owner has 100 items of 100 bytes of text, of
 which the older half sinks.
 
-`verify` gets three replicas, and ten times the owners with two items each. Its own work is for each timeline, and with
-few of them it would be less than what Ray's threads spend in a process that only waits.
+`verify` needs three replicas. It gets more owners with two items each, since its own work is for each timeline.
+
+Ray's own threads take 0.007 of a core in a process that only waits, and sixteen groups on two cores make a command wait
+for minutes. So the busiest task or command is given with them and without.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ JOBS = "sink", "backup", "check", "export", "restore", "verify"
 DELAY_S = 0.05
 _BUCKETS_A_GROUP = 64
 _PER_OWNER = 100
-_VERIFIED_OWNERS, _PER_VERIFIED_OWNER = 10, 2  # the first is a factor
+_VERIFIED_OWNERS, _VERIFIED_OWNERS_WITH_SLOW_LINKS = 2, 10  # factors
+_PER_VERIFIED_OWNER = 2
 _BASE_US, _STEP_US = 1_700_000_000_000_000, 1_000_000
 _RAY_CPUS = 4  # so many idle workers are kept
 
@@ -136,7 +139,8 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
     groups, delay_s, engines, backups = size["groups"], size["delay_s"], folder / "engines", folder / "backups"
     data = Posts("owner-", groups * size["items"] // _PER_OWNER, _BASE_US, _STEP_US, _PER_OWNER, 100)
     figures: dict[str, float] = {}
-    short = Posts("owner-", _VERIFIED_OWNERS * len(data.names), _BASE_US, _STEP_US, _PER_VERIFIED_OWNER, 100)
+    verified = len(data.names) * (_VERIFIED_OWNERS_WITH_SLOW_LINKS if delay_s else _VERIFIED_OWNERS)
+    short = Posts("owner-", verified, _BASE_US, _STEP_US, _PER_VERIFIED_OWNER, 100)
     idle = Config.model_validate({"storage": {"replicas": 1}, "cold": {"replicas": 1}, "gateway": {"count": 0}})
     with running_cluster(idle, namespace="idle", data_dir=folder / "ray", num_cpus=_RAY_CPUS, timeout_s=WAIT_S):
         with _cluster(config := _config("old", folder, groups, 1), engines, data, delay_s) as nodes:
@@ -162,6 +166,7 @@ def text(runs: dict[str, dict[str, float]]) -> str:
         "seconds": "seconds",
         "command_cpu_s": "CPU: command",
         "busiest_task_cpu_s": "busiest task",
+        "busiest_own_cpu_s": "either, without Ray's threads",
         "busiest_node_cpu_s": "busiest node",
         "all_cpu_s": "all of these",
         "ray_and_starts_cpu_s": "Ray, starts",
@@ -179,6 +184,7 @@ def text(runs: dict[str, dict[str, float]]) -> str:
     most = max((name for name in runs if name.isdigit()), key=int)
     ratios = {f"busiest task or command, {most} groups to 1": [busiest(most, job) / busiest("1", job) for job in JOBS]}
     for label, figure, one, other in (
+        ("the same without Ray's threads", "busiest_own_cpu_s", most, "1"),
         ("all CPU, one group, to the earlier release", "all_cpu_s", "1", "1, earlier"),
         ("seconds with slow links, 4 groups to 1", "seconds", "4, slow", "1, slow"),
     ):

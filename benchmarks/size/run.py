@@ -163,7 +163,7 @@ def text(report: Report) -> str:
     show_default=True,
     help="In `groups`, beside 1.",
 )
-@click.option("--group-items", type=click.IntRange(1_000), default=400_000, show_default=True, help="Of each of these.")
+@click.option("--group-items", type=click.IntRange(1_000), default=1_000_000, show_default=True, help="Of each.")
 @output_options()
 def main(output: Output, quick: bool, parts: tuple[str, ...], rounds: int, earlier: Path | None, **sizes: Any) -> None:
     def measure() -> Report:

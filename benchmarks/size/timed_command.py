@@ -12,10 +12,11 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pyarrow as pa
 from timetier.actors.client.connection import connect_async
+from timetier.actors.runtime import process_facts
 from timetier.jobs import sink
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import enter, run_command
@@ -35,10 +36,13 @@ class _Tasks(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.cpu_s: list[float] = []
+        self.own_cpu_s: list[float] = []  # without Ray's threads
 
     def emit(self, record: logging.LogRecord) -> None:
-        if isinstance(record.args, tuple) and isinstance(cpu_s := record.args[-1], float):
+        if isinstance(record.args, tuple) and "s of CPU" in record.msg:
+            cpu_s, ray_cpu_s = cast("tuple[float, float]", record.args[1:])
             self.cpu_s.append(cpu_s)
+            self.own_cpu_s.append(cpu_s - ray_cpu_s)
 
 
 def _import_all() -> list[partial[object]]:
@@ -71,7 +75,8 @@ def main(folder: str, namespace: str, *words: str) -> None:
     log.addHandler(tasks)
     log.propagate = False
     print("begun", file=sys.__stdout__, flush=True)
-    began_s, began_cpu_s = time.monotonic(), time.process_time()
+    ray_cpu_s = getattr(process_facts, "ray_threads_cpu_s", lambda: 0.0)
+    began_ray_cpu_s, began_s, began_cpu_s = ray_cpu_s(), time.monotonic(), time.process_time()
     with contextlib.redirect_stdout(io.StringIO()) as output:
         if words[0] == "sink":  # the program of its Ray job
             try:
@@ -83,6 +88,8 @@ def main(folder: str, namespace: str, *words: str) -> None:
     if status:
         sys.exit(f"timetier {words[0]} has failed: {output.getvalue()}")
     taken = {"seconds": time.monotonic() - began_s, "command_cpu_s": time.process_time() - began_cpu_s}
+    own_cpu_s = taken["command_cpu_s"] - max(0.0, ray_cpu_s() - began_ray_cpu_s)
+    taken["busiest_own_cpu_s"] = max([own_cpu_s, *tasks.own_cpu_s])
     print(json.dumps(taken | {"start_s": start_s, "tasks": tasks.cpu_s}), file=sys.__stdout__, flush=True)
 
 
