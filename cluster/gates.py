@@ -35,5 +35,6 @@ class GatedFormat:
         return max(self.numbers.values())
 
     def at(self, cluster_version: int) -> int:
-        """Return the number that is written in a cluster of this version."""
-        return max(number for since, number in self.numbers.items() if since <= cluster_version)
+        """Return the number that is written in a cluster of this version; the first one if that is earlier than all."""
+        since = max((since for since in self.numbers if since <= cluster_version), default=min(self.numbers))
+        return self.numbers[since]

@@ -7,7 +7,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from .carriers.base import Reply
-from .messages import NODE_DELAYS, Message, Ping, Pong
+from .messages import Message, Ping, Pong
 from .placement.topology import Topology
 from .status.nodes import ServiceStatus
 from .support.counters import Counters
@@ -38,8 +38,8 @@ class Service(Protocol):
         """Stop background work and close the data."""
 
 
-async def answer_ping(service: Service, topology: Topology, load: LoopLoad) -> Pong:
+async def answer_ping(service: Service, load: LoopLoad) -> Pong:
     """Return the response of a running node to a `Ping`: what its service knows of the disk, and its process's load."""
     pong = await service.handle(Ping())
     assert isinstance(pong, Pong), "every service answers pings"
-    return replace(pong, is_busy=load.is_busy and NODE_DELAYS.is_open(topology.cluster_version))
+    return replace(pong, is_busy=load.is_busy)

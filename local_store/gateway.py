@@ -9,12 +9,11 @@ from contextlib import AsyncExitStack
 from ..cluster.client.types import GatewayAccess
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import ConfigError
-from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights, Verb
+from ..cluster.http.gateway.rights import ALL_TABLES, VERBS, Rights
 from ..cluster.http.gateway.server import Gateway
 from ..cluster.http.gateway.tokens import create_token, digest_of, read_tokens, revoke_token
 from ..cluster.support.durable_file import write_durably
 from ..cluster.support.own_folder import OwnFolder
-from ..cluster.timelines.partitions import CONSUMERS
 
 TOKEN_NAME = "dev"
 TOKEN_FILE = "gateway-token"
@@ -45,8 +44,7 @@ async def _token(store: ClusterStore, folder: OwnFolder) -> str:
             if digest_of(token := path.read_text(errors="replace").strip()) == known.digest:
                 return token
         await revoke_token(store, TOKEN_NAME)
-    consume: list[Verb] = ["consume"] if CONSUMERS.is_open(store.view.routing.topology.cluster_version) else []
-    token = await create_token(store, Rights(name=TOKEN_NAME, tables=(ALL_TABLES,), verbs=(*VERBS, *consume, "issue")))
+    token = await create_token(store, Rights(name=TOKEN_NAME, tables=(ALL_TABLES,), verbs=(*VERBS, "consume", "issue")))
     with folder.entered() as anchor:
         write_durably(anchor / TOKEN_FILE, token.encode())
     return token

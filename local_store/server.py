@@ -24,7 +24,7 @@ from ..cluster.identity.folder_identity import FolderLocked
 from ..cluster.router.state.router_state import RouterState
 from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
-from ..cluster.version import CLUSTER_VERSION
+from ..cluster.version import CLUSTER_VERSION, describe_forced_upgrade
 from .clock import Clock
 from .config import local_config
 from .nodes import Nodes
@@ -84,6 +84,8 @@ class LocalServer:
         stack.callback(state.store.folder.close)
         if upgrades:
             state.settings.raise_cluster_version(CLUSTER_VERSION)  # no node of an earlier release is left
+        elif former := state.settings.leave_old_cluster_version():
+            logger.warning("%s", describe_forced_upgrade(former))
         socket = stack.enter_context(socket_folder(self._own)) / "router.sock"
         self.socket = str(socket)
         inherited = self._session.read()

@@ -20,6 +20,7 @@ from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.router import RouterGreeting
+from ...cluster.version import describe_forced_upgrade
 from ..lifecycle.actor_calls import (
     CALL_S,
     STOP_S,
@@ -201,6 +202,8 @@ def _start_router(
             ray.kill(router, no_restart=True)
             wait_until_gone(namespace, [ROUTER], deadline + CALL_S)
         raise (Unavailable if hello.get("waits") else Refused)(f"router: {hello['reason']}")
+    if not existed and (former := hello.get("raised_from")):
+        report(0, 1, f"note: {describe_forced_upgrade(former)}")
     if existed:
         running = Config.from_json(call_actor(router, "config"))
         if Path(running.data_dir) != folder:

@@ -600,7 +600,7 @@ async def _handle(node: NodeActor, message: Message) -> Message | None:
     if isinstance(message, StatusRequest):
         return Status(json.dumps(node._status()).encode())
     if isinstance(message, Ping):
-        return Pong() if node._service is None else await answer_ping(node._service, node.topology, node._load)
+        return Pong() if node._service is None else await answer_ping(node._service, node._load)
     if node._service is None or node._state == STOPPED:
         hint_s = _RETRY_AFTER_S if node._state == STARTING else None
         raise Unavailable(f"{node.spec.name} is {node._state}: {node._reason}", retry_after_s=hint_s)

@@ -84,7 +84,7 @@ class Router(BaseRouter):
         """Return the `release_facts`, and the `reason` why the Router does not serve ("" if it serves).
 
         `waits`: the Router will serve once other machines have joined. `cluster_version`: None unless it serves.
-        `pinned_python`: the environment for new actors, "" for Ray's own.
+        `pinned_python`: the environment for new actors, "" for Ray's own. `raised_from`: see `Startup`.
         """
         startup = self._startup
         await startup.has_tried.wait()
@@ -93,6 +93,7 @@ class Router(BaseRouter):
             **release_facts(),
             "pinned_python": pinned_python(),
             "cluster_version": version,
+            "raised_from": startup.raised_from,
             "reason": startup.reason,
             "waits": startup.is_waiting,
         }

@@ -23,6 +23,7 @@ from ...cluster.identity.folder_identity import Refused
 from ...cluster.router.state.router_state import RouterState
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.task_runner import TaskRunner
+from ...cluster.version import describe_forced_upgrade
 from ..runtime.names import ROUTER
 from ..runtime.ray_nodes import ray_session
 from .service import RouterService
@@ -52,6 +53,7 @@ class Startup:
         self.service: RouterService | None = None
         self.reason = ""  # why there is no service
         self.is_waiting = False  # for the machines that have the state
+        self.raised_from: int | None = None  # the cluster version, if this start has had to raise it
         self.has_tried = asyncio.Event()
         self._namespace, self._storage_access = namespace, storage_access
         self._copies: Copies | None = None
@@ -110,6 +112,9 @@ class Startup:
         copies.keep_current(self._tasks, self.service.on_change)
 
     def _serve(self, state: RouterState) -> None:
+        if former := state.settings.leave_old_cluster_version():
+            self.raised_from = former
+            logger.warning("%s", describe_forced_upgrade(former))
         self.service = RouterService(self._namespace, state, self._copies, self._storage_access, self._tasks)
         self.reason, self.is_waiting = "", False
         self.has_tried.set()

@@ -64,7 +64,7 @@ async def _start_nodes(folder: Path, stack: contextlib.AsyncExitStack) -> list[A
     load = LoopLoad()
 
     async def handle(message: Message) -> Any:
-        return await (answer_ping(cache, topology, load) if isinstance(message, Ping) else cache.handle(message))
+        return await (answer_ping(cache, load) if isinstance(message, Ping) else cache.handle(message))
 
     server = DirectServer(handle, secret, begin=cache.begin, name=name, unix_path=str(folder / f"{name}.s"))
     await cache.start()

@@ -36,7 +36,7 @@ async def start_service(
     service = make_service(name, folder, config, topology, carrier)
 
     async def handle(message: Message) -> Any:
-        return await (answer_ping(service, topology, load) if isinstance(message, Ping) else service.handle(message))
+        return await (answer_ping(service, load) if isinstance(message, Ping) else service.handle(message))
 
     server = DirectServer(handle, secret, begin=service.begin, name=name, unix_path=topology.addresses[name].unix_path)
     await service.start()

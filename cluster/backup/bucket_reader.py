@@ -25,7 +25,7 @@ import numpy as np
 
 from ..errors import Unavailable
 from ..keys import bucket_of, bucket_prefix, is_internal, is_system, split_timeline
-from ..messages import FINGERPRINTS, TimelineState
+from ..messages import TimelineState
 from ..placement.bucket_set import BucketSet
 from ..scripting.drive import drive
 from ..scripting.shares import Site
@@ -270,10 +270,8 @@ class _BucketReader:
         if isinstance(dump, LoneDump):
             self.report.unreadable |= dump.unreadable
 
-    async def _offer(self, group: int, place: DumpPosition) -> bytes | None:
+    async def _offer(self, group: int, place: DumpPosition) -> bytes:
         """Return the `known` of a `Dump`."""
-        if not FINGERPRINTS.is_open(self.view.routing.topology.cluster_version):
-            return None
         group_of = self.view.routing.storage_group_of
         return await asyncio.to_thread(self.earlier.offer, place.cursor, lambda bucket: group_of(bucket) == group)
 

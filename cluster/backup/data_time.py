@@ -10,8 +10,7 @@ from collections.abc import Iterable
 
 from msgspec import UNSET, UnsetType
 
-from ..messages import LASTING_JUMPS, ClockReading
-from ..placement.topology import Topology
+from ..messages import ClockReading
 from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US, unconfirmed_time
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -21,15 +20,11 @@ from .format import Manifest
 
 def time_for_manifest(view: View) -> Script[int | UnsetType]:
     """Return the `expected_us` of a backup that ends now."""
-    if not LASTING_JUMPS.is_open(view.routing.topology.cluster_version):
-        return UNSET
     return (yield from unconfirmed_time(view)) or UNSET
 
 
-def time_to_expect(topology: Topology, manifest: Manifest, readings: Iterable[ClockReading]) -> int:
+def time_to_expect(manifest: Manifest, readings: Iterable[ClockReading]) -> int:
     """Return the time that the replicas with these readings have to go back to; 0 if their own is plausible."""
-    if not LASTING_JUMPS.is_open(topology.cluster_version):
-        return 0
     now_us = max(reading.deletion_time_us for reading in readings)
     if isinstance(manifest.expected_us, int):
         return manifest.expected_us if now_us - manifest.expected_us > MAX_STEP_US else 0

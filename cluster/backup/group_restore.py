@@ -28,7 +28,6 @@ from ..messages import PUT
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.partitions import CONSUMERS
 from .format import GroupRow, Manifest, SavedGroup, timelines_in
 from .reader import read_group_rows
 from .target import Target
@@ -67,12 +66,11 @@ def release_groups(view: View, manifest: Manifest) -> Script[bool]:
 
 def remove_held_groups(view: View, restore: str) -> Script[None]:
     """Remove the groups of a restore that was abandoned."""
-    if CONSUMERS.is_open(view.routing.topology.cluster_version):
-        for table, name in (yield from list_groups(view)):
-            group = Group(view, table, name)
-            membership = (yield from group.read()).membership
-            if membership is not None and membership.generation.endswith(_mark(view, restore)):
-                yield from group.remove()
+    for table, name in (yield from list_groups(view)):
+        group = Group(view, table, name)
+        membership = (yield from group.read()).membership
+        if membership is not None and membership.generation.endswith(_mark(view, restore)):
+            yield from group.remove()
 
 
 class TableGroups:

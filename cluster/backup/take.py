@@ -27,7 +27,6 @@ import numpy as np
 from ..carriers.base import Carrier
 from ..errors import Corrupt, InvalidRequest, Unavailable
 from ..keys import bucket_of, is_system
-from ..messages import FINGERPRINTS
 from ..placement.bucket_set import BucketSet
 from ..scripting.drive import drive
 from ..scripting.shares import Connection, ProgressSum, Runner, Share, divided
@@ -47,7 +46,6 @@ from .format import (
     PART_NAME,
     REFERENCED,
     RENUMBERED,
-    SAVED_GROUPS,
     BackupPart,
     ColdFile,
     Manifest,
@@ -262,8 +260,6 @@ class _BackupRun:
 
     async def _take_consumers(self) -> SavedGroups | None:
         topology, lone, calls = self.view.routing.topology, self.survey.lone, self.settings.calls
-        if not SAVED_GROUPS.is_open(topology.cluster_version):
-            return None
         try:
             return await GroupsWriter(
                 self.view, self.carrier, self.target, self.name, lone, calls, self.limiter
@@ -352,10 +348,6 @@ class _BackupRun:
                 self.earlier = Earlier({file.name: file for file in listed}, sizes)
                 return  # other files of earlier ones have been removed since
 
-    @property
-    def _has_fingerprints(self) -> bool:
-        return FINGERPRINTS.is_open(self.view.routing.topology.cluster_version)
-
     # ------------------------------------------------------------ shares
 
     async def _take_shares(self, lease: Lease) -> None:
@@ -368,7 +360,7 @@ class _BackupRun:
         ]
         routing = self.view.routing
         if self.settings.from_survivors:  # links can't be read beforehand, and what is gone must be known in one place
-            parts = self.last.parts if self.last and self._has_fingerprints else []
+            parts = self.last.parts if self.last else []
             whole = BucketShare(range(routing.topology.buckets), 0, parts, {}, self.earlier, self.writer, self.survey)
             shares = [Share("backup", partial(read_buckets, order, whole), on_progress=self._progress_of(-1, whole))]
             self._merge(await self.runner.results(shares))
@@ -424,7 +416,7 @@ class _BackupRun:
         needs: Sequence[Callable[[], None]],
     ) -> list[Share[BucketsRead]]:
         topology, files = self.view.routing.topology, self.copies.files
-        parts: Sequence[BackupPart] = self.last.parts if self.last and self._has_fingerprints else []
+        parts: Sequence[BackupPart] = self.last.parts if self.last else []
         index = None
         if len(self.unfinished) > 1:
             index = PartIndex(await index_parts(self.runner, self.target, parts, len(buckets), needs))

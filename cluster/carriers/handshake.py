@@ -21,10 +21,8 @@ import hmac
 import os
 from collections.abc import Sequence
 from functools import partial
-from typing import Annotated
 
 from ..errors import InvalidRequest
-from ..gates import Gate
 from .framing import FrameError
 
 MAGIC = b"TTdc"
@@ -32,10 +30,8 @@ VERSION = 1
 NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
 COMPRESSION_OFFER = b"TT/lz4/1"
-# These need not wait for their gate: to an earlier release one is part of a nonce, and the other a refusal as well.
-PLACES = Gate(4)
-RESERVED: Annotated[bytes, PLACES] = b"TT/own/1"
-FULL: Annotated[bytes, PLACES] = b"TT/full/1".ljust(32, b"\0")
+RESERVED: bytes = b"TT/own/1"
+FULL: bytes = b"TT/full/1".ljust(32, b"\0")
 
 _PREFIX = MAGIC + bytes([VERSION])
 _PROOF_BYTES = 32

@@ -16,7 +16,6 @@ from ..errors import Unavailable
 from ..messages import AwaitTableChanges, Message, Pong, Position
 from ..scripting.view import View
 from ..support.backoff import Backoff
-from ..timelines.partitions import CONSUMERS
 from .catalog.table_changes import ChangesPage, positions_in
 
 LONGEST_WAIT_S = 20.0  # of one request: proxies close connections that are idle for longer
@@ -71,9 +70,6 @@ class ChangeWaits:
     async def wait(self, carrier: Carrier, table: bytes, partitions: int, cursor: str, wait_s: float) -> None:
         """Return when something may have changed after a cursor, and after `wait_s` at the latest."""
         view, now = self._view, asyncio.get_running_loop().time
-        if not CONSUMERS.is_open(view.routing.topology.cluster_version):
-            await asyncio.sleep(min(wait_s, _LONGEST_PAUSE_S))
-            return
         positions, deadline = positions_in(view, table, cursor), now() + wait_s
         nodes = [node for node in positions if not view.is_suspect(node)]
         waiting = [self._request(carrier, (node, table, partitions), positions[node]) for node in nodes]

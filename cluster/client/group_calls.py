@@ -9,22 +9,20 @@ from __future__ import annotations
 
 import re
 from hashlib import blake2b
-from typing import Annotated, ClassVar, Literal, NamedTuple, Protocol
+from typing import Annotated, Literal, NamedTuple, Protocol
 
 from msgspec import Meta, Struct, field
 
 from ..errors import InvalidRequest
-from ..gates import Gate
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
 from ..support.backoff import doubled_s
-from ..timelines.partitions import CONSUMERS, PARTITIONS
+from ..timelines.partitions import PARTITIONS
 from .catalog.table_changes import ChangesPage
 from .changes import Change
 
 MOST_AT_ONCE = 1_000  # owners in one call, and workers of one group
 LEAST_TAKEOVER_S, MOST_TAKEOVER_S = 0.5, 3_600.0
 FIRST_RETRY_S, LONGEST_RETRY_S = 0.5, 300.0
-FAIR_TURNS = Gate(4)  # groups store the load of workers, the work that they hold, parts of versions, and tickets
 
 Load = Literal["", "idle", "working", "backlogged"]
 Start = Literal["all", "now"]
@@ -41,7 +39,6 @@ _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 class Heartbeat(Struct, frozen=True):
     """The last heartbeat of a `worker`. It counts as dead if `beat` stays the same for half its `takeover_s`."""
 
-    gate: ClassVar[Gate] = CONSUMERS
     worker: Name
     beat: Number
     takeover_s: float = 0.0
@@ -58,7 +55,6 @@ class Renewal(Struct, forbid_unknown_fields=True, omit_defaults=True):
     `waiting` for an idle worker, and whether it `has_recovered` the orphaned ones.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
     worker: Annotated[str, Meta(min_length=1, max_length=64)]
     generation: Name = ""
     claim: Number = 0
@@ -69,10 +65,10 @@ class Renewal(Struct, forbid_unknown_fields=True, omit_defaults=True):
     dead: Annotated[list[Heartbeat], FEW] = field(default_factory=list)
     is_busy: bool = False
     leaves: bool = False
-    load: Annotated[Load, FAIR_TURNS] = ""
-    deliveries: Annotated[Number, FAIR_TURNS] = 0
-    waiting: Annotated[list[Partition], FEW, FAIR_TURNS] = field(default_factory=list)
-    has_recovered: Annotated[bool, FAIR_TURNS] = False
+    load: Load = ""
+    deliveries: Number = 0
+    waiting: Annotated[list[Partition], FEW] = field(default_factory=list)
+    has_recovered: bool = False
 
 
 class Lease(Struct):
@@ -91,7 +87,6 @@ class Lease(Struct):
     - `buckets`: the cluster's number of buckets, which is needed to compute an owner's partition.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
     generation: str
     is_ready: bool
     claim: int = 0
@@ -101,11 +96,11 @@ class Lease(Struct):
     held: list[bytes] = field(default_factory=list, name="held_base64")
     away: list[bytes] = field(default_factory=list, name="away_base64")
     rebalance: int = field(default=0, name="bell")
-    is_extended: Annotated[bool, FAIR_TURNS] = False
-    silent: Annotated[list[Heartbeat], FAIR_TURNS] = field(default_factory=list)
-    is_orphaned: Annotated[bool, FAIR_TURNS] = False
-    is_balanced: Annotated[bool, FAIR_TURNS] = True
-    buckets: Annotated[int, FAIR_TURNS] = 0
+    is_extended: bool = False
+    silent: list[Heartbeat] = field(default_factory=list)
+    is_orphaned: bool = False
+    is_balanced: bool = True
+    buckets: int = 0
 
 
 class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -116,14 +111,13 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     `ticket`: its place among the waiting owners, as 8 bytes of the `claim` and 8 of a count. The highest is kept.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
     owner: Owner = field(name="owner_base64")
     done: Number = 0
     wanted: Number = 0
     failures: Number = 0
-    held_s: Annotated[Annotated[float, Meta(ge=0, le=1e9)] | None, FAIR_TURNS] = None
-    part: Annotated[Annotated[bytes, Meta(max_length=12)] | None, FAIR_TURNS] = field(default=None, name="part_base64")
-    ticket: Annotated[Ticket | None, FAIR_TURNS] = field(default=None, name="ticket_base64")
+    held_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    part: Annotated[bytes, Meta(max_length=12)] | None = field(default=None, name="part_base64")
+    ticket: Ticket | None = field(default=None, name="ticket_base64")
 
 
 class Noted(Struct):
@@ -132,21 +126,19 @@ class Noted(Struct):
     `held_s`, `part`, `ticket`: see `Progress`. `tried_us`: when it last had a turn without raising its position, or 0.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
     owner: bytes = field(name="owner_base64")
     wanted: int
     failures: int
     pause_s: float
-    held_s: Annotated[float, FAIR_TURNS] = 0.0
-    part: Annotated[bytes, FAIR_TURNS] = field(default=b"", name="part_base64")
-    tried_us: Annotated[int, FAIR_TURNS] = 0
-    ticket: Annotated[bytes, FAIR_TURNS] = field(default=b"", name="ticket_base64")
+    held_s: float = 0.0
+    part: bytes = field(default=b"", name="part_base64")
+    tried_us: int = 0
+    ticket: bytes = field(default=b"", name="ticket_base64")
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
     """Where to continue listing the pending owners of a partition (`share`). At first, omit `before_base64`."""
 
-    gate: ClassVar[Gate] = CONSUMERS
     partition: Partition = field(name="share")
     before: Annotated[bytes, Meta(max_length=64)] = field(default=b"", name="before_base64")
 
@@ -154,7 +146,6 @@ class NotesPlace(Struct, forbid_unknown_fields=True):
 class NotesPage(Struct):
     """A page of pending owners (`notes`). To continue, send `rest` as `places`."""
 
-    gate: ClassVar[Gate] = CONSUMERS
     notes: list[Noted]
     rest: list[NotesPlace]
 
@@ -162,7 +153,6 @@ class NotesPage(Struct):
 class Wanted(Struct, forbid_unknown_fields=True):
     """An owner, and a version that its timeline has reached."""
 
-    gate: ClassVar[Gate] = CONSUMERS
     owner: Owner = field(name="owner_base64")
     version: Number
 

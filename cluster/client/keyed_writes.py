@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from hashlib import sha256
-from typing import Annotated, Any, Self
+from typing import Any, Self
 from uuid import UUID
 
 import msgspec
@@ -30,7 +30,7 @@ from ..keys import MAX_VALUE_BYTES
 from ..messages import APPEND, DELETE, ONLY_REPLAY
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
-from ..timelines.request_stamps import ALIASES, KEYED
+from ..timelines.request_stamps import KEYED
 from .times import MICROSECONDS
 from .transport.batch import version_conflict
 from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
@@ -40,7 +40,7 @@ WriteOne = Callable[[WriteRequest], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
 _HASH_BYTES = 16 - len(KEYED)
-_USUAL_UNIT: Annotated[bytes, ALIASES] = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
+_USUAL_UNIT: bytes = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -117,9 +117,6 @@ class IdempotencyKey(str):
         ]
         return self.request_id_for(_content_of(usual))
 
-    def require_support(self, cluster_version: int) -> None:
-        """Raise InvalidRequest if a cluster of this version can't keep the key's promise."""
-
     def note_answer(self, *, differed: bool) -> None:
         """Record whether a call with this key was answered in the place of one with another id."""
 
@@ -168,10 +165,6 @@ class OnceKey(IdempotencyKey):
 
     def _of_group(self) -> IdempotencyKey:
         return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
-
-    def require_support(self, cluster_version: int) -> None:
-        if not ALIASES.is_open(cluster_version):
-            raise InvalidRequest("a OnceKey needs the upgrade to be finished: run `timetier upgrade --finish`")
 
     def note_answer(self, *, differed: bool) -> None:
         self._differed[0] = differed

@@ -205,7 +205,7 @@ class DiskManager:
         """Return how long a read takes on the slowest disk. One that is out of service refuses at once."""
         return max([_delay_us(disk, [self._reads]) for disk in self._store.disks if disk.readable], default=0)
 
-    def answer(self, *, with_delays: bool = False) -> Disks:
+    def answer(self) -> Disks:
         """Return the response to `AskDisks`."""
         disks = self._store.disks
         states = [(DISK_REPLACING, ERASING) if d.ordinal == self._erasing else (d.state, d.reason) for d in disks]
@@ -213,7 +213,7 @@ class DiskManager:
             bytes(state for state, _ in states),
             pack_i64([disk.free_bytes for disk in disks]),
             [reason for _, reason in states],
-            pack_i64([_delay_us(disk, [self._reads, self._writes]) for disk in disks]) if with_delays else b"",
+            pack_i64([_delay_us(disk, [self._reads, self._writes]) for disk in disks]),
         )
 
     def list(self, message: DiskList) -> Files:

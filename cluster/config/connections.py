@@ -6,9 +6,8 @@ from typing import Annotated
 
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
-from ..gates import Gate
 from . import defaults
-from .fields import FullPath, Seconds, Section, gated_key
+from .fields import FullPath, Seconds, Section
 
 MOST_CONNECTIONS = 50_000
 _LABEL_KEY = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
@@ -102,8 +101,7 @@ class NetworkConfig(Section):
         description="true = large messages between machines are compressed; null = only without TLS, since the length "
         "of a compressed message reveals something about its contents",
     )
-    max_connections: StrictInt = gated_key(
-        Gate(4),
+    max_connections: StrictInt = Field(
         default=defaults.NETWORK_MAX_CONNECTIONS,
         ge=16,
         le=MOST_CONNECTIONS,

@@ -8,13 +8,10 @@ from typing import Annotated
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
 from ..gates import Gate
-from ..timelines.partitions import CONSUMERS
 from . import defaults
 from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
 from .yaml_file import TAG
 
-_DISK_KEYS = Gate(4)
-_FILE_KEYS = Gate(4)
 _SCRUB_KEY = Gate(5)
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
 
@@ -81,8 +78,7 @@ class StorageConfig(Section):
         description="MiB of journal of changed timelines, kept for consumers and for replicas that are down; one that "
         "is away for longer compares all timelines",
     )
-    journal_keep_for: Duration = gated_key(
-        CONSUMERS,
+    journal_keep_for: Duration = Field(
         default=defaults.STORAGE_JOURNAL_KEEP_FOR_S,
         ge=1,
         description="how long the journal is kept once consumers or `changes` read it, and so how long a cursor lasts",
@@ -145,8 +141,7 @@ class StorageConfig(Section):
         le=65_536,
         description="maximum MiB/s that such a replica copies, or one that gets buckets; null = no limit",
     )
-    rejoin_files_from_mb: StrictInt | None = gated_key(
-        _FILE_KEYS,
+    rejoin_files_from_mb: StrictInt | None = Field(
         default=16,
         ge=0,
         le=16_777_216,
@@ -208,19 +203,16 @@ class CacheConfig(Section):
         "follows the load",
     )
     budget_mb: StrictInt = Field(default=256, ge=1, le=1_048_576, description="MiB of pages per cache node")
-    disk_mb: StrictInt = gated_key(
-        _DISK_KEYS,
+    disk_mb: StrictInt = Field(
         default=4_096,
         ge=0,
         le=16_777_216,
         description="MiB of disk per cache node for the pages that don't fit budget_mb; 0 = no disk cache",
     )
-    disk_dir: FullPath | None = gated_key(
-        _DISK_KEYS, default=None, description="existing folder of the disk cache, best on a local SSD; null = data_dir"
+    disk_dir: FullPath | None = Field(
+        default=None, description="existing folder of the disk cache, best on a local SSD; null = data_dir"
     )
-    disk_mb_per_s: StrictInt = gated_key(
-        _DISK_KEYS, default=32, ge=1, le=65_536, description="maximum MiB/s that a disk cache writes"
-    )
+    disk_mb_per_s: StrictInt = Field(default=32, ge=1, le=65_536, description="maximum MiB/s that a disk cache writes")
     page_items: StrictInt = Field(
         default=defaults.CACHE_PAGE_ITEMS,
         ge=1,

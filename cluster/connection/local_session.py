@@ -14,16 +14,14 @@ import os
 from hashlib import blake2b
 from pathlib import Path
 from struct import Struct
-from typing import Annotated, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from ..gates import Gate
 from ..support.durable_file import private_opener
 from ..support.unshared_files import close_unshared, open_unshared
 
 SESSION_FILE = "local-store.session"
 _OPEN_FILE = "local-store.open"
-SESSIONS = Gate(4)  # they need not wait for it: an earlier release ignores these files
-_SESSION_RECORD: Annotated[Struct, SESSIONS] = Struct("<dQQH?")
+_SESSION_RECORD: Struct = Struct("<dQQH?")
 
 
 class SessionState(NamedTuple):

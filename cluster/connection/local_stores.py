@@ -14,11 +14,10 @@ import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from typing import ClassVar, Literal
+from typing import Literal
 
 import msgspec
 
-from ..gates import Gate
 from ..support.durable_file import write_durably
 from ..support.own_folder import OwnFolder, is_locked
 
@@ -26,13 +25,10 @@ NAMESPACE = "timetier"
 LOCK_FILE = "local-store.lock"
 START_S = 60.0  # how long an opener waits for the store that another process starts
 _NOTE_FILE = "local-store.json"
-LOCAL_STORES = Gate(3)  # they begin with this cluster version
 
 
 class RunningStore(msgspec.Struct, frozen=True):
     """`socket`: of its Router. `folder`: of its data. `noted_in`: where this note belongs, unlike a copy of it."""
-
-    gate: ClassVar[Gate] = LOCAL_STORES
 
     socket: str
     folder: str

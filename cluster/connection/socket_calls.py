@@ -10,31 +10,26 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import msgspec
 
 from ..errors import InvalidRequest, Unavailable
-from ..gates import Gate
 from ..messages import Failure, failure, raise_failure
 from ..support import formatting
 from .local_session import is_open
-from .local_stores import LOCAL_STORES, check_own_socket, find_local_store, remark_on_host
+from .local_stores import check_own_socket, find_local_store, remark_on_host
 
 _LENGTH_BYTES = 4
 _RETRY_S = 0.05
 
 
 class _Request(msgspec.Struct):
-    gate: ClassVar[Gate] = LOCAL_STORES
-
     method: str
     arguments: list[Any]
 
 
 class _Response(msgspec.Struct):
-    gate: ClassVar[Gate] = LOCAL_STORES
-
     result: Any = None
     error: Failure | None = None
 

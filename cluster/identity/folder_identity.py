@@ -37,14 +37,14 @@ from ..gates import GatedFormat
 from ..support.durable_file import TEMPORARY_SUFFIX, make_folder_durably, write_durably
 from ..support.own_folder import FolderLock, FolderLost, OwnFolder, is_locked
 from ..support.system_calls import read_from_disk
-from ..version import FIRST_CLUSTER_VERSION
+from ..version import OLDEST_CLUSTER_VERSION
 from .folder_stamp import LOCK_FILE, ORIGIN_FILE, STAMP_FILE, keep_stamp
 from .lives import PAST_LIVES
 
 # 2 had no deleted spans (`deleted_spans.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither
 # receipts (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`). A folder has the
 # format of its cluster's version, at least.
-FORMATS = GatedFormat({1: 5, 2: 6})
+FORMATS = GatedFormat({4: 6})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"
@@ -87,7 +87,7 @@ class Identity:
 
     def __init__(self, own: OwnFolder, lock: FolderLock | None, fields: dict[str, Any], *, fresh: bool) -> None:
         self.folder = own.path
-        self.format: int = max(fields["format"], FORMATS.at(FIRST_CLUSTER_VERSION))
+        self.format: int = max(fields["format"], FORMATS.at(OLDEST_CLUSTER_VERSION))
         self.cluster_id: str = fields["cluster_id"]
         self.node: str = fields["node"]
         self.incarnation: int = fields["incarnation"]
@@ -275,7 +275,7 @@ def open_identity(folder: Path, cluster_id: str, node: str, *, may_format: bool,
 def first_fields(cluster_id: str, node: str, *, learning: bool) -> dict[str, Any]:
     """Return the identity of a new folder. `learning`: its data was lost, and is fetched from the peers."""
     return {
-        "format": FORMATS.at(FIRST_CLUSTER_VERSION),
+        "format": FORMATS.at(OLDEST_CLUSTER_VERSION),
         "cluster_id": cluster_id,
         "node": node,
         "incarnation": 0 if learning else 1,

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
-from ..timelines.partitions import CONSUMERS
 from .base import Message, Part
 
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
-
-ENTRY_FORMS = Gate(4)  # entries can be asked for in columns, or without their items
 
 
 class WatchChanges(Message):
@@ -43,8 +37,6 @@ class WatchedEntry(Part, gc=False):
 class SinglePuts(Part, gc=False):
     """Consecutive entries that put one item each, in columns."""
 
-    gate: ClassVar[Gate] = ENTRY_FORMS
-
     written: list[int]
     keys: list[bytes]
     values: list[bytes]
@@ -64,7 +56,7 @@ class TimelineChanges(Part):
     version: int
     entries: list[WatchedEntry]
     horizon: int | None = MIN_TIMESTAMP
-    puts: Annotated[SinglePuts | None, ENTRY_FORMS] = None
+    puts: SinglePuts | None = None
 
 
 class WatchedChanges(Message):
@@ -84,26 +76,20 @@ class AskEntries(Message):
     `only_times`: the first entry of each is enough, without its items. `in_columns`: the caller knows `puts`.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
-
     timelines: list[bytes]
     versions: bytes
-    only_times: Annotated[bool, ENTRY_FORMS] = False
-    in_columns: Annotated[bool, ENTRY_FORMS] = False
+    only_times: bool = False
+    in_columns: bool = False
 
 
 class FoundEntries(Message):
     """Response to `AskEntries`, for as many of the first timelines as fit. Without entries, OK means none are known."""
-
-    gate: ClassVar[Gate] = CONSUMERS
 
     timelines: list[TimelineChanges]
 
 
 class AskLaterRows(Message):
     """Request for the times at which a timeline has rows of a version above `version`, from the row `cursor` on."""
-
-    gate: ClassVar[Gate] = CONSUMERS
 
     timeline: bytes
     version: int
@@ -115,8 +101,6 @@ class LaterRows(Message):
 
     `chosen`: the replica's version when it began. `next`: a cursor, b"" at the end.
     """
-
-    gate: ClassVar[Gate] = CONSUMERS
 
     chosen: int
     spans: list[tuple[int, int]]

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from ..gates import Gate
 from .base import Message
 
 CLOCK_TOLERANCE_US = 5_000_000  # clocks that differ by less count as equal
-
-LASTING_JUMPS = Gate(3)
-"""A jump of the clocks outlasts restarts and restores, so a replica that has none has seen the time pass."""
 
 
 class AskClock(Message):
@@ -21,7 +15,7 @@ class AskClock(Message):
     """
 
     confirm: bool = False
-    data_time_us: Annotated[int, LASTING_JUMPS] = 0
+    data_time_us: int = 0
 
 
 class ClockReading(Message):

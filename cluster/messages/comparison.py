@@ -8,7 +8,6 @@ from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
 from .damage import DAMAGED_BLOCKS, Lost
-from .files import FILE_REJOIN
 from .peers import Value
 
 
@@ -155,7 +154,7 @@ class Digests(Message):
     next_bucket: int
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
-    donor: Annotated[int, FILE_REJOIN] = -1
+    donor: int = -1
     wiped: Annotated[bytes, WIPED_IN_DIGESTS] = b""
 
 
@@ -180,9 +179,6 @@ class BarTimelines(Message):
     timelines: list[bytes]
 
 
-PAST_TABLES = Gate(4)
-
-
 class AskTables(Message):
     """Request for the tables that have rows in the replica's buckets from `bucket` on. `only`: if any, of these.
 
@@ -191,7 +187,7 @@ class AskTables(Message):
 
     bucket: int
     only: list[bytes] = []
-    ever: Annotated[bool, PAST_TABLES] = False
+    ever: bool = False
 
 
 class Tables(Message):

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from ..gates import Gate
 from .base import Message
 from .damage import ACCEPTED_LOSSES
-
-SPACE_LACKED = Gate(3)
-DISK_CACHES = Gate(4)  # cache nodes have files, and answer `Purge`
 
 
 class Purge(Message):
@@ -34,7 +30,7 @@ class Purged(Message):
 
     done: bool
     waits_for: str = ""
-    lacks_bytes: Annotated[int, SPACE_LACKED] = 0
+    lacks_bytes: int = 0
     has_losses: Annotated[bool, ACCEPTED_LOSSES] = False
     kept_files: Annotated[list[str], ACCEPTED_LOSSES] = []
 

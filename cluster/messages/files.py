@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
-from ..gates import Gate
 from .base import Message
-
-FILE_REJOIN = Gate(4)
 
 
 class AskCheckpoint(Message):
     """Request for a checkpoint of the database, in place of any earlier one, if that has at least `least_bytes`."""
-
-    gate: ClassVar[Gate] = FILE_REJOIN
 
     least_bytes: int
 
@@ -25,8 +18,6 @@ class CheckpointFiles(Message):
     deleted since then. `checkpoint`: its name in further requests. The rest describes the donor; `placed` is its
     placement version.
     """
-
-    gate: ClassVar[Gate] = FILE_REJOIN
 
     files: dict[str, int]
     engine: str = ""
@@ -42,8 +33,6 @@ class CheckpointFiles(Message):
 class AskCheckpointPiece(Message):
     """Request for a piece of a file, of at most `limit_bytes`."""
 
-    gate: ClassVar[Gate] = FILE_REJOIN
-
     checkpoint: str
     name: str
     offset: int
@@ -56,8 +45,6 @@ class CheckpointPiece(Message):
     `share`: of the time that the copy may take; the caller pauses for the rest.
     """
 
-    gate: ClassVar[Gate] = FILE_REJOIN
-
     data: bytes | None
     crc: int = 0
     share: float = 1.0
@@ -65,8 +52,6 @@ class CheckpointPiece(Message):
 
 class ReleaseCheckpoint(Message):
     """One-way: these files are no longer needed; None for the whole checkpoint."""
-
-    gate: ClassVar[Gate] = FILE_REJOIN
 
     checkpoint: str
     names: list[str] | None

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from ..gates import Gate
 from ..placement.cold_rebalancing import BY_THE_MAP
 from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Message, Part
-
-SINK_TURNS = Gate(4)  # scheduled runs of the sink take the buckets in turns, unless space is scarce
 
 # Details of a timeline's rows to return.
 NO_ROWS = 0
@@ -206,7 +201,7 @@ class SpaceUsed(Message):
     nbytes: int
     data_bytes: int
     journal_bytes: int = 0
-    is_scarce: Annotated[bool, SINK_TURNS] = False
+    is_scarce: bool = False
 
 
 class AskCachedAges(Message):

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
-from ..timelines.partitions import CONSUMERS
 from .base import Message
 from .comparison import Position
 
-UNREAD_TIMELINES = Gate(4)  # a timeline in quarantine does not hold up the changes of its table
-MAX_UNREAD: Annotated[int, UNREAD_TIMELINES] = 100
+MAX_UNREAD: int = 100
 
 # Flags of a timeline in `OwnersList`.
 IS_OPEN = 1  # it has accepted an entry after `versions`, and does not know whether that was chosen
@@ -80,14 +75,12 @@ class AskTableChanges(Message):
     since: Position
     scan: bytes
     limit: int
-    partitions: Annotated[int, CONSUMERS] = 0
-    unread: Annotated[list[bytes] | None, UNREAD_TIMELINES] = None
+    partitions: int = 0
+    unread: list[bytes] | None = None
 
 
 class AwaitTableChanges(Message):
     """Request for a `Pong` as soon as such an `AskTableChanges` would find something, or after `timeout_ms`."""
-
-    gate: ClassVar[Gate] = CONSUMERS
 
     table: bytes
     since: Position
@@ -110,4 +103,4 @@ class TableChanges(Message):
     listed: OwnersList | None
     placed: int
     incarnations: list[int]
-    unread: Annotated[list[bytes] | None, UNREAD_TIMELINES] = None
+    unread: list[bytes] | None = None

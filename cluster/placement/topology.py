@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
 
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
-from ..gates import Gate
 from ..keys import digest_seed, is_internal, is_parts_table, main_table
 from ..node_names import node_name
 from ..version import FIRST_CLUSTER_VERSION
@@ -19,7 +16,6 @@ from .rebalancing import Rebalancing
 FORMAT = 3  # of this document and of the data folders; a node rejects a greater one
 SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are on disks, and numbered from 0
 FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
-WITHOUT_CHUNKS = Gate(4)  # clusters and backups record that they need no search for chunks (`sink/chunk_search.py`)
 
 
 BEGINNING, COPYING = "beginning", "copying"
@@ -109,7 +105,7 @@ class Topology(msgspec.Struct, frozen=True):
     config: str = ""
     cold_placements: tuple[ColdPlacement, ...] = ()
     cluster_version: int = FIRST_CLUSTER_VERSION
-    began_without_chunks: Annotated[bool, WITHOUT_CHUNKS] = False
+    began_without_chunks: bool = False
 
     @property
     def digest_seed(self) -> int:

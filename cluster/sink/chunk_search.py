@@ -25,7 +25,6 @@ from ..errors import TimeTierError, Unavailable
 from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
 from ..messages import AskChunks, FoundChunks
-from ..placement.topology import WITHOUT_CHUNKS
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.chunks import REFERENCE, is_chunk_key
@@ -73,8 +72,6 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
 
 def never_had_chunks(view: View) -> Script[bool]:
     """Return whether it is certain that the cluster has had no chunks so far, and a backup may say so."""
-    if not WITHOUT_CHUNKS.is_open(view.routing.topology.cluster_version):
-        return False
     notes, settings = notes_timeline(view), SinkSettings(call_timeout_s=_BRIEF_S, write_timeout_s=_BRIEF_S)
     try:
         record, _ = yield from read_record(view, settings)  # first: the search writes its notes before that

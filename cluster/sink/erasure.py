@@ -51,7 +51,7 @@ from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
 from ..errors import Corrupt, TimeTierError, TooLarge, Unavailable
 from ..keys import MIN_TIMESTAMP, is_parts_table, timestamp_floor
-from ..messages import DELETE, DISK_CACHES, Purge, Purged
+from ..messages import DELETE, Purge, Purged
 from ..node_names import group_of, in_tiers
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Call, Script, Sleep, reason_of
@@ -482,7 +482,7 @@ def purge_cold(run: SinkRun, garbage: GarbageCollector, erasure: ColdErasure) ->
 def _purge_caches(run: SinkRun) -> Script[list[str]]:
     """Have all cache nodes drop their disk caches. Return what is left: a silent node may be alive, with its files."""
     view, settings = run.view, run.settings
-    if not (settings.has_disk_caches and DISK_CACHES.is_open(view.routing.topology.cluster_version)):
+    if not (settings.has_disk_caches):
         return []
     message, done = Purge(view.random.randbytes(16)), set[str]()
     deadline = view.now() + settings.attempts * settings.call_timeout_s  # which outlasts the restart of one

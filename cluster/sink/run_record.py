@@ -47,7 +47,7 @@ from ..client.transport.single_calls import read_version, write_one
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..gates import Gate
 from ..keys import item_key
-from ..messages import DELETE, MERGED_WINDOWS, PUT, SINK_TURNS
+from ..messages import DELETE, MERGED_WINDOWS, PUT
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from .settings import SinkSettings
@@ -155,7 +155,7 @@ class RunRecord(msgspec.Struct, frozen=True):
     erasure: ErasureRounds = ErasureRounds()
     chunk_search: int = 0
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
-    turns: Annotated[dict[int, list[int]] | msgspec.UnsetType, SINK_TURNS] = msgspec.UNSET
+    turns: dict[int, list[int]] | msgspec.UnsetType = msgspec.UNSET
     merges: Annotated[MergeSearch | msgspec.UnsetType, MERGED_WINDOWS] = msgspec.UNSET
     without_chunks: Annotated[bool | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
     sections: Annotated[list[int] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from ..messages import SINK_TURNS, AskSpace, SpaceUsed
+from ..messages import AskSpace, SpaceUsed
 from ..scripting.effects import Call, Script
 from .plan import CutOffs, wait_limit_of
 from .run import SinkRun, TableSink
@@ -59,8 +59,6 @@ class Turns:
     def choose(self, cadence: Cadence) -> Script[None]:
         """Choose the turns of a scheduled run, which has taken its epoch."""
         run = self._run
-        if not SINK_TURNS.is_open(run.view.routing.topology.cluster_version):
-            return
         for task in run.tables:
             period_s = min(cadence.max_wait_s, task.policy.cold_after / task.policy.per_second)
             period = self._periods[task.table] = round(period_s * 1_000)

@@ -15,6 +15,7 @@ class RouterGreeting(ReleaseFacts):
     reason: str  # why the Router does not serve, or ""
     waits: NotRequired[bool]  # it will serve as soon as other machines are back
     pinned_python: NotRequired[str]  # the interpreter for new actors; "" for Ray's own
+    raised_from: NotRequired[int | None]  # the former cluster version, if its start has had to raise that
 
 
 class CopiesStatus(TypedDict):

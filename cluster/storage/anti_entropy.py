@@ -6,7 +6,6 @@ import logging
 
 from ..errors import TimeTierError, Unavailable
 from ..replica.paxos.member import VOTING
-from ..replica.paxos.round_zero import OFFERS
 from ..status.storage import CatchUpStatus
 from ..support.backoff import Backoff
 from .catch_up import catch_up
@@ -54,7 +53,7 @@ class AntiEntropy:
             except Exception as error:  # of any kind: the next comparison may succeed
                 self.figures["reason"] = f"replica {peer}: {error!r}"
                 errors.insert(0, error)
-        if replica.core.journal.has_compared and OFFERS.is_open(self._node.topology.cluster_version):
+        if replica.core.journal.has_compared:
             replica.core.makes_offers = True
         self._record(len(replica.core.peers), len(errors), behind)
         # Requests and responses get lost, and transfers are postponed: if anything was behind, compare again soon.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..errors import Unavailable
-from ..messages import LASTING_JUMPS, AskClock, ClockReading
+from ..messages import AskClock, ClockReading
 from ..placement.topology import Topology
 from ..replica.replica import Replica
 from ..replica.state.engine import Engine
@@ -42,10 +42,9 @@ class ClockMonitor:
         self.update(node.topology)
 
     def update(self, topology: Topology) -> None:
-        """Take the current policies of the tables, and the cluster version."""
+        """Take the current policies of the tables."""
         self._topology = topology
         self._clock.guards_jumps = topology.deletes_by_time
-        self._clock.trusts_peers = LASTING_JUMPS.is_open(topology.cluster_version)
 
     def load(self, engine: Engine) -> None:
         """Read the expected time from an engine that was just opened."""

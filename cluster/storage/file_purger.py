@@ -19,7 +19,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..messages import ACCEPTED_LOSSES, SPACE_LACKED, AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ..messages import ACCEPTED_LOSSES, AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
@@ -100,7 +100,7 @@ class FilePurger:
         if isinstance(message, AskCompactionTurn):
             return self._compactions.turns.answer(message)
         purged = (self._files if isinstance(message, Purge) else self._rows).ask(message.ticket)
-        if not purged.done and SPACE_LACKED.is_open(self._node.topology.cluster_version):
+        if not purged.done:
             purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
         if isinstance(message, Purge) and purged.done:
             purged.kept_files = self._kept_files()

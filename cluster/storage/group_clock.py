@@ -56,7 +56,6 @@ class GroupClock:
     """The time of one replica. `wall_us`: its machine's clock. `uptime_s`: seconds of a clock that nobody can set.
 
     `guards_jumps`: whether any table deletes by time. While none does, a jump forward is only remembered.
-    `trusts_peers`: whether every replica keeps the rule above. Releases before 0.5 forget a jump when they restart.
     `needs_operator`: no peer's word ends the present jump.
     `is_first`: whether its group is the cluster's first. Any other may be born during a jump.
     """
@@ -66,7 +65,6 @@ class GroupClock:
     ) -> None:
         self.own_us = wall_us
         self.guards_jumps = True
-        self.trusts_peers = True
         self.needs_operator = False
         self._uptime_s = uptime_s
         self._is_first = is_first
@@ -179,11 +177,9 @@ class GroupClock:
             # A stored time is behind by the stop and more, and now no clock makes up for that.
             self._expected = expected if self._expected is None else max(self._expected, expected)
             self._is_sure |= is_sure
-        elif self.trusts_peers or (not self._is_sure and self._nobody_objects()):
+        else:
             # The peer has seen this time pass, or an operator has confirmed it there.
             self._expected, self._is_sure = expected, is_sure or self._is_sure
-        elif self._is_sure:
-            self.needs_operator = True  # also once the upgrade is finished: the peer keeps what it took for granted
 
     # ---- comparing the clocks
 

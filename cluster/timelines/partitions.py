@@ -7,13 +7,10 @@ bit for each.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated
 
-from ..gates import Gate
 from ..keys import bucket_of
 
-CONSUMERS = Gate(3)
-PARTITIONS: Annotated[int, CONSUMERS] = 64
+PARTITIONS: int = 64
 ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
 

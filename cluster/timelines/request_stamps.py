@@ -13,14 +13,10 @@ those of all its entry's requests are, and the second ones follow the first ones
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Annotated
 
-from ..gates import Gate
-
-ALIASES, TWO_ALIASES = Gate(3), Gate(4)
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
-ALIAS: Annotated[bytes, ALIASES] = b"\xf7\x04"  # begins an alias in an entry
+ALIAS: bytes = b"\xf7\x04"  # begins an alias in an entry
 _ID_BYTES = 16
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 

@@ -143,7 +143,7 @@ def up(
 
             def report_start(done: int, total: int, what: str) -> None:
                 advance(done, total)
-                if what.startswith("waiting"):
+                if what.startswith(("waiting", "note")):
                     note(what)
 
             found = start_cluster(

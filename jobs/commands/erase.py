@@ -103,13 +103,9 @@ async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[
     """Count the owner's items, except in the tables whose timelines are still at the versions in `deleted`."""
     from ...actors.client.connection import connect_async
     from ...cluster.client.owner_erasure import find_owner
-    from ...cluster.messages import PAST_TABLES
 
     async with await connect_async(namespace=namespace) as store:
         result = _Result(await find_owner(store, owner, deleted))
-        topology = store.view.routing.topology
-        if not (result.items or deleted or PAST_TABLES.is_open(topology.cluster_version)):
-            result.unchecked.append("empty and dropped tables can't be searched before `timetier upgrade --finish`")
         outdated = (await store.router_call("status")).get("outdated_folders", {})
         if nodes := sorted({node for some in outdated.values() for node in some}):
             result.unchecked.append(

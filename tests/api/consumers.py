@@ -8,7 +8,6 @@ import pytest
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.timelines.partitions import CONSUMERS
 
 from .cluster import Shape
 from .model import raw
@@ -34,10 +33,6 @@ class Consumers(Session):
 
     def consume(self, table: str) -> None:
         """Join the table's group, do all its work, and leave."""
-        if not CONSUMERS.is_open(self.client.view.routing.topology.cluster_version):
-            with pytest.raises(InvalidRequest, match="upgrade"):
-                self.store.table(table).consume("g")
-            return
         way = sum(self._done.values()) % 3
         with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
             while works := consumer.take_many():
@@ -62,11 +57,8 @@ class Consumers(Session):
         def run(script: Any) -> Any:
             return self.loop.run(drive(script, self.client.carrier))
 
-        has_groups = CONSUMERS.is_open(self.client.view.routing.topology.cluster_version)
-        with pytest.raises(InvalidRequest, match="has no group" if has_groups else "upgrade"):
+        with pytest.raises(InvalidRequest, match="has no group"):
             run(Group(self.client.view, table, "unknown").retry())
-        if not has_groups:
-            return
         with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
             works = consumer.take_many()
             for work in works:

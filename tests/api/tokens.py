@@ -9,7 +9,7 @@ import pytest
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.http.gateway.derived_tokens import verify
 from timetier.cluster.http.gateway.revocations import Revocations
-from timetier.cluster.http.gateway.rights import LINKS_AND_LIMITS, DerivedRights, LinkedItem
+from timetier.cluster.http.gateway.rights import DerivedRights, LinkedItem
 
 from .cluster import Shape
 from .over_http import RIGHTS
@@ -36,10 +36,6 @@ class Tokens(Session):
     def issue_link(self, subject: str) -> None:
         if self.store is self.direct:
             with pytest.raises(InvalidRequest, match="gateway"):
-                self.store.issue_link("plain", subject, 7)
-            return
-        if not LINKS_AND_LIMITS.is_open(self.client.view.routing.topology.cluster_version):
-            with pytest.raises(InvalidRequest, match="upgrade"):
                 self.store.issue_link("plain", subject, 7)
             return
         path = self.store.issue_link("plain", subject, 7, id="x", subject=subject).path

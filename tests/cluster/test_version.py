@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 from timetier import ConfigError, InvalidRequest
@@ -14,7 +16,7 @@ from timetier.cluster.identity.folder_identity import Refused, open_identity
 from timetier.cluster.router.state import router_state, settings
 from timetier.cluster.router.state.router_state import RouterState
 from timetier.cluster.status.actors import ReleaseFacts
-from timetier.cluster.version import CLUSTER_VERSION, check_version
+from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION, check_version
 
 OWN, NEXT = CLUSTER_VERSION, CLUSTER_VERSION + 1
 
@@ -32,6 +34,8 @@ class NextConfig(Config):
     [
         (None, None, ""),
         (OWN - 2, OWN - 2, ""),
+        (OWN - 1, OWN - 3, ""),
+        (OWN - 1, OWN - 2, "client command"),
         (OWN - 1, OWN - 1, "client command"),
         (OWN, None, "client command"),
         (NEXT, OWN, "client command"),
@@ -47,6 +51,20 @@ def test_only_neighbours_work_together(newest, in_force, admitted, who):
     else:
         with pytest.raises(ConfigError, match=r"runs timetier 9\.9"):
             check_version(hello, is_client=who == "client")
+
+
+def test_a_release_runs_three_cluster_versions_and_has_no_gate_up_to_the_oldest():
+    sources = "".join(path.read_text() for path in Path(__file__).parents[2].joinpath("cluster").rglob("*.py"))
+    assert OLDEST_CLUSTER_VERSION == OWN - 2
+    assert set(re.findall(r"\bGate\((\d+)\)", sources)) <= {str(OWN - 1), str(OWN)}
+
+
+@pytest.mark.parametrize("stored", [1, 3, OLDEST_CLUSTER_VERSION, OWN])
+def test_only_a_version_below_the_oldest_is_raised_at_a_start(tmp_path, stored):
+    state = RouterState.open(tmp_path, "timetier", Config(data_dir=tmp_path))
+    state.store.data.cluster_version = stored
+    assert state.settings.leave_old_cluster_version() == (stored if stored < OLDEST_CLUSTER_VERSION else None)
+    assert state.topology().cluster_version == max(stored, OLDEST_CLUSTER_VERSION)
 
 
 def test_a_new_key_is_stored_only_when_it_is_set_and_clients_ignore_it():

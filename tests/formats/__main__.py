@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from timetier.cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION
+from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION
 
 from .description import CALL, describe
 
@@ -24,7 +24,7 @@ def record_of(cluster_version: int) -> Path:
 
 
 def differences() -> Iterator[str]:
-    for version in range(FIRST_CLUSTER_VERSION, CLUSTER_VERSION + 1):
+    for version in range(OLDEST_CLUSTER_VERSION, CLUSTER_VERSION + 1):
         if not record_of(version).exists():
             yield f"cluster version {version} has no record: run `python -m tests.formats --record`"
             continue

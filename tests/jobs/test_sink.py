@@ -17,6 +17,7 @@ from timetier.cluster.keys import MAX_TIMESTAMP
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.report import SinkReport
 from timetier.cluster.status.sink_runs import SinkResult
+from timetier.cluster.version import CLUSTER_VERSION
 from timetier.jobs.commands.sink import report_text
 from timetier.jobs.sink import main, run_name
 
@@ -131,7 +132,7 @@ def test_the_report_claims_erasure_only_after_a_purge() -> None:
 def test_beside_an_active_run_only_a_purge_fails_and_says_why(monkeypatch: pytest.MonkeyPatch, purge: bool) -> None:
     store = AsyncMock()
     store.__aenter__.return_value.router_call.return_value = "nightly"
-    store.__aenter__.return_value.view.routing.topology.cluster_version = 1
+    store.__aenter__.return_value.view.routing.topology.cluster_version = CLUSTER_VERSION
     monkeypatch.setattr("timetier.jobs.sink.connect_async", AsyncMock(return_value=store))
     result = CliRunner().invoke(main, ["--purge"] * purge)
     assert result.exit_code == int(purge)

@@ -7,7 +7,7 @@ from itertools import count
 
 from ...errors import Unavailable
 from ...keys import MAX_TIMESTAMP, is_internal, item_key, main_table, parts_timeline, timeline_key
-from ...messages import PAST_TABLES, AskTables, Tables
+from ...messages import AskTables, Tables
 from ...scripting.bucket_ownership import ServedBuckets, await_move, groups_in_use, query_rebalancing, served_between
 from ...scripting.effects import Script, reason_of
 from ...scripting.view import View
@@ -64,9 +64,9 @@ def _tables_of_moving_buckets(view: View) -> Script[set[str]]:
 def _add_tables(view: View, group: int, node: str, names: set[bytes]) -> Script[ServedBuckets]:
     """Add the tables that a replica lists to `names`. Return the buckets of which that list is complete."""
     (first,) = yield from query_rebalancing(view, [node], view.attempt_timeout_s())
-    bucket, ever = 0, PAST_TABLES.is_open(view.routing.topology.cluster_version)
+    bucket = 0
     while bucket >= 0:
-        (answer,) = yield [patient_call(view, node, AskTables(bucket, [], ever))]
+        (answer,) = yield [patient_call(view, node, AskTables(bucket, ever=True))]
         if not isinstance(answer, Tables):
             raise Unavailable(f"{node}: {reason_of(answer)}")
         names.update(answer.names, answer.emptied)

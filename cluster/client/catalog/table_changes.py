@@ -31,7 +31,6 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ...errors import InvalidRequest, Unavailable
-from ...gates import Gate
 from ...identity.incarnations import current
 from ...keys import bucket_of, bucket_prefix, split_timeline, timeline_key
 from ...messages import (
@@ -46,13 +45,13 @@ from ...messages import (
     pack_i64,
     unpack_i64,
 )
-from ...messages.owners import MAX_UNREAD, UNREAD_TIMELINES
+from ...messages.owners import MAX_UNREAD
 from ...node_names import group_of
 from ...placement.rebalancing import Rebalancing, moving_buckets
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
-from ...timelines.partitions import ALL_PARTITIONS, CONSUMERS, has_timeline
+from ...timelines.partitions import ALL_PARTITIONS, has_timeline
 from .timeline_listing import patient_call
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
@@ -60,7 +59,6 @@ _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
 _SETTLE_MS = 5_000
 _CURSOR_BYTES = 1 << 20
-_MOVE_SCANS = Gate(4)  # not waited for: an earlier release drops these fields, which only makes the scans longer
 _HAS_UNREAD = "?"  # after the cluster's id: an earlier release, which would drop `unread`, restarts instead
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -119,8 +117,8 @@ class _Place(msgspec.Struct, array_like=True, frozen=True):
 
     position: tuple[_Number, _Number, _Number] = (0, 0, 0)
     scan: bytes = bucket_prefix(0)
-    scan_end: Annotated[int, _MOVE_SCANS] = 0
-    unread: Annotated[list[bytes], UNREAD_TIMELINES] = []
+    scan_end: int = 0
+    unread: list[bytes] = []
 
     def merged(self, other: _Place) -> _Place:
         """Return a place with all that either has yet to read."""
@@ -143,7 +141,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     cluster: str
     placed: int
     places: dict[str, _Place]
-    move: Annotated[tuple[_Number, _Number], _MOVE_SCANS] = (0, 0)
+    move: tuple[_Number, _Number] = (0, 0)
 
 
 @dataclass
@@ -261,7 +259,7 @@ def _round(
     # While a group is down, no second attempt follows that would ask the suspected replicas of the others.
     asked = [node for node in up if failures or not view.is_suspect(node) or (down and _is_needed(view, node))]
     limit = max(1, limit // len(groups))
-    calls = [patient_call(view, node, _query(view, cursor, found.places[node], partitions, limit)) for node in asked]
+    calls = [patient_call(view, node, _query(cursor, found.places[node], partitions, limit)) for node in asked]
     replies = dict(zip(asked, (yield calls), strict=True))
     for group, nodes in enumerate(groups):
         if group in down:
@@ -293,11 +291,9 @@ def _is_needed(view: View, node: str) -> bool:
     return 2 * sum(map(view.is_suspect, replicas)) >= len(replicas)
 
 
-def _query(view: View, cursor: _Cursor, place: _Place, partitions: int, limit: int) -> AskTableChanges:
-    version = view.routing.topology.cluster_version
-    query = AskTableChanges(cursor.table, place.position, place.scan, limit, partitions * CONSUMERS.is_open(version))
-    if UNREAD_TIMELINES.is_open(version):
-        query.unread = [key for key in place.unread if has_timeline(partitions, key)]
+def _query(cursor: _Cursor, place: _Place, partitions: int, limit: int) -> AskTableChanges:
+    query = AskTableChanges(cursor.table, place.position, place.scan, limit, partitions)
+    query.unread = [key for key in place.unread if has_timeline(partitions, key)]
     return query
 
 

@@ -17,7 +17,7 @@ import msgspec
 
 from ...errors import Unavailable
 from ...keys import bucket_of, bucket_prefix, is_internal, main_table, parts_table
-from ...messages import PAST_TABLES, Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
+from ...messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
 from ...placement.topology import TablePolicy
 from ...scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
 from ...scripting.effects import CallFailed, Script, Sleep, reason_of
@@ -86,7 +86,7 @@ def written_tables(view: View, *, with_emptied: bool = False) -> Script[set[str]
 
 
 def tables_ever_written(view: View) -> Script[set[str]]:
-    """Return every table with an acknowledged write; empty ones only if `PAST_TABLES` is open. Raises Unavailable."""
+    """Return every table with an acknowledged write, empty ones too. Raises Unavailable."""
     return set(map(main_table, (yield from _stored_tables(view, with_emptied=True, ever=True))))
 
 
@@ -99,7 +99,7 @@ def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = (), 
         bucket = failures = 0
         while bucket >= 0 and group < view.routing.topology.storage_groups:  # else it was removed
             try:
-                query = AskTables(bucket, asked, ever and PAST_TABLES.is_open(view.routing.topology.cluster_version))
+                query = AskTables(bucket, asked, ever)
                 answer = yield from (_ask_majority(view, group, query) if ever else _ask(view, group, query, Tables))
             except Unavailable as error:
                 failures += 1

@@ -292,7 +292,7 @@ class OwnersBehind:
         self.is_ordered, self._recent = True, self.next_ticket()
 
     def _rank(self, portion: OwnerChanges) -> tuple[bool, bytes, int]:
-        """Times only order the owners that have no ticket yet. While `FAIR_TURNS` is closed, these are all."""
+        """Times only order the owners that have no ticket yet."""
         owner, written_us = self.owners[portion.owner], portion.changes[0].written_us if portion.changes else 0
         return not owner.ticket, owner.ticket, max(written_us, portion.done_us, owner.tried_us)
 

@@ -18,7 +18,7 @@ as having all (`erasure_copies.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import msgspec
 
@@ -37,8 +37,7 @@ from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
-ERASED_OWNERS = Gate(4)
-_OWNER: Annotated[bytes, ERASED_OWNERS] = b"erased"
+_OWNER: bytes = b"erased"
 ERASURE_COPIES = Gate(6)  # of the marks: until then a command of the earlier release may write a record without a copy
 HAS_ALL_KEY: Annotated[bytes, ERASURE_COPIES] = item_key(1)
 _MANY_OWNERS = 100
@@ -46,8 +45,6 @@ _MANY_OWNERS = 100
 
 class ErasedOwner(msgspec.Struct, array_like=True):
     """The `version` that has emptied a timeline, and the names of the `groups` that its table had then."""
-
-    gate: ClassVar[Gate] = ERASED_OWNERS
 
     version: int
     groups: list[str]
@@ -72,12 +69,11 @@ def _copies_of(view: View, table: str, owner: bytes) -> bytes:
 
 def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) -> Script[None]:
     """Write the record. The groups must have been listed after the deletion."""
-    if ERASED_OWNERS.is_open(view.routing.topology.cluster_version):
-        value = msgspec.msgpack.encode(erased)
-        # In this order, so that `copy_records` can't replace the copy by an earlier record.
-        for timeline in (erased_timeline(view), _copies_of(view, table, owner)):
-            request = WriteRequest(timeline, bytes((PUT,)), [record_key(table, owner)], [value])
-            yield from write_one(view, request, view.settings.timeout_s)
+    value = msgspec.msgpack.encode(erased)
+    # In this order, so that `copy_records` can't replace the copy by an earlier record.
+    for timeline in (erased_timeline(view), _copies_of(view, table, owner)):
+        request = WriteRequest(timeline, bytes((PUT,)), [record_key(table, owner)], [value])
+        yield from write_one(view, request, view.settings.timeout_s)
 
 
 def without_erased(view: View, table: str, group: str, portions: list[OwnerChanges]) -> Script[list[OwnerChanges]]:

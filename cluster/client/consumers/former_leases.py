@@ -8,11 +8,9 @@ removes some that are a day old.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, ClassVar
 
 import msgspec
 
-from ...gates import Gate
 from ...keys import decode_token, item_key, timeline_key
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script
@@ -22,16 +20,13 @@ from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
-FORMER_LEASES = Gate(4)
-_OWNER: Annotated[bytes, FORMER_LEASES] = b"leases"
+_OWNER: bytes = b"leases"
 _KEPT_US = 86_400_000_000  # far more than the longest lease, and than a jump of the clocks that raises no alarm
 _PAGE_ITEMS = 100
 
 
 class FormerLeases(msgspec.Struct, array_like=True):
     """By worker its `takeover_s`, in a `generation` that was about to end."""
-
-    gate: ClassVar[Gate] = FORMER_LEASES
 
     table: str
     group: str
@@ -53,7 +48,7 @@ class LeaseRecorder:
         """Call it before each attempt to end a membership. Only news take time, so renewals can't starve a retry."""
         view, workers = self._view, {member.worker: member.takeover_s for member in members}
         leases = FormerLeases(self._table, self._group, generation, workers)
-        if not workers or leases == self._recorded or not FORMER_LEASES.is_open(view.routing.topology.cluster_version):
+        if not workers or leases == self._recorded:
             return
         timeline, timeout_s = _timeline(view), view.settings.timeout_s
         key = item_key(int(view.wall_s()), view.random.randbytes(8))

@@ -15,7 +15,6 @@ from typing import NamedTuple
 from ...errors import VersionConflict
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
-from ...timelines.partitions import CONSUMERS
 from .erased_owners import ErasedOwner, record_erasure
 from .former_leases import read_leases, remove_leases
 from .groups import Group, list_groups
@@ -42,8 +41,6 @@ class Recall(NamedTuple):
 
 def recall_work(view: View, owner: bytes, versions: Mapping[str, int]) -> Script[list[Recall]]:
     """Begin, once the owner's timelines were deleted, as these `versions` by table. Raises the store's errors."""
-    if not CONSUMERS.is_open(view.routing.topology.cluster_version):
-        return []
     listed, recalls = (yield from list_groups(view)), []
     for table, version in versions.items():
         names = [name for its_table, name in listed if its_table == table]

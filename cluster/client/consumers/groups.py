@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,10 +27,10 @@ from ...messages import DELETE, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.health.outages import Outages
 from ...scripting.view import View
-from ...timelines.partitions import CONSUMERS, set_of
+from ...timelines.partitions import set_of
 from ..arguments import table_bytes
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
-from ..group_calls import FAIR_TURNS, Lease, Renewal, Start, checked_group
+from ..group_calls import Lease, Renewal, Start, checked_group
 from ..spans import TimelineSpan, read_span
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
@@ -46,7 +46,7 @@ MAX_GROUPS = 1_000  # of a cluster
 _SKIPPED_PAGES = 5  # at once, since that takes a write to each partition
 _STEP_S = 2.0  # after which the preparation of a group responds, although it is not ready
 _SPARE_SHARE = 0.25  # of the time-out of an attempt
-_KEY: Annotated[bytes, CONSUMERS] = item_key(0)
+_KEY: bytes = item_key(0)
 _decode_membership = msgspec.msgpack.Decoder(Membership).decode
 
 
@@ -69,10 +69,9 @@ def list_groups(view: View) -> Script[list[tuple[str, str]]]:
 
 def remove_groups_of(view: View, table: str) -> Script[None]:
     """Remove all groups of a table."""
-    if CONSUMERS.is_open(view.routing.topology.cluster_version):
-        for its_table, name in (yield from list_groups(view)):
-            if its_table == table:
-                yield from Group(view, table, name).remove()
+    for its_table, name in (yield from list_groups(view)):
+        if its_table == table:
+            yield from Group(view, table, name).remove()
 
 
 def list_timeline(view: View) -> bytes:
@@ -102,8 +101,6 @@ class Group:
         `for_lease`: a bell that is not at hand counts as 0, and a list that is not as having the group.
         """
         view = self._view
-        if not CONSUMERS.is_open(view.routing.topology.cluster_version):
-            raise InvalidRequest("consumers need the upgrade to be finished: run `timetier upgrade --finish`")
         # The notification first: it is sent after a change of the membership, so none can fall between the two unheard.
         keys = {self.rebalance_timeline: _KEY, list_timeline(view): self._list_key}
         if for_lease and view.has_several_groups:
@@ -178,9 +175,8 @@ class Group:
                     yield from self._prepare(membership, state.version)
                     return Lease(membership.generation, is_ready=False)
                 before = membership.arrangement()
-                written_us = state.written_us * FAIR_TURNS.is_open(view.routing.topology.cluster_version)
                 earliest = partial(earliest_of, view, table)
-                lease = membership.renew(renewal, state.version + 1, written_us, in_flight, earliest)
+                lease = membership.renew(renewal, state.version + 1, state.written_us, in_flight, earliest)
                 yield from self.write(membership, state.version)
             except VersionConflict:
                 conflicts += 1

@@ -12,7 +12,6 @@ from ...scripting.bucket_ownership import await_move
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...status.consumers import GroupLag, unmeasured
-from ...timelines.partitions import CONSUMERS
 from ..catalog.table_changes import earliest_of, read_changes
 from ..group_calls import MOST_AT_ONCE, Noted
 from ..spans import TimelineSpan, read_span
@@ -37,8 +36,6 @@ def measure_groups(view: View, table: str | None = None, bookmarks: Bookmarks | 
 
     `bookmarks`: pass the same each time, and the journal is read only once for a group whose cursor stands still.
     """
-    if not CONSUMERS.is_open(view.routing.topology.cluster_version):
-        return []
     found, generations, bookmarks = [], set(), {} if bookmarks is None else bookmarks
     for group in [Group(view, *names) for names in (yield from list_groups(view)) if table in (None, names[0])]:
         lag = unmeasured(group.table, group.name)

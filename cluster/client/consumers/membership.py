@@ -7,20 +7,18 @@ dead. The others are notified, and adjust theirs. Partitions move for three reas
 * Work waits at one worker while others are idle. It *lends* them partitions.
 * A worker is *stalled*: its application does not come back, while the others make turn after turn. It gives up all.
 
-An earlier release drops the fields behind `FAIR_TURNS` when it writes, so their defaults must fit together.
+A membership that release 0.5 has stored lacks the fields about loads and turns, so their defaults must fit together.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, ClassVar
 
 import msgspec
 
 from ...errors import TooLarge
-from ...gates import Gate
-from ...timelines.partitions import CONSUMERS, numbers_in, set_of
-from ..group_calls import FAIR_TURNS, MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start, digest_of
+from ...timelines.partitions import numbers_in, set_of
+from ..group_calls import MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start, digest_of
 
 SILENCE = 1 / 2  # of its `takeover_s` without a renewal, after which a worker is dead
 OVERTAKES = 4  # deliveries for each worker, by which the group may overtake one that makes none
@@ -36,8 +34,6 @@ class Assignment(msgspec.Struct, array_like=True):
     digests of the owners that it has in flight, although they are not of its partitions. `is_busy`: it is stalled.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
-
     partitions: int
     cursor: str | None
     worker: str = ""
@@ -46,10 +42,10 @@ class Assignment(msgspec.Struct, array_like=True):
     takeover_s: float = 0.0
     is_busy: bool = False
     away: list[bytes] = []
-    load: Annotated[Load, FAIR_TURNS] = ""
-    borrowed: Annotated[int, FAIR_TURNS] = 0  # partitions beyond its equal part; negative if it has lent some
-    credit: Annotated[int, FAIR_TURNS] = 0  # deliveries of the others until they have overtaken it
-    renewed_us: Annotated[int, FAIR_TURNS] = 0  # by the store's clock, so only the next writer can fill it in
+    load: Load = ""
+    borrowed: int = 0  # partitions beyond its equal part; negative if it has lent some
+    credit: int = 0  # deliveries of the others until they have overtaken it
+    renewed_us: int = 0  # by the store's clock, so only the next writer can fill it in
 
     @property
     def heartbeat(self) -> Heartbeat:
@@ -65,14 +61,12 @@ class Assignment(msgspec.Struct, array_like=True):
 class Membership(msgspec.Struct, array_like=True):
     """`generation`: random, and new after a reset. `is_ready`: the positions of all partitions are prepared."""
 
-    gate: ClassVar[Gate] = CONSUMERS
-
     generation: str
     start: Start
     created_us: int
     assignments: list[Assignment]
     is_ready: bool = False
-    orphaned: Annotated[int, FAIR_TURNS] = 0  # partitions of dead workers, where the cause of death may still wait
+    orphaned: int = 0  # partitions of dead workers, where the cause of death may still wait
 
     @property
     def workers(self) -> list[Assignment]:
@@ -94,7 +88,7 @@ class Membership(msgspec.Struct, array_like=True):
     ) -> Lease:
         """Apply a renewal, as the next `version`. Raises TooLarge.
 
-        `written_us`: of the present version; 0 while `FAIR_TURNS` is closed. `in_flight`: by owner, its partition.
+        `written_us`: of the present version. `in_flight`: by owner, its partition.
         """
         willing, dead = self._willing(), {(heartbeat.worker, heartbeat.beat) for heartbeat in renewal.dead}
         for index, assignment in enumerate(self.assignments):

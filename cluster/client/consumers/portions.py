@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cache
 from itertools import count, repeat
-from typing import Annotated
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
@@ -35,12 +34,10 @@ from ...messages import (
     WatchedEntry,
     pack_i64,
 )
-from ...messages.changes import ENTRY_FORMS
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
 from ...timelines.heads import length_of
-from ...timelines.partitions import CONSUMERS
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
@@ -55,7 +52,7 @@ from .positions import Place
 
 PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
-_NO_ITEMS: Annotated[bytes, CONSUMERS] = timestamp_floor(MIN_TIMESTAMP)
+_NO_ITEMS: bytes = timestamp_floor(MIN_TIMESTAMP)
 
 
 def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:
@@ -115,7 +112,7 @@ def read_entries(
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        answers = yield [patient_call(view, node, _query(view, its, only_times)) for node, its in asked.items()]
+        answers = yield [patient_call(view, node, _query(its, only_times)) for node, its in asked.items()]
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
             if not isinstance(answer, FoundEntries):
@@ -137,9 +134,9 @@ def read_entries(
     return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
 
 
-def _query(view: View, places: Sequence[Place], only_times: bool) -> AskEntries:
-    forms = (only_times, not only_times) if ENTRY_FORMS.is_open(view.routing.topology.cluster_version) else ()
-    return AskEntries([place.timeline for place in places], pack_i64([place.position for place in places]), *forms)
+def _query(places: Sequence[Place], only_times: bool) -> AskEntries:
+    positions = pack_i64([place.position for place in places])
+    return AskEntries([place.timeline for place in places], positions, only_times, not only_times)
 
 
 def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:

@@ -17,27 +17,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from itertools import starmap
-from typing import Annotated, ClassVar, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from ...errors import TimeTierError, VersionConflict
-from ...gates import Gate
 from ...keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
 from ...messages import DELETE, PUT, WIPE
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
-from ...timelines.partitions import CONSUMERS, PARTITIONS, partition_of
+from ...timelines.partitions import PARTITIONS, partition_of
 from ..catalog.table_changes import FoundChanges
-from ..group_calls import FAIR_TURNS, MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
+from ..group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
 from ..transport.single_calls import read_stored
 
-STATE_TABLE: Annotated[bytes, CONSUMERS] = b"_consumers"
+STATE_TABLE: bytes = b"_consumers"
 _PENDING, POSITION, RECORD = range(3)
-_RECORD_KEY: Annotated[bytes, CONSUMERS] = item_key(RECORD)
+_RECORD_KEY: bytes = item_key(RECORD)
 _PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
@@ -45,8 +44,6 @@ _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
 
 class PartitionRecord(msgspec.Struct, array_like=True, frozen=True):
     """`is_skipping`: the group begins "now", and its positions are still being set to the present versions."""
-
-    gate: ClassVar[Gate] = CONSUMERS
 
     generation: str
     is_skipping: bool = False
@@ -59,15 +56,13 @@ class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     `Progress`.
     """
 
-    gate: ClassVar[Gate] = CONSUMERS
-
     owner: bytes
     wanted: int
     failures: int
     failed_us: int
-    taken_us: Annotated[int, FAIR_TURNS] = 0
-    part: Annotated[bytes, FAIR_TURNS] = b""
-    ticket: Annotated[bytes, FAIR_TURNS] = b""
+    taken_us: int = 0
+    part: bytes = b""
+    ticket: bytes = b""
 
 
 class OtherGeneration(Exception):

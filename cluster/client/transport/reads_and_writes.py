@@ -36,7 +36,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Any, TypeVar
 
 from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...keys import bucket_of, split_timeline
@@ -45,7 +45,6 @@ from ...messages import (
     CORRUPT,
     COUNTING,
     DEFERRED,
-    DEFERRED_READS,
     ERASE,
     FENCED,
     FULL,
@@ -125,7 +124,7 @@ __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
 T = TypeVar("T")
 
-_FINAL: Annotated[bytes, DEFERRED_READS] = bytes((OK, DEFERRED))  # outcomes of reads
+_FINAL: bytes = bytes((OK, DEFERRED))  # outcomes of reads
 SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
 SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests
@@ -162,7 +161,7 @@ def read_pages(
     If its items are large, a page may be shorter than its limit even though `more` is set. `own`: see `ReadPages`.
     Without `values`, these are dropped from each response as it comes: all together could take gigabytes.
     """
-    began, may_defer = view.now(), _may_defer(view, requests)
+    began, may_defer = view.now(), requests.may_defer
     responses: list[Response] = []
     if values and sum(requests.limits) <= MAX_MESSAGE_ITEMS:
         message = partial(_pages_message, view, requests, own, may_defer)
@@ -179,7 +178,7 @@ def read_pages(
 
 def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool = False) -> Script[ItemResults]:
     """Read single items: from the cache nodes, or from the storage nodes if no cache node responds."""
-    began, may_defer = view.now(), _may_defer(view, requests)
+    began, may_defer = view.now(), requests.may_defer
     responses: list[Response] = []
     if len(requests) <= MAX_MESSAGE_ITEMS:
         message = partial(_items_message, view, requests, own, may_defer)
@@ -190,10 +189,6 @@ def read_items(view: View, requests: ReadQueries, timeout_s: float, *, own: bool
     batch.may_defer = may_defer
     yield from batch.run(responses)
     return batch.columns()
-
-
-def _may_defer(view: View, requests: ReadQueries) -> bool:
-    return requests.may_defer and DEFERRED_READS.is_open(view.routing.topology.cluster_version)
 
 
 def _settles_pages(response: Response) -> bool:
@@ -356,7 +351,7 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             self.any_time,
             guards_in(self.requests, indices),
             popped_in(self.requests, indices),
-            aliases_in(self.requests, indices, topology.cluster_version),
+            aliases_in(self.requests, indices),
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from operator import countOf, itemgetter
-from typing import Annotated, Any, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 import msgspec
 
 from ...errors import Rejected, VersionConflict
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import ALIASES, TWO_ALIASES, ids_in
 from .lanes import ListShape
 
 T = TypeVar("T")
@@ -52,8 +51,8 @@ class WriteRequest(msgspec.Struct, gc=False):
     by_item: bool = False
     guard: int = NO_GUARD
     if_absent: bool = False
-    alias: Annotated[bytes, ALIASES] = b""
-    differed: Annotated[bool, ALIASES] = False
+    alias: bytes = b""
+    differed: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -179,12 +178,10 @@ def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[
     return column if any(column) else []
 
 
-def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int], cluster_version: int) -> list[bytes]:
-    """Return the column `aliases` of the requests at these indices, as far as all replicas understand it."""
+def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
+    """Return the column `aliases` of the requests at these indices."""
     column = [] if type(requests) is PlainPuts else [requests[index].alias for index in indices]
-    if not (any(column) and ALIASES.is_open(cluster_version)):
-        return []
-    return column if TWO_ALIASES.is_open(cluster_version) else [alias and ids_in(alias)[0] for alias in column]
+    return column if any(column) else []
 
 
 class WriteShape(ListShape):

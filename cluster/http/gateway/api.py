@@ -15,7 +15,6 @@ from aiohttp import web
 from ...client.consumers.work_keys import table_of
 from ...client.keyed_writes import OnceKey
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
-from ...timelines.request_stamps import TWO_ALIASES
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
 from ..schema.idempotency_header import (
     DIFFERED_HEADER,
@@ -182,7 +181,7 @@ class Api:
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
         if request.key is not None and ORIGIN_HEADER in headers:
             is_worker = rights.has_table(table_of(headers[ORIGIN_HEADER])) and "consume" in rights.verbs
-            if is_worker and TWO_ALIASES.is_open(self.store.view.routing.topology.cluster_version):
+            if is_worker:
                 request.key.origin = bytes.fromhex(headers[ORIGIN_HEADER])
 
         if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind

@@ -144,6 +144,5 @@ class _CountedStore:
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item | None:
         store: Any = self
-        key.require_support(self._store.view.routing.topology.cluster_version)
         with memory_from(self._call.reserve_large_json):
             return await pop_once(store, self.read_with_version, self._store.whole_values, request, key)

@@ -9,13 +9,12 @@ from msgspec import UNSET
 
 from ...client.arguments import table_bytes
 from ...errors import InvalidRequest
-from ...gates import Gate
 from ...keys import owner_bytes, owner_text
 from ..schema import types
 from ..schema.names import joined
 from .derived_tokens import sign
 from .requests import Request
-from .rights import ALL_TABLES, LINKS_AND_LIMITS, NO_OWNER, DerivedRights, Rights, check_subject
+from .rights import ALL_TABLES, NO_OWNER, DerivedRights, Rights, check_subject
 
 
 async def issue_token(request: Request) -> types.IssuedToken:
@@ -36,8 +35,6 @@ async def issue_token(request: Request) -> types.IssuedToken:
         for verb in verbs:
             parent.require(table, verb)
     owners, prefix = _owners_within(parent, asked)
-    if asked.max_value_bytes or asked.requests_per_s or asked.bytes_per_s:
-        require_finished_upgrade(request, LINKS_AND_LIMITS, "tokens with limits on sizes and rates")
     rights = await derive(
         request,
         asked,
@@ -69,11 +66,6 @@ async def derive(request: Request, asked: types.IssueBody | types.LinkBody, **fi
         bytes_per_s=asked.bytes_per_s or None,
         **fields,
     )
-
-
-def require_finished_upgrade(request: Request, gate: Gate, what: str) -> None:
-    if not gate.is_open(request.store.view.routing.topology.cluster_version):
-        raise InvalidRequest(f"{what} can be issued once the upgrade is finished: `timetier upgrade --finish`")
 
 
 async def revoke_subject(request: Request) -> types.RevokedSubject:

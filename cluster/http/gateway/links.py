@@ -17,9 +17,9 @@ from ..schema.names import joined, time_of
 from .derived_tokens import sign
 from .downloads import item_response
 from .file_names import content_disposition, default_name
-from .issuing import derive, require_finished_upgrade
+from .issuing import derive
 from .requests import Request
-from .rights import FILE_NAMES, LINKS_AND_LIMITS, DerivedRights, LinkedItem, check_subject
+from .rights import DerivedRights, LinkedItem, check_subject
 from .scoped import open_table
 
 
@@ -36,9 +36,6 @@ async def issue_link(request: Request) -> types.IssuedLink:
     request.rights.require(asked.table, "read", [owner])
     if asked.subject is not UNSET:
         check_subject(asked.subject)
-    require_finished_upgrade(request, LINKS_AND_LIMITS, "links")
-    if asked.filename:
-        require_finished_upgrade(request, FILE_NAMES, "links with a file name")
     raw, policy = table_bytes(asked.table), open_table(request.store, request.rights, asked.table).policy
     _, key = item_address(raw, request.store.buckets, (owner, time_of(asked.timestamp), item_id), policy.per_second)
     rights = await derive(

@@ -6,24 +6,19 @@ Rights are checked before the store is accessed, so a refusal reveals nothing ab
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Annotated, ClassVar, Literal
+from typing import Literal
 
 import msgspec
 
 from ...errors import Forbidden, InvalidRequest
-from ...gates import Gate
 from ...keys import is_internal, owner_bytes, owner_text
 from ...support.formatting import duration, instant
-from ...timelines.partitions import CONSUMERS
 
-Verb = Literal["read", "write", "append", "delete", "list", "issue"] | Annotated[Literal["consume"], CONSUMERS]
+Verb = Literal["read", "write", "append", "delete", "list", "issue"] | Literal["consume"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
 EVERY_VERB: tuple[Verb, ...] = ("read", "write", "append", "delete", "list", "consume", "issue")
 MAX_SUBJECT_CHARACTERS = 255
 ALL_TABLES = "*"  # no table has this name
-ROTATION = Gate(3)  # an earlier gateway would refuse every secret of a rotated token
-LINKS_AND_LIMITS = Gate(3)  # an earlier gateway would refuse a derived token that has these fields
-FILE_NAMES = Gate(4)  # likewise
 NO_OWNER = (b"",)  # as `owners`, where () stands for all. No timeline has this name.
 
 
@@ -50,8 +45,8 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_ahead_s: float | None = None
     max_behind_s: float | None = None
     signing_key: bytes = b""
-    first_digest: Annotated[bytes, ROTATION] = b""
-    old_secrets: Annotated[tuple[tuple[bytes, float], ...], ROTATION] = ()
+    first_digest: bytes = b""
+    old_secrets: tuple[tuple[bytes, float], ...] = ()
 
     def __repr__(self) -> str:
         return f"<{self.title}>"  # keep the signing key out of logs
@@ -140,8 +135,6 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class LinkedItem(msgspec.Struct, frozen=True, array_like=True):
     """The item of a link, in the timeline of its only table and owner. `content_type` may be ""."""
 
-    gate: ClassVar[Gate] = LINKS_AND_LIMITS
-
     timestamp: int
     id: bytes
     content_type: str
@@ -162,11 +155,11 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
     issued_at: int
     owners: tuple[bytes, ...] = ()
     author_field: str = ""
-    max_value_bytes: Annotated[int | None, LINKS_AND_LIMITS] = None
-    requests_per_s: Annotated[float | None, LINKS_AND_LIMITS] = None
-    bytes_per_s: Annotated[int | None, LINKS_AND_LIMITS] = None
-    link: Annotated[LinkedItem | None, LINKS_AND_LIMITS] = None
-    filename: Annotated[str, FILE_NAMES] = ""
+    max_value_bytes: int | None = None
+    requests_per_s: float | None = None
+    bytes_per_s: int | None = None
+    link: LinkedItem | None = None
+    filename: str = ""
 
     @property
     def title(self) -> str:

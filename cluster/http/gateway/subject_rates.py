@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...client.transport.write_requests import WriteRequest
 from ...errors import OutcomeUnknown, Unavailable
-from ...gates import Gate
 from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
 from ...timelines.deleted_spans import span_key
@@ -26,14 +25,11 @@ from .rights import DerivedRights
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
-STORED_RATES = Gate(4)  # an earlier release would never remove the rows
 CACHED_S = 1.0  # so that the refusals of a link cost the store next to nothing
 
 
 class StoredRates(msgspec.Struct, frozen=True, array_like=True):
     """These fields of a token's `DerivedRights`."""
-
-    gate: ClassVar[Gate] = STORED_RATES
 
     requests_per_s: float | None
     bytes_per_s: int | None
@@ -53,8 +49,7 @@ class SubjectRates:
 
     async def record(self, rights: DerivedRights) -> None:
         """Store the rates of a new token, if it has any and may read."""
-        is_open = STORED_RATES.is_open(self._store.view.routing.topology.cluster_version)
-        if not (is_open and "read" in rights.verbs and (rights.requests_per_s or rights.bytes_per_s)):
+        if not ("read" in rights.verbs and (rights.requests_per_s or rights.bytes_per_s)):
             return
         assert rights.expires is not None
         day, row = _today(), StoredRates(rights.requests_per_s, rights.bytes_per_s, rights.issued_at, rights.expires)

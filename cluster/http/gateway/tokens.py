@@ -21,12 +21,11 @@ from ...client.times import MICROSECONDS
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.reads_and_writes import read_pages
 from ...client.types import Item, Page, to_pages
-from ...errors import ConfigError, InvalidRequest, TooLarge, Unavailable, VersionConflict
+from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
-from ...timelines.partitions import CONSUMERS
 from .revocations import Revocations
-from .rights import ALL_TABLES, ROTATION, Rights, check_subject
+from .rights import ALL_TABLES, Rights, check_subject
 from .subject_rates import SubjectRates
 
 if TYPE_CHECKING:
@@ -91,8 +90,6 @@ async def rotate_token(
     if there is no such token or it has expired, ConfigError, TooLarge, and the errors of a write.
     """
     topology = store.view.routing.topology
-    if not ROTATION.is_open(topology.cluster_version):
-        raise ConfigError("tokens can be rotated once the upgrade is finished: `timetier upgrade --finish`")
     token = _new_secret()
     for _ in range(_ATTEMPTS):
         version, item = await _find(store, name)
@@ -196,11 +193,8 @@ def _check(store: AsyncStore, rights: Rights) -> None:
     _check_name(rights.name)
     if not rights.has_all_owners:
         owner_bytes(rights.owner or rights.prefix)
-    if "consume" in rights.verbs:
-        if not (rights.has_all_owners and "read" in rights.verbs):
-            raise InvalidRequest("a token that may consume must be for all owners, and may read: a group gets them all")
-        if not CONSUMERS.is_open(store.view.routing.topology.cluster_version):  # an earlier gateway would refuse it
-            raise InvalidRequest("a token may consume once the upgrade is finished: `timetier upgrade --finish`")
+    if "consume" in rights.verbs and not (rights.has_all_owners and "read" in rights.verbs):
+        raise InvalidRequest("a token that may consume must be for all owners, and may read: a group gets them all")
     if len(rights.tables) > MAX_TABLES:
         raise TooLarge(f"a token is for at most {MAX_TABLES} tables, or for all: '{ALL_TABLES}'", limit=MAX_TABLES)
     for table in rights.tables:

@@ -37,13 +37,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...gates import Gate
 from ...keys import first_replicas
 from ...messages import Life, incarnation_of, replica_of
 from ..state.replica_state import FIRST_INCARNATION
 from ..state.timeline import Timeline
 
-OFFERS = Gate(2)
 REPLICAS_FOR_OFFERS = 3  # the proposer and one peer must be a majority, and so must the peers alone
 
 

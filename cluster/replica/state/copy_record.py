@@ -6,17 +6,13 @@ it proves nothing that the replica agrees with its donor.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
 import msgspec
 
-from ...gates import Gate
-from ...messages import FILE_REJOIN
 from .engine import Engine
 from .replica_state import ReplicaState
 from .row_kinds import FACT
 
-COPY_KEY: Annotated[bytes, FILE_REJOIN] = FACT + b"copy"
+COPY_KEY: bytes = FACT + b"copy"
 
 
 class CopyRecord(msgspec.Struct, array_like=True):
@@ -25,8 +21,6 @@ class CopyRecord(msgspec.Struct, array_like=True):
     `bucket`, `cursor`: where the comparison continues; bucket -1 at the end. `unproven`: the timelines before there
     that were not found equal, each with whether it was found to differ.
     """
-
-    gate: ClassVar[Gate] = FILE_REJOIN
 
     donor: int
     incarnation: int

@@ -11,22 +11,18 @@ and may be deleted at any time (`upkeep/old_segments.py`).
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import ClassVar
 
 import msgspec
 
-from ...gates import Gate
 from ...timelines.request_stamps import last_stamp
 from .replica_state import ReplicaState
-from .row_kinds import ARCHIVE, LOG_ARCHIVE
+from .row_kinds import ARCHIVE
 from .rows import VERSION_BYTES, Record, prefix_end
 from .timeline import Timeline
 
 
 class Segment(msgspec.Struct, array_like=True, gc=False):
     """The `records` of the entries from `first` on. `forgotten`: no request id before them has a greater stamp."""
-
-    gate: ClassVar[Gate] = LOG_ARCHIVE
 
     first: int
     forgotten: int
@@ -46,15 +42,14 @@ decode_segment = msgspec.msgpack.Decoder(Segment).decode
 
 
 class LogArchive:
-    """The segments of one replica. `is_written`: set by its node, once the cluster version allows them."""
+    """The segments of one replica."""
 
     def __init__(self, core: ReplicaState) -> None:
-        self.is_written = False
         self._core = core
 
     def add(self, timeline: Timeline, records: list[Record], last: int) -> None:
         """Keep the first records of a log, up to entry `last`, which are about to be emptied or deleted."""
-        if not (self.is_written and records and records[-1].keys) or self.is_old(records[-1]):
+        if not (records and records[-1].keys) or self.is_old(records[-1]):
             return
         emptied = next(at for at, record in enumerate(records) if record.keys)  # an earlier segment has those
         stamps = [last_stamp(record.request_ids) for record in records[:emptied]]

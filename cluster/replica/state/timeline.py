@@ -11,15 +11,14 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Annotated, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from ...messages import ERASE, NO_BALLOT, NO_LIFE, WIPE, Accept, Ballot, Life, Prepare, Value, life_of, round_of
 from ...timelines.deleted_spans import DeletedSpan, DeletedSpans, is_deleted, last_version, span_of, with_span
 from ...timelines.fences import NO_GUARD
-from ...timelines.request_stamps import ALIASES, stamp_of
-from .row_kinds import LOG_ARCHIVE
+from ...timelines.request_stamps import stamp_of
 from .rows import Record, TimelineMeta
 
 NOT_NOTED = -2  # of a timeline that was just loaded into memory
@@ -80,8 +79,8 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
     popped: bytes = b""
     terms: tuple[int, int, bool] | None = None
     is_doubtful: bool = False
-    alias: Annotated[bytes, ALIASES] = b""
-    checked_to: Annotated[int, LOG_ARCHIVE] = 0
+    alias: bytes = b""
+    checked_to: int = 0
 
 
 @dataclass(slots=True)

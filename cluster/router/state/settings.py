@@ -11,7 +11,7 @@ from ...config.model import Config
 from ...config.placement import NodePlace
 from ...errors import InvalidRequest
 from ...identity.folder_identity import Refused
-from ...version import CLUSTER_VERSION
+from ...version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION
 from .changes import Changes, configured_placements, successor
 from .nodes import places_of
 from .store import StateStore
@@ -58,6 +58,13 @@ class Settings:
         if to > self._store.data.cluster_version:
             self._store.data.cluster_version = to
             self._store.save_in_new_epoch()
+
+    def leave_old_cluster_version(self) -> int | None:
+        """Raise a cluster version that this release does not run, before any node starts. Return the former one."""
+        if (former := self.cluster_version) >= OLDEST_CLUSTER_VERSION:
+            return None
+        self.raise_cluster_version(OLDEST_CLUSTER_VERSION)
+        return former
 
     # ------------------------------------------------------------ the configuration
 

@@ -21,7 +21,6 @@ import google_crc32c
 from ...carriers.base import CallError
 from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ...messages import (
-    FILE_REJOIN,
     AskCheckpoint,
     AskCheckpointPiece,
     CheckpointFiles,
@@ -77,7 +76,7 @@ class FileCopy:
         self._make_room = make_room
         node, self._progress = self._node, progress
         least_mb = node.config.rejoin_files_from_mb
-        if least_mb is not None and FILE_REJOIN.is_open(node.topology.cluster_version):
+        if least_mb is not None:
             earlier = await asyncio.to_thread(self.files.listed)
             for peer in sorted(node.peers(), key=lambda peer: earlier is not None and peer != earlier.donor):
                 try:

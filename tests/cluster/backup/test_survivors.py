@@ -173,18 +173,6 @@ def test_no_position_of_a_consumer_group_lies_beyond_what_has_survived(tmp_path:
     disaster(tmp_path, before, after, ROW_BY_ROW)
 
 
-def test_groups_are_in_no_backup_that_the_earlier_release_has_to_read(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        for version in (3, 4):
-            cluster.change_topology(cluster_version=version)
-            async with cluster.table.consume("g"):
-                await back_up(cluster, f"at-{version}")
-            manifest = find_backup(target_of(cluster), f"at-{version}")
-            assert (manifest.format, len(manifest.saved_groups.groups)) == (version, version - 3)
-
-    play(tmp_path / "old", steps)
-
-
 @pytest.mark.parametrize("way", ["removed", "damaged", "no node"])
 def test_lost_cold_files_come_from_earlier_backups_or_are_named(tmp_path: Path, way: str) -> None:
     lost: set[str] = set()

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import timetier
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
-from msgspec import structs
 from support.waiting import wait_for
 from timetier.actors.monitoring.machine_notes import notes_on_disk_caches
 from timetier.cluster.blocks.link import horizon_key
@@ -323,14 +322,3 @@ def test_size_and_rate_of_writing_are_bounded(tmp_path: Path) -> None:
         assert written <= 30_000 * (world.disk._now() - began + 2 * disk_cache.TICK_S) + 10_000
 
     play(tmp_path, steps, budget_bytes=20_000, bytes_per_s=30_000)
-
-
-def test_nothing_is_written_until_the_upgrade_is_finished(tmp_path: Path) -> None:
-    async def steps(world: World) -> None:
-        topology = world.tiers.storage.topology
-        world.tiers.cache.update(structs.replace(topology, epoch=topology.epoch + 1, cluster_version=3))
-        assert await world.read_all() and world.disk.is_empty
-        world.tiers.cache.update(structs.replace(topology, epoch=topology.epoch + 2))
-        await world.warm()
-
-    play(tmp_path, steps)

@@ -15,7 +15,6 @@ from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster
 from fakes.client_model import PATIENT, FixedSource
-from msgspec.structs import force_setattr
 from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
@@ -36,7 +35,6 @@ from timetier.cluster.errors import (
 from timetier.cluster.http.schema.idempotency_header import parse_key
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of
 from timetier.cluster.scripting.view import ClientSettings
-from timetier.cluster.timelines.request_stamps import ALIASES
 
 KEPT = 8  # request_id_entries, log_keep_entries
 LARGE = b"l" * (MAX_VALUE_BYTES + 1)
@@ -249,8 +247,7 @@ def test_after_a_conflict_that_is_not_final_no_error_says_that_nothing_was_appli
 @pytest.mark.long
 def test_attempts_that_share_only_an_alias_are_applied_once_from_one_message(tmp_path: Path) -> None:
     async def body() -> None:
-        async with two_stores(tmp_path) as (cluster, a, _):
-            force_setattr(cluster.topology, "cluster_version", ALIASES.since)
+        async with two_stores(tmp_path) as (_, a, _):
             keys = [IdempotencyKey(key).with_(digest=b"same") for key in "kllm"]
             calls = [a.append("alice", b"%d" % number, idempotency_key=key) for number, key in enumerate(keys)]
             first = a.append("alice", b"first")  # the others queue behind it

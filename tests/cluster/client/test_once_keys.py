@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 import pytest
 import timetier
 from timetier import Batch, InvalidRequest, OnceKey
-from timetier.cluster.client.keyed_writes import IdempotencyKey
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 
@@ -79,6 +78,3 @@ def test_what_is_refused(table: timetier.Table) -> None:
             OnceKey(bad)  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest, match="makes many writes"):
         table.write([("a", 1, b"x")], idempotency_key=OnceKey("k"))
-    IdempotencyKey("k").require_support(2)
-    with pytest.raises(InvalidRequest, match="upgrade --finish"):
-        OnceKey("k").require_support(2)

@@ -29,11 +29,11 @@ from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
 from timetier.cluster.client.transport import reads_and_writes
+from timetier.cluster.client.transport.write_requests import aliases_in
 from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.http.client.store import RemoteStore
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:an item was appended")]  # in the unit of that time
 
@@ -118,7 +118,7 @@ def make(name: str, table: Table[Any], arguments: Given, key: str) -> Any:
 
 
 class Site:
-    """A cluster with a gateway, whose table "t" can get another unit, and whose upgrade can be unfinished."""
+    """A cluster with a gateway, whose table "t" can get another unit."""
 
     def __init__(self, gateway: ServedGateway) -> None:
         self.gateway = gateway
@@ -129,10 +129,6 @@ class Site:
         """Drop the table, and create it anew."""
         self.gateway.tiers.store.drop_table("t")
         self._topology.tables["t"] = msgspec.structs.replace(POLICY, per_second=per_second)
-        self.set_version(CLUSTER_VERSION)
-
-    def set_version(self, cluster_version: int) -> None:
-        msgspec.structs.force_setattr(self._topology, "cluster_version", cluster_version)
 
     @contextmanager
     def connect(self, way: str) -> Iterator[Store]:
@@ -388,14 +384,18 @@ def ids_sent(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
 def test_a_retry_across_the_upgrade_counts_once(
     served: Site, way: str, versions: tuple[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before the finish a call is sent as the earlier release sends it, and that release may also come second."""
+    """Clients of cluster version 2 send no aliases, and their receipts outlast an upgrade with an outage."""
+
+    def set_version(version: int) -> None:
+        monkeypatch.setattr(reads_and_writes, "aliases_in", aliases_in if version > 2 else lambda *_: [])
+
     arguments = Given(*TIMES["dates"], VALUES[Order](MEMBERS[::-1]))
     served.reset(1_000)
     with served.connect(way) as store, ids_sent(monkeypatch) as ids:
         for name in CALLS:
             table, key = store.table("t", values=Order), f"{name} {versions[0]}"
-            served.set_version(versions[0])
+            set_version(versions[0])
             first, state = make(name, table, arguments, key), served.state("a", "b")
-            served.set_version(versions[1])
+            set_version(versions[1])
             assert (make(name, table, arguments, key), served.state("a", "b")) == (first, state), name
             assert versions[0] == 3 or IDS_OF_VERSION_2[name][WAYS.index(way)] in ids, name

@@ -188,12 +188,3 @@ def test_nothing_waits_for_a_turn_on_a_filling_disk_or_with_a_short_cold_after(t
         assert [(await next_day(cluster)).waiting_buckets for _ in range(2)] == [0, 0]
 
     play(tmp_path, steps, buckets=BUCKETS)
-
-
-@pytest.mark.medium
-def test_there_are_no_turns_before_an_upgrade_is_finished(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=3)
-        assert [(await next_day(cluster)).waiting_buckets for _ in range(2)] == [0, 0]
-
-    play(tmp_path, steps, buckets=BUCKETS, replicas=1)

@@ -237,45 +237,9 @@ def test_without_a_policy_writes_follow_the_clocks_both_ways(tmp_path: Path) -> 
 # ---------------------------------------------------------------- upgrades
 
 
-def test_a_peer_of_an_earlier_release_confirms_no_jump(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        await fill(cluster)
-        finished = cluster.topology.cluster_version
-        cluster.change_topology(cluster_version=2)
-        await cluster.set_all_clocks(JUMP_US)
-        await cluster.confirm(*cluster.names[:2])  # as when one of two replicas of release 0.4 has restarted
-        await cluster.restart(cluster.names[2])
-        cluster.change_topology(cluster_version=finished)
-        await asyncio.sleep(HEARD_S)
-        assert (await left_by_a_sink(cluster), list(cluster.alarms())) == (len(OWNERS), cluster.names[2:])
-        await cluster.restart(cluster.names[2])
-        assert (await left_by_a_sink(cluster), list(cluster.alarms())) == (len(OWNERS), cluster.names[2:])
-        await cluster.confirm()
-        await assert_confirmed(cluster)
-
-    play(tmp_path, steps, **POLICY)
-
-
-def test_the_restarts_of_an_upgrade_confirm_no_jump(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=2)
-        await cluster.set_all_clocks(JUMP_US)
-        for name in cluster.names:
-            engine = cluster.storage[name]._life.engine
-            assert engine is not None
-            engine.put(CLOCK_KEY, cluster.now_us().to_bytes(8, "little", signed=True))  # as release 0.4 leaves it
-            await cluster.restart(name)
-        await cluster.restart(*cluster.names)
-
-    through_a_jump(tmp_path, steps)
-
-
 @pytest.mark.parametrize(("stopped", "hours"), [(3, 25), (1, 1_000)])
-def test_ordinary_stops_need_no_confirmation_before_an_upgrade_is_finished(
-    tmp_path: Path, stopped: int, hours: int
-) -> None:
+def test_ordinary_stops_need_no_confirmation(tmp_path: Path, stopped: int, hours: int) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=2)
         await cluster.stop_nodes(*cluster.names[:stopped])
         cluster.passed_us += hours * HOUR_US
         await cluster.start()

@@ -331,13 +331,12 @@ def test_rows_are_copied_if_no_peer_gives_good_files(tmp_path: Path) -> None:
     play(RejoiningGroup(tmp_path), scenario)
 
 
-def test_files_are_used_only_after_an_upgrade_and_from_the_configured_size(tmp_path: Path) -> None:
+def test_files_are_used_only_from_the_configured_size(tmp_path: Path) -> None:
     async def scenario(group: RejoiningGroup) -> None:
         asked: list[Any] = []
         group.hook = lambda _, message, __: asked.append(type(message))
         await group.fill(range(1))
-        for version, least_mb in ((3, 0), (4, None), (4, 16)):
-            group.change_topology(cluster_version=version)
+        for least_mb in (None, 16):
             group.config = group.config.model_copy(update={"rejoin_files_from_mb": least_mb})
             assert not await group.rejoin()
         assert AskCheckpoint not in asked

@@ -21,6 +21,7 @@ from timetier.cluster.cache.reader.strong_reader import StrongReader
 from timetier.cluster.errors import Corrupt, TimeTierError
 from timetier.cluster.keys import bucket_of, item_key, split_timeline, timeline_hash
 from timetier.cluster.messages import (
+    BATCHED_ROWS,
     DELETE,
     BlockBytes,
     BlockRead,
@@ -131,7 +132,8 @@ class ScriptedReader(ManualScriptRunner):
 
     def __init__(self, replicas: int, say: Callable[[str], None]) -> None:
         super().__init__("reader", say)
-        shape = Topology("c", "n", 1, BUCKETS, 1, replicas, 1, 3, 1, 1, {}, None, {}, "00")
+        version = BATCHED_ROWS.since - 1  # scripts answer the read of each block
+        shape = Topology("c", "n", 1, BUCKETS, 1, replicas, 1, 3, 1, 1, {}, None, {}, "00", cluster_version=version)
         self._time_s = 0.0
         self._reader = StrongReader(
             Routing(shape),

@@ -16,7 +16,7 @@ from timetier import __version__
 from timetier.actors.runtime.local_ray import find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 from timetier.actors.runtime.supervisor_lock import find_supervisor
-from timetier.cluster.version import CLUSTER_VERSION, FIRST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
+from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
 
@@ -131,9 +131,11 @@ def test_status_down_and_up_upgrade_a_running_cluster_with_its_data(
         assert process_family(head.pid, head.started, f"TMPDIR={head.temp_dir}/t") == {}
         assert find_supervisor(data) is None
 
-        versions = new.json("up")["versions"]
+        started = new.run("up", "--json")
+        assert "There is no way back" in started.stderr
+        versions = json.loads(started.stdout)["versions"]
         assert list(versions["releases"]) == [__version__]
-        assert (versions["cluster_version"], versions["upgrade"]["state"]) == (FIRST_CLUSTER_VERSION, "unfinished")
+        assert (versions["cluster_version"], versions["upgrade"]["state"]) == (OLDEST_CLUSTER_VERSION, "unfinished")
         assert new.json("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.program(WRITE_AND_READ, "20", "25") == items(25)
     assert proxy.requests == []

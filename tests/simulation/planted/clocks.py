@@ -73,12 +73,6 @@ BUGS = [
         schedule="test_a_group_that_was_stopped_during_a_jump_loses_nothing_by_it",
     ),
     Bug(
-        "earlier release confirms a jump",
-        "no peer's word ends a jump before the upgrade is finished",
-        [Edit("ClockMonitor.update", "LASTING_JUMPS.is_open(topology.cluster_version)", "True")],
-        schedule="test_a_peer_of_an_earlier_release_confirms_no_jump",
-    ),
-    Bug(
         "restart during a jump sets the time back",
         "while the clocks are not believed, a replica takes the later expected time of a peer",
         [Edit("GroupClock._learn", "max(self._expected, expected)", "self._expected")],

@@ -14,7 +14,7 @@ from timetier.cluster.cache.reader import merged_range as hot_cold
 from timetier.cluster.cache.reader.requests import ItemAnswer, PageAnswer, StepResult
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.keys import item_key
-from timetier.cluster.messages import PUT, AskVersions, BlockRead, Check, Failure
+from timetier.cluster.messages import PUT, AskNewestRows, AskVersions, BlockRead, Check, Failure
 from timetier.cluster.placement.address import Address
 from timetier.cluster.placement.routing import Routing
 
@@ -147,7 +147,7 @@ def test_blocks_are_read_once_and_only_as_far_as_needed() -> None:
     for start in range(0, 60, WINDOW):
         bench.world.sink_on_all(T, start, block_rows=100)
     bench.page(limit=5)
-    assert len(bench.sent(BlockRead)) == 1
+    assert len(bench.sent(AskNewestRows)) == 1
     bench.item(3)
     bench.item(4)
     assert len(bench.sent(BlockRead)) == 1
@@ -179,7 +179,7 @@ def test_blocks_are_read_side_by_side_also_if_their_links_expect_no_rows() -> No
         window.refs[0].rows = 0
     began = bench.world.now
     assert len(bench.page(limit=20).items.unpacked()) == len(bench.sent(BlockRead)) == 20
-    assert bench.world.now - began < 5 * 0.0005
+    assert bench.world.now - began < 7 * 0.0005, "one round trip asks for the newest rows of a single block"
 
 
 @pytest.mark.parametrize("harm", ["damaged", "missing", "away"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -13,10 +12,7 @@ import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, serve_gateway
 from support.waiting import until
-from timetier.cluster.gates import Gate
-from timetier.cluster.http.gateway import issuing, links
 from timetier.cluster.http.gateway.rights import VERBS
-from timetier.cluster.version import CLUSTER_VERSION
 
 NOW = time.time_ns() // 1_000
 
@@ -134,23 +130,6 @@ def test_a_link_ends_with_its_time_or_its_subject(gateway: ServedGateway, back_e
     back_end.revoke_subject("bo")
     until(lambda: follow(gateway, short).status == follow(gateway, of_bo).status == 401)
     assert follow(gateway, other).status == 200
-
-
-def test_links_and_limits_wait_for_the_end_of_an_upgrade(
-    back_end: timetier.Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(links, "FILE_NAMES", Gate(CLUSTER_VERSION + 1))
-    payload = back_end.issue_link("t", "a", NOW).path.split(".")[1]
-    assert b"filename" not in base64.urlsafe_b64decode(payload + "==")
-    with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):
-        back_end.issue_link("t", "a", NOW, filename="a")
-    monkeypatch.setattr(links, "LINKS_AND_LIMITS", Gate(CLUSTER_VERSION + 1))
-    monkeypatch.setattr(issuing, "LINKS_AND_LIMITS", Gate(CLUSTER_VERSION + 1))
-    assert back_end.issue_token("ann", verbs=["read"], owners=[]).token
-    with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):
-        back_end.issue_link("t", "a", NOW)
-    with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):
-        back_end.issue_token("ann", verbs=["read"], owners=[], requests_per_s=1)
 
 
 def test_conditions_on_reads(gateway: ServedGateway) -> None:

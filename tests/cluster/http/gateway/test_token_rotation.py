@@ -10,13 +10,12 @@ from contextlib import closing
 from types import SimpleNamespace
 from uuid import uuid4
 
-import msgspec
 import pytest
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S
-from timetier.cluster.errors import ConfigError, InvalidRequest, TooLarge
+from timetier.cluster.errors import InvalidRequest, TooLarge
 from timetier.cluster.http.gateway import token_cache, tokens
-from timetier.cluster.http.gateway.rights import ROTATION, VERBS
+from timetier.cluster.http.gateway.rights import VERBS
 from timetier.cluster.http.gateway.tokens import MAX_OLD_SECRETS, revoke_subject, revoke_token, rotate_token
 
 HOUR_S = 3_600.0
@@ -156,11 +155,3 @@ def test_the_secrets_of_concurrent_rotations_all_work(gateway):
         return await asyncio.gather(*[rotate_token(gateway.store, token.name, HOUR_S) for _ in range(3)])
 
     assert all(token.work(token.first, *[secret for _, secret in gateway.run(race())]))
-
-
-def test_nothing_is_rotated_while_earlier_gateways_may_run(gateway):
-    token = Token(gateway)
-    topology = msgspec.structs.replace(gateway.store.view.routing.topology, cluster_version=ROTATION.since - 1)
-    unfinished = SimpleNamespace(view=SimpleNamespace(routing=SimpleNamespace(topology=topology)))
-    with pytest.raises(ConfigError, match="upgrade --finish"):
-        gateway.run(rotate_token(unfinished, token.name, HOUR_S))  # type: ignore[arg-type]

@@ -27,6 +27,7 @@ from timetier.cluster.messages import (
 from timetier.cluster.replica.paxos.appends import append_id, id_behind
 from timetier.cluster.replica.paxos.member import VOTING
 from timetier.cluster.replica.state.hidden_spans import DescendingScan
+from timetier.cluster.replica.state.log_archive import LogArchive
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.timelines.deleted_spans import span_key
@@ -226,8 +227,11 @@ def test_a_retry_gets_the_key_of_the_first_time_anywhere() -> None:
 
 
 @pytest.mark.parametrize("explicit", [False, True])
-def test_a_retry_gets_its_key_from_the_rows_where_the_log_has_only_ids(explicit: bool) -> None:
+def test_a_retry_gets_its_key_from_the_rows_where_the_log_has_only_ids(
+    explicit: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     group = ScriptedGroup(9, settings=ReplicaSettings(log_keep_bytes=2_000))
+    monkeypatch.setattr(LogArchive, "add", lambda *_: None)  # as if it had dropped these entries
     times = [timestamp_floor(7), MICROSECONDS] if explicit else None
     message = appending(rid(1), b"a", b"b", times=times)
     keys = keys_of(group, FIRST, message)

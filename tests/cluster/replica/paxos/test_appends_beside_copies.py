@@ -8,6 +8,7 @@ from groups.scripted_group import ALICE, FIRST, SECOND, ScriptedGroup, rid
 from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import APPEND, DELETE, ERASE, OK, PUT, WIPE, Write, Written
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
+from timetier.cluster.replica.state.log_archive import LogArchive
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.request_stamps import KEYED
@@ -63,8 +64,9 @@ def test_a_retried_batch_gets_the_place_of_its_own_append(batch: str, source: st
     assert appended(group, message) == appended(group, message, SECOND) == [key]
 
 
-def test_a_copy_does_not_stand_in_for_an_append_whose_row_is_gone() -> None:
+def test_a_copy_does_not_stand_in_for_an_append_whose_row_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     group = ScriptedGroup(7, settings=ReplicaSettings(log_keep_bytes=2_000))
+    monkeypatch.setattr(LogArchive, "add", lambda *_: None)  # as if it had dropped these entries
     message = request(rid(1), BATCHES["an older copy"])
     (key,) = appended(group, message)
     appended(group, request(rid(2), [(DELETE, key)], seen=1))

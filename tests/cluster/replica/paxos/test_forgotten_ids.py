@@ -19,9 +19,9 @@ def put(group: ScriptedGroup, replica: int, second: int, seen: int = 0, *, is_re
     return group.put(replica, ALICE, request_id, [(second, b"", b"x")], seen=seen, is_retry=is_retry)
 
 
-def with_twenty_entries() -> ScriptedGroup:
+def with_twenty_entries(settings: ReplicaSettings = SETTINGS) -> ScriptedGroup:
     """Return a group whose entry n has the stamp n, and whose third replica has missed them all."""
-    group = ScriptedGroup(1, SETTINGS)
+    group = ScriptedGroup(1, settings)
     group.cut_off(THIRD)
     for number in range(1, 21):
         assert put(group, FIRST, number, number - 1) == (OK, number)
@@ -46,7 +46,7 @@ def test_a_retry_is_looked_for_in_the_whole_log() -> None:
 
 
 def test_a_retry_that_is_older_than_the_log_is_refused() -> None:
-    group = with_twenty_entries()
+    group = with_twenty_entries(replace(SETTINGS, log_keep_s=1e-6))
     assert put(group, FIRST, 2, seen=1, is_retry=True) == (STALE, 20)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-import pytest
 from groups.append_requests import appending
 from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, ScriptedGroup
@@ -25,10 +24,7 @@ def request_id(second: int, number: int = 0) -> bytes:
 
 
 def new_group(settings: ReplicaSettings = SETTINGS) -> ScriptedGroup:
-    group = ScriptedGroup(1, settings)
-    for number in range(3):
-        group.replica(number).core.archive.is_written = True
-    return group
+    return ScriptedGroup(1, settings)
 
 
 def fill(group: ScriptedGroup, first: int = 1) -> ScriptedGroup:
@@ -88,11 +84,9 @@ def test_a_late_guard_holds_unless_there_was_a_fence() -> None:
     assert retry(group, put(1, 2), guards=pack_i64([1])) == (OK, ENTRIES + 1)
 
 
-@pytest.mark.parametrize("is_written", [True, False])
-def test_the_archive_waits_for_its_gate_and_goes_by_age(is_written: bool) -> None:
+def test_the_archive_goes_by_age() -> None:
     group = new_group(replace(SETTINGS, log_keep_s=4.0))
-    group.replica(SECOND).core.archive.is_written = is_written
-    assert bool(segments(fill(group))) == is_written
+    assert segments(fill(group))
     group.run(6.0)
     while group.replica(SECOND).run_maintenance(group.now):
         pass

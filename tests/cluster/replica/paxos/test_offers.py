@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from clusters.storage_cluster import StorageCluster, topology
+from clusters.storage_cluster import StorageCluster
 from groups.replica_group import key_of
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, rid
 from support.waiting import wait_for
@@ -181,20 +181,18 @@ def test_a_reader_does_not_wait_for_an_offer_that_the_peers_ignore():
     assert group.version_of(token) == 2
 
 
-@pytest.mark.parametrize("cluster_version", [1, 2])
 @pytest.mark.medium
-def test_a_node_offers_once_it_has_caught_up_if_the_gate_is_open(tmp_path, cluster_version):
+def test_a_node_offers_once_it_has_caught_up(tmp_path):
     async def run():
         async with StorageCluster(tmp_path) as cluster:
             for number in range(3):
                 await cluster.stop(number)
             node = await cluster.start(0)
-            node.update(topology(epoch=9, cluster_version=cluster_version))
             assert node._life.replica is not None
             core = node._life.replica.core
             while_alone = core.makes_offers
             await cluster.start(1)
             await wait_for(lambda: node.status()["catch_up"]["is_caught_up"])
-            assert (while_alone, core.makes_offers) == (False, cluster_version == 2)
+            assert (while_alone, core.makes_offers) == (False, True)
 
     asyncio.run(run())
