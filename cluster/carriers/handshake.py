@@ -30,8 +30,8 @@ VERSION = 1
 NONCE_BYTES = 32
 MIN_SECRET_BYTES = 16
 COMPRESSION_OFFER = b"TT/lz4/1"
-RESERVED: bytes = b"TT/own/1"
-FULL: bytes = b"TT/full/1".ljust(32, b"\0")
+RESERVED = b"TT/own/1"
+FULL = b"TT/full/1".ljust(32, b"\0")
 
 _PREFIX = MAGIC + bytes([VERSION])
 _PROOF_BYTES = 32

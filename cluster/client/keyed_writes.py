@@ -40,7 +40,7 @@ WriteOne = Callable[[WriteRequest], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
 _HASH_BYTES = 16 - len(KEYED)
-_USUAL_UNIT: bytes = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
+_USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
 
 

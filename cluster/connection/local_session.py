@@ -21,7 +21,7 @@ from ..support.unshared_files import close_unshared, open_unshared
 
 SESSION_FILE = "local-store.session"
 _OPEN_FILE = "local-store.open"
-_SESSION_RECORD: Struct = Struct("<dQQH?")
+_SESSION_RECORD = Struct("<dQQH?")
 
 
 class SessionState(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from .base import Message
 from .comparison import Position
 
-MAX_UNREAD: int = 100
+MAX_UNREAD = 100
 
 # Flags of a timeline in `OwnersList`.
 IS_OPEN = 1  # it has accepted an entry after `versions`, and does not know whether that was chosen

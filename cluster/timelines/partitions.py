@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from ..keys import bucket_of
 
-PARTITIONS: int = 64
+PARTITIONS = 64
 ALL_PARTITIONS = (1 << PARTITIONS) - 1
 
 

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable
 
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
-ALIAS: bytes = b"\xf7\x04"  # begins an alias in an entry
+ALIAS = b"\xf7\x04"  # begins an alias in an entry
 _ID_BYTES = 16
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 

@@ -37,7 +37,7 @@ from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
-_OWNER: bytes = b"erased"
+_OWNER = b"erased"
 ERASURE_COPIES = Gate(6)  # of the marks: until then a command of the earlier release may write a record without a copy
 HAS_ALL_KEY: Annotated[bytes, ERASURE_COPIES] = item_key(1)
 _MANY_OWNERS = 100

@@ -20,7 +20,7 @@ from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
-_OWNER: bytes = b"leases"
+_OWNER = b"leases"
 _KEPT_US = 86_400_000_000  # far more than the longest lease, and than a jump of the clocks that raises no alarm
 _PAGE_ITEMS = 100
 

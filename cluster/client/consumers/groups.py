@@ -46,7 +46,7 @@ MAX_GROUPS = 1_000  # of a cluster
 _SKIPPED_PAGES = 5  # at once, since that takes a write to each partition
 _STEP_S = 2.0  # after which the preparation of a group responds, although it is not ready
 _SPARE_SHARE = 0.25  # of the time-out of an attempt
-_KEY: bytes = item_key(0)
+_KEY = item_key(0)
 _decode_membership = msgspec.msgpack.Decoder(Membership).decode
 
 

@@ -52,7 +52,7 @@ from .positions import Place
 
 PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
-_NO_ITEMS: bytes = timestamp_floor(MIN_TIMESTAMP)
+_NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
 
 
 def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:

@@ -34,9 +34,9 @@ from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
 from ..transport.single_calls import read_stored
 
-STATE_TABLE: bytes = b"_consumers"
+STATE_TABLE = b"_consumers"
 _PENDING, POSITION, RECORD = range(3)
-_RECORD_KEY: bytes = item_key(RECORD)
+_RECORD_KEY = item_key(RECORD)
 _PENDING_A_PARTITION = 150  # in one page
 
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value

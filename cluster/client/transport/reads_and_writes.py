@@ -124,7 +124,7 @@ __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
 
 T = TypeVar("T")
 
-_FINAL: bytes = bytes((OK, DEFERRED))  # outcomes of reads
+_FINAL = bytes((OK, DEFERRED))  # outcomes of reads
 SHARED_FLUSH_ITEMS = 300  # larger calls gain nothing: there one piece is flushed while the next is worked on
 SHARED_FLUSH_BYTES = 256 << 10
 _STATUS_CALLS = 64  # concurrent status requests

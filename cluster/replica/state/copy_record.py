@@ -12,7 +12,7 @@ from .engine import Engine
 from .replica_state import ReplicaState
 from .row_kinds import FACT
 
-COPY_KEY: bytes = FACT + b"copy"
+COPY_KEY = FACT + b"copy"
 
 
 class CopyRecord(msgspec.Struct, array_like=True):

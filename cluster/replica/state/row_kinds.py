@@ -78,7 +78,7 @@ RECEIPT_INDEX = _kind(b"I", Trait.OF_BUCKET | Trait.OF_LOG, Damage.LOSES_RECEIPT
 RECEIPT = _kind(b"K", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.LOSES_RECEIPTS)
 POPPED = _kind(b"P", Trait.OF_BUCKET | Trait.COPIED | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.LOSES_RECEIPTS)
 # `A timeline entry`: records that were trimmed from the log up to that entry, see `log_archive.py`.
-ARCHIVE: bytes = _kind(b"A", Trait.OF_BUCKET | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.NOTHING)
+ARCHIVE = _kind(b"A", Trait.OF_BUCKET | Trait.HOLDS_ITEMS | Trait.OF_LOG, Damage.NOTHING)
 # `M timeline`: its `TimelineMeta`, with the promise, and how far the log was known to be chosen.
 META = _kind(b"M", Trait.OF_BUCKET | Trait.COUNTED | Trait.OF_LOG, Damage.LOSES_NAMES)
 # `S area name`, `U prefix`: rows of a state that is arriving, or is not yet in its place, see `staging.py`.
