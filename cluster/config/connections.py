@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
 from . import defaults
-from .fields import FullPath, Seconds, Section
+from .fields import FullPath, Seconds, Section, added_key
 
 MOST_CONNECTIONS = 50_000
 _LABEL_KEY = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
@@ -101,7 +101,7 @@ class NetworkConfig(Section):
         description="true = large messages between machines are compressed; null = only without TLS, since the length "
         "of a compressed message reveals something about its contents",
     )
-    max_connections: StrictInt = Field(
+    max_connections: StrictInt = added_key(
         default=defaults.NETWORK_MAX_CONNECTIONS,
         ge=16,
         le=MOST_CONNECTIONS,

@@ -54,12 +54,17 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
 
 
-def gated_key(gate: Gate, *, default: Any, **more: Any) -> Any:
-    """Return the `Field` of a key that an earlier release does not know.
+def added_key(*, default: Any, **more: Any) -> Any:
+    """Return the `Field` of a key that is left out of the stored configuration while it has its default.
 
-    While it has its default, which must mean what that release does, it is left out of the stored configuration.
+    A key stays so when its gate goes: processes of two releases compare the texts of their configurations.
     """
-    field = Field(default=default, exclude_if=lambda value: value == default, **more)
+    return Field(default=default, exclude_if=lambda value: value == default, **more)
+
+
+def gated_key(gate: Gate, *, default: Any, **more: Any) -> Any:
+    """Return an `added_key` that an earlier release does not know. Its default must mean what that release does."""
+    field = added_key(default=default, **more)
     field.metadata.append(gate)
     return field
 

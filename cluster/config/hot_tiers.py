@@ -9,7 +9,7 @@ from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_val
 
 from ..gates import Gate
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
+from .fields import Duration, FullPath, Replicas, Seconds, Section, added_key, gated_key
 from .yaml_file import TAG
 
 _SCRUB_KEY = Gate(5)
@@ -78,7 +78,7 @@ class StorageConfig(Section):
         description="MiB of journal of changed timelines, kept for consumers and for replicas that are down; one that "
         "is away for longer compares all timelines",
     )
-    journal_keep_for: Duration = Field(
+    journal_keep_for: Duration = added_key(
         default=defaults.STORAGE_JOURNAL_KEEP_FOR_S,
         ge=1,
         description="how long the journal is kept once consumers or `changes` read it, and so how long a cursor lasts",
@@ -141,7 +141,7 @@ class StorageConfig(Section):
         le=65_536,
         description="maximum MiB/s that such a replica copies, or one that gets buckets; null = no limit",
     )
-    rejoin_files_from_mb: StrictInt | None = Field(
+    rejoin_files_from_mb: StrictInt | None = added_key(
         default=16,
         ge=0,
         le=16_777_216,
@@ -203,16 +203,18 @@ class CacheConfig(Section):
         "follows the load",
     )
     budget_mb: StrictInt = Field(default=256, ge=1, le=1_048_576, description="MiB of pages per cache node")
-    disk_mb: StrictInt = Field(
+    disk_mb: StrictInt = added_key(
         default=4_096,
         ge=0,
         le=16_777_216,
         description="MiB of disk per cache node for the pages that don't fit budget_mb; 0 = no disk cache",
     )
-    disk_dir: FullPath | None = Field(
+    disk_dir: FullPath | None = added_key(
         default=None, description="existing folder of the disk cache, best on a local SSD; null = data_dir"
     )
-    disk_mb_per_s: StrictInt = Field(default=32, ge=1, le=65_536, description="maximum MiB/s that a disk cache writes")
+    disk_mb_per_s: StrictInt = added_key(
+        default=32, ge=1, le=65_536, description="maximum MiB/s that a disk cache writes"
+    )
     page_items: StrictInt = Field(
         default=defaults.CACHE_PAGE_ITEMS,
         ge=1,
