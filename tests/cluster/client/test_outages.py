@@ -14,7 +14,7 @@ from timetier.cluster.cache.reader.silent_groups import FORGOTTEN_AFTER_S
 from timetier.cluster.config.defaults import CLIENT_TIMEOUT_S
 from timetier.cluster.http.gateway.tokens import tokens_timeline
 from timetier.cluster.keys import MAX_VALUE_BYTES
-from timetier.cluster.messages import BlockRead, Message, PeerBatch
+from timetier.cluster.messages import AskNewestRows, BlockRead, Message, PeerBatch
 
 pytestmark = pytest.mark.long
 
@@ -126,9 +126,11 @@ def test_a_file_that_cannot_be_read_is_no_outage_of_its_cold_group(tmp_path: Pat
         files: list[str] = []
 
         def fail_one_file(_: str, message: Message) -> None:
-            if isinstance(message, BlockRead):
-                files.append(message.file)
-                if message.file == files[0]:
+            for read in message.blocks if isinstance(message, AskNewestRows) else [message]:
+                if not isinstance(read, BlockRead):
+                    continue
+                files.append(read.file)
+                if read.file == files[0]:
                     raise Unavailable("the store fails")
 
         cluster.seen = fail_one_file

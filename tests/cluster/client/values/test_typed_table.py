@@ -117,7 +117,7 @@ def test_other_bad_arguments_get_the_errors_of_the_plain_table(gateway: ServedGa
     store.table("t", values=Incomparable).put("fine", 1, Incomparable(1.5))
     table: Any = store.table("t", values="text")
     for call in (table.put_many, table.append_many, table.get_many, table.timelines, partial(table.apply, "o")):
-        for argument in (5, [5], [()], "text"):
+        for argument in (5, [5.0], [()], "text"):
             with pytest.raises(InvalidRequest):
                 call(argument)
     with pytest.raises(timetier.TooLarge):
