@@ -21,14 +21,13 @@ WITH_HELPER = pytest.mark.parametrize(
 WRITE = "print(store.table('t').append('a', b'x').version > 0)"
 HELPER = """
 from timetier.actors.runtime import ray_session
-from timetier.cluster.connection.local_stores import process_state
 from timetier.local_store import server_client
 
 def end_the_helper():
     stand_in = ray_session._state().stand_in
     (helper,) = [stand_in.relay()._helper] if stand_in else server_client._helpers().values()
     os.kill(helper.pid, signal.SIGKILL)
-    while process_state(helper.pid) != "ended":
+    while helper.is_running:
         time.sleep(0.01)
     return helper.pid
 """
