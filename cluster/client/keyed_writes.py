@@ -166,6 +166,9 @@ class OnceKey(IdempotencyKey):
     def _of_group(self) -> IdempotencyKey:
         return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
 
+    def require_support(self, cluster_version: int) -> None:
+        """Do nothing: every cluster that this release runs keeps the promise. Released programs may call it."""
+
     def note_answer(self, *, differed: bool) -> None:
         self._differed[0] = differed
 
