@@ -179,7 +179,7 @@ def test_blocks_are_read_side_by_side_also_if_their_links_expect_no_rows() -> No
         window.refs[0].rows = 0
     began = bench.world.now
     assert len(bench.page(limit=20).items.unpacked()) == len(bench.sent(BlockRead)) == 20
-    assert bench.world.now - began < 7 * 0.0005, "one round trip asks for the newest rows of a single block"
+    assert bench.world.now - began < 5 * 0.0005
 
 
 @pytest.mark.parametrize("harm", ["damaged", "missing", "away"])
