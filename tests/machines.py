@@ -51,6 +51,7 @@ T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "docs" / "guide" / name for name in ("machines.md", "own-ray.md")]
+_UPGRADES, _OUTAGE = ROOT / "docs" / "guide" / "upgrades.md", "An outage on several machines"
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
 WORKER = "10.0.0.5"  # of other people's jobs: it is in Ray only during one event
 _ALL = (*MACHINES, WORKER)
@@ -343,6 +344,7 @@ class Trial:
         rows, sample = pq.read_table(ROOT / _SAMPLE), str(folder / "commits.parquet")
         pq.write_table(rows[::_EVERY], sample)
         self._steps = [step for page in PAGES for step in steps(page.read_text().replace(_SAMPLE, sample))]
+        self._steps += [step for step in steps(_UPGRADES.read_text()) if step.section == _OUTAGE]
         self._started_at = time.monotonic()
         self._client: Client
         self._clients: list[Client] = []
@@ -628,7 +630,7 @@ EVENTS: dict[str, tuple[str, Callable[[Trial, str], None]]] = {
     "head-reboot": ("When the head fails", Trial.reboot_head),
     "router-stranded": ("When the head fails", Trial.strand_router),
     "head-replaced": ("Replace the head for good", Trial.replace_head),
-    "upgrade": ("Upgrade Ray, TimeTier or Python", Trial.upgrade),
+    "upgrade": (_OUTAGE, Trial.upgrade),
     "own-ray": ("Keep the data in three zones", Trial.share_ray),
 }
 """In the order of a run, each with its section of the page."""
