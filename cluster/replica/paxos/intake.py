@@ -247,9 +247,7 @@ class Intake:
                 core.ids.forget(timeline)  # they may be incomplete
             return range(len(columns.seen))  # retry one by one, to find the timeline that fails
         requests = ids, all_seen, columns.conditions, core.settings.request_id_entries
-        items = columns.counts, kinds, keys
-        claimed: tuple[list[int], list[int]] = loops.claim_all(found, *items, rights, core.first_ballot, *requests)
-        usual, others = claimed
+        usual, others = loops.claim_all(found, columns.counts, kinds, keys, rights, core.first_ballot, *requests)
         for indices, is_offer in self._by_right(found, usual):
             timelines = cast("list[Timeline]", [found[at] for at in indices] if len(indices) < len(found) else found)
             rows = columns.rows(indices, kinds, keys)

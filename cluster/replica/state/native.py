@@ -6,7 +6,7 @@ fallback. docs/internals/safety-rules.md lists the pairs.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...messages import NO_BALLOT, unpack_i64
 from ...placement.bucket_set import BucketSet
@@ -17,7 +17,10 @@ from .version_cache import HEADER_BYTES, CacheOwner, VersionCache, require_diges
 
 _module = load_native_module(__package__)
 IN_USE = _module is not None and is_wanted()
-loops: Any = _module.Loops(Timeline, NO_BALLOT) if _module is not None and IN_USE else loops_in_python
+if TYPE_CHECKING:  # calls are checked against the specification
+    from . import loops as loops
+else:
+    loops = _module.Loops(Timeline, NO_BALLOT) if IN_USE else loops_in_python
 
 
 def open_cache(memory: memoryview | bytearray, owner: CacheOwner) -> VersionCache:

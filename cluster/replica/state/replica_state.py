@@ -65,25 +65,37 @@ class Timelines(OrderedDict[bytes, Timeline]):
 
     def __init__(self) -> None:
         super().__init__()
+        self._is_by_bucket = False
         self._keys: dict[bytes, dict[bytes, None]] = {}
         self._unsorted: list[bytes] = []
 
+    def __setitem__(self, key: bytes, timeline: Timeline) -> None:
+        if self._is_by_bucket:
+            self._enter(key)
+        super().__setitem__(key, timeline)
+
+    def __delitem__(self, key: bytes) -> None:
+        super().__delitem__(key)
+        if self._is_by_bucket:
+            keys = self._keys.get(key[:4], {})
+            keys.pop(key, None)
+            if not keys:
+                self._keys.pop(key[:4], None)
+
     def begin(self) -> None:
         """Keep the keys by bucket from here on."""
-        if type(self) is not TimelinesByBucket:
-            # Another class, since only then must Python code run for each timeline that enters or leaves the memory.
-            self.__class__ = TimelinesByBucket
+        if not self._is_by_bucket:
+            self._is_by_bucket = True
             self._keys, self._unsorted = {}, list(dict.keys(self))
 
     def end(self) -> None:
         """Stop keeping the keys by bucket."""
-        if type(self) is TimelinesByBucket:
-            self.__class__ = Timelines  # type: ignore[assignment]
-            self._unsorted = []
+        self._is_by_bucket = False
+        self._unsorted = []
 
     def sort(self, count: int = TIMELINES_PER_SLICE) -> bool:
         """Index the keys of `count` timelines, or free as many once the index is unused. True if there are more."""
-        if type(self) is not TimelinesByBucket:
+        if not self._is_by_bucket:
             for _ in range(min(count, len(self._keys))):
                 self._keys.popitem()
             return bool(self._keys)
@@ -105,21 +117,6 @@ class Timelines(OrderedDict[bytes, Timeline]):
             self._keys[key[:4]] = {key: None}
         else:
             keys[key] = None
-
-
-class TimelinesByBucket(Timelines):
-    """The same, while buckets move."""
-
-    def __setitem__(self, key: bytes, timeline: Timeline) -> None:
-        self._enter(key)
-        super().__setitem__(key, timeline)
-
-    def __delitem__(self, key: bytes) -> None:
-        super().__delitem__(key)
-        keys = self._keys.get(key[:4], {})
-        keys.pop(key, None)
-        if not keys:
-            self._keys.pop(key[:4], None)
 
 
 FIRST_INCARNATION = 1
