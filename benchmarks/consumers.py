@@ -356,7 +356,7 @@ def _earlier_figures(row: str, options: Options, checkout: Path) -> Figures:
         shutil.copy(__file__, shutil.copytree(checkout / "benchmarks", code / "benchmarks"))
         command = [sys.executable, "-m", "benchmarks.consumers", "--json", "--rounds=1", f"--row={row}"]
         command += [f"--way={way}" for way in options.ways if way != "redis"]
-        command += [f"--workers={count}" for count in options.workers] + ["--quick"] * options.quick
+        command += [f"--workers={count}" for count in options.workers] + (["--quick"] if options.quick else [])
         command += [f"--owners={options.owners}"] if options.owners else []
         environment = {**os.environ, "PYTHONPATH": str(code)}
         ended = subprocess.run(command, cwd=code, env=environment, stdout=subprocess.PIPE, check=False)
@@ -401,7 +401,7 @@ def text_of(report: Report) -> str:
 @output_options()
 def main(rows: tuple[str, ...], rounds: int, earlier: Path | None, million: bool, output: Output, **given: Any) -> None:
     options = Options(given["ways"] or tuple(WAYS), given["workers"], given["owners"], given["quick"])
-    named = (*(rows or (ROWS if options.quick else ROWS[:-1])), *["million"] * million)
+    named = (*(rows or (ROWS if options.quick else ROWS[:-1])), *(["million"] if million else []))
     output.run("consumers", lambda: measure(tuple(dict.fromkeys(named)), options, rounds, earlier), text_of)
 
 

@@ -61,7 +61,7 @@ class Shape:
     def name(self) -> str:
         return (
             f"{_short(self.timelines)} timelines, {_short(self.items)} items, {self.groups} group"
-            f"{'s' * (self.groups > 1)}, {self.caches} cache{'s' * (self.caches > 1)}"
+            f"{'s' if self.groups > 1 else ''}, {self.caches} cache{'s' if self.caches > 1 else ''}"
         )
 
     def data(self) -> Dataset:

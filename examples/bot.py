@@ -28,7 +28,7 @@ TIMEOUT_S = 300.0
 def next_word(question: str, so_far: list[str]) -> str:
     """Stand in for a language model: it takes its time, and does not say the same twice."""
     time.sleep(0.05)
-    return random.choice(["well", "perhaps", "indeed", *question.split()]) + "." * (len(so_far) == WORDS - 1)
+    return random.choice(["well", "perhaps", "indeed", *question.split()]) + ("." if len(so_far) == WORDS - 1 else "")
 
 
 def answer_questions(questions: timetier.Table[str], answers: timetier.Table[Any]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, cast
 from ...cluster.client import pickling
 from ...cluster.client.arguments import table_bytes, timeline_of
 from ...cluster.client.changes import BaseWatch, Change
-from ...cluster.client.store_interface import TableStore
+from ...cluster.client.store_interface import UNKNOWN_BUCKETS, TableStore
 from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
 from ...cluster.client.table import AsyncTable
 from ...cluster.client.timestamp_units import Warned
@@ -34,7 +34,7 @@ class UnpickledStore:
     its number of buckets. So this has only what a table needs of a `TableStore` outside of coroutines.
     """
 
-    buckets = 1  # as the real number is not known yet, `UnpickledWatch` makes its timelines' keys again
+    buckets = UNKNOWN_BUCKETS  # until it connects, so `UnpickledWatch` makes its timelines' keys again
     keys_every_write = False
 
     def __init__(self, place: Callable[[], Store], policy: TablePolicy, cluster_id: str) -> None:

@@ -218,9 +218,9 @@ def _single_nodes(reports: _Reports) -> _Alarms:
         is_stalled = node["state"] == STALLED
         is_unsaid = is_stalled or not own
         if node["node"] not in explained and (not node.get("takes_writes", True) or (not works(node) and is_unsaid)):
-            text = _describe(node) + f". Storage group {number} has no redundancy left" * (
-                is_stalled and tier == "storage"
-            )
+            text = _describe(node)
+            if is_stalled and tier == "storage":
+                text += f". Storage group {number} has no redundancy left"
             yield node["node"], text, actor_advice(node)
         for alarm in (*own, *node.get("quarantine", ())):
             yield node["node"], alarm, actor_advice(node)

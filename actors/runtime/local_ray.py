@@ -323,7 +323,7 @@ def _start(
     ):
         fcntl.flock(marker, fcntl.LOCK_EX)  # the head inherits the lock, and holds it until it ends
         process = subprocess.Popen(
-            [*_command(temp_dir, ports, num_cpus), *["--bare"] * is_bare],
+            [*_command(temp_dir, ports, num_cpus), *(["--bare"] if is_bare else [])],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,

@@ -231,4 +231,5 @@ class _Runner:
 def _url(settings: GatewayConfig, port: int) -> str:
     util: Any = ray.util
     host = util.get_node_ip_address() if settings.host in ("0.0.0.0", "::") else settings.host
-    return f"http{'s' * (settings.tls_cert is not None)}://{f'[{host}]' if ':' in host else host}:{port}"
+    scheme = "http" if settings.tls_cert is None else "https"
+    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"

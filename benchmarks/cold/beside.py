@@ -107,7 +107,7 @@ class SinkProcess:
     """The process of the sink, as controlled by the benchmark."""
 
     def __init__(self, folder: Path, *, quick: bool) -> None:
-        command = [sys.executable, "-m", "benchmarks.cold.beside", str(folder), *["--quick"] * quick]
+        command = [sys.executable, "-m", "benchmarks.cold.beside", str(folder), *(["--quick"] if quick else [])]
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,

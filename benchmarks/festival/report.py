@@ -60,4 +60,4 @@ def _events(report: Report) -> list[tuple[float, str]]:
     """Return when the number of cache nodes changed, each time with a label."""
     if scaled := report.get("scaled"):
         return [(scaled.get("published_s", scaled["asked_s"]), "a cache node is added")]
-    return [(at_s, f"{nodes} node{'s' * (nodes != 1)}") for at_s, nodes in report["cache_nodes"][1:]]
+    return [(at_s, f"{nodes} node{'s' if nodes != 1 else ''}") for at_s, nodes in report["cache_nodes"][1:]]

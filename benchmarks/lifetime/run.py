@@ -86,7 +86,10 @@ def main(output: Output, part: str, quick: bool, **sizes: Any) -> None:
     given = {name: value for name, value in sizes.items() if value is not None}
     if output.loaded is not None:
         part = output.loaded["part"]
-    if foreign := sorted(given.keys() - _OPTIONS_OF[part]) + ["plot"] * (output.plot is not None and part != "feed"):
+    foreign = sorted(given.keys() - _OPTIONS_OF[part])
+    if output.plot is not None and part != "feed":
+        foreign.append("plot")
+    if foreign:
         raise click.UsageError(f"--{foreign[0].replace('_', '-')} is not an option of --part {part}")
     report = output.run(
         "lifetime", lambda: {"part": part, **_measure(part, given, quick=quick)}, _TEXTS[part], feed_report.draw

@@ -41,7 +41,7 @@ def _side(kind: str, rounds: int, earlier: Path | None = None) -> Iterator[subpr
     """Run a system with its callers. It ends when its standard input is closed."""
     with temporary_folder("ord") as folder, contextlib.ExitStack() as stack:
         code = stack.enter_context(with_earlier_release(earlier, Path(__file__).parent)) if earlier else ROOT
-        paths = [str(code)] * bool(earlier) + os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        paths = ([str(code)] if earlier else []) + os.environ.get("PYTHONPATH", "").split(os.pathsep)
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
         command = [sys.executable, "-m", "benchmarks.ordinary.side", kind, str(folder), str(rounds)]
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

@@ -37,6 +37,7 @@ from ..scripting.rate_limits import TokenBucket
 from ..scripting.view import View
 from ..sink.cold_calls import choose_disk
 from ..sink.settings import SinkSettings
+from ..support.backoff import pause_before_s
 from .format import ColdFile
 
 _PIECE_BYTES = 2 << 20
@@ -186,7 +187,7 @@ class ColdTier:
             if attempt:
                 if self._view.now() > self._silent_since.get(group, math.inf) + _SILENT_S:
                     break
-                await asyncio.sleep(_PAUSE_S * 2 ** (attempt - 1))
+                await asyncio.sleep(pause_before_s(attempt, _PAUSE_S))
             if group not in self._view.routing.topology.all_cold_groups:
                 return None  # its blocks have moved
             missing, has_objects = 0, self._has_objects(group)

@@ -26,7 +26,7 @@ from ..errors import Corrupt, VersionConflict
 from ..keys import is_parts_table, item_key, owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..support.formatting import count
+from ..support.formatting import count, first_of
 from .format import Manifest, read_timelines
 from .lineage import by_cluster, origin_among
 from .reader import complete_backups, read_group_rows
@@ -182,7 +182,7 @@ def erase_again(view: View, timelines: Iterable[SavedTimeline]) -> Script[Erased
 
 def describe_owners(owners: Sequence[bytes]) -> str:
     """Count some erased owners, and name the first."""
-    names = ", ".join([*map(owner_text, owners[:_NAMED]), *["..."] * (len(owners) > _NAMED)])
+    names = first_of([owner_text(owner) for owner in owners[:_NAMED]], len(owners))
     return f"{count(len(owners), 'owner')} erased since the backup: {names}"
 
 

@@ -43,7 +43,7 @@ from ..keys import (
 )
 from ..messages import DELETE, PUT, TimelineState
 from ..replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, encode_row, written_of
-from ..support.formatting import count, instant
+from ..support.formatting import count, first_of, instant
 from ..timelines.heads import MANIFEST_TIMESTAMP, MARKER, Head, head_of
 from .format import (
     BackupPart,
@@ -349,7 +349,7 @@ def describe_losses(manifest: Manifest) -> list[str]:
         for one in losses.cold_files[:_NAMED]
     ]
     if used := [file for file in losses.unlinked_files or [] if file.rows]:
-        names = ", ".join([file.file for file in used[:_NAMED]] + ["..."] * (len(used) > _NAMED))
+        names = first_of([file.file for file in used[:_NAMED]], len(used))
         lines.append(
             f"took {count(sum(file.rows for file in used), 'row')} that a survivor lacks, of missing files too, from "
             f"{count(len(used), 'cold file')} for which its links are outdated or lost: {names}"

@@ -46,6 +46,10 @@ class OpenWorker(Protocol):
     async def close(self) -> None: ...
 
 
+UNKNOWN_BUCKETS = 1
+"""The `buckets` of a store that routes nothing itself. Keys made with it are all in bucket 0, and reach no node."""
+
+
 class TableStore(Protocol):
     """A connection to one cluster, for one event loop."""
 

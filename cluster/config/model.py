@@ -157,8 +157,9 @@ class Config(Section):
         count = len(self.zones.names)
         for tier, replicas in (("storage", self.storage.replicas), ("cold", self.cold.replicas)):
             if replicas > count:
+                zones = "1 zone" if count == 1 else f"{count} zones"
                 raise ValueError(
-                    f"{tier}.replicas = {replicas}, but zones.names lists {count} zone{'s' * (count > 1)}: replicas of "
+                    f"{tier}.replicas = {replicas}, but zones.names lists {zones}: replicas of "
                     f"one group would share a zone and be lost together: list at least {replicas} zones, or write "
                     "zones.allow_shared_zones = true"
                 )

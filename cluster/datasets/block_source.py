@@ -31,6 +31,7 @@ from ..object_stores.store import STORE_REASON, file_key
 from ..scripting.drive import drive
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..support.backoff import pause_before_s
 from .direct_reads import DirectReads, OpenStore
 from .live_blocks import LiveBlock, ranges_of
 from .overlays import OverlaySettings, read_overlays
@@ -193,7 +194,7 @@ class BlockSource:
         found: list[bytes | None] = [None] * len(blocks)
         for attempt in range(_ATTEMPTS):
             if attempt:
-                yield Sleep(_BACK_OFF_S * 2 ** (attempt - 1))
+                yield Sleep(pause_before_s(attempt, _BACK_OFF_S))
             reasons: list[list[Failure | CallFailed]] = [[] for _ in blocks]
             for turn in range(max(map(len, orders))):
                 open_ones = [at for at, data in enumerate(found) if data is None and turn < len(orders[at])]

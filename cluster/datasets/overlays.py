@@ -38,6 +38,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..support.backoff import pause_before_s
 from ..timelines.deleted_spans import DeletedSpans, joined
 
 
@@ -303,7 +304,7 @@ def _settle(
     """Have all asked replicas settle entries; each will be asked again about their buckets."""
     attempt = max(one.attempts for one in asked)
     if attempt:
-        yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
+        yield Sleep(pause_before_s(attempt, settings.back_off_s))
     wanted: dict[bytes, int] = {}
     for entries in lacking:
         for timeline, entry in entries.items():

@@ -72,7 +72,8 @@ class Topology(msgspec.Struct, frozen=True):
     - `config`: the configuration that nodes apply when they start. See `Config.for_nodes`.
     - `restoring`: set during a restore, when reads and writes are rejected.
     - `growth`: the latest state of a rebalancing. During a rebalancing, `storage_groups` includes the groups being
-      added or removed. The same holds for `cold_growth` and `cold_groups`.
+      added or removed. The same holds for `cold_growth` and `cold_groups`. Both names are those of the stored format,
+      and stand for shrinking too.
     - `cold_placements`: the numbers of the cold groups and where they store files. () means on disks, numbered from 0.
     - `map_checksum`, `static_map`: the static map that the cluster was created with. `static_map` is b"" for the map
       that ships with the package, which is too large to send around.

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from ..keys import system_timeline
 from ..messages import AskVersions, Versions
+from ..support.backoff import pause_before_s
 from .effects import Call, Script, Sleep, reason_of
 from .view import View
 
@@ -22,7 +23,7 @@ def absent_storage_groups(
     for attempt in range(attempts):
         if attempt:
             view.on_stale()
-            yield Sleep(pause_s * 2 ** (attempt - 1))
+            yield Sleep(pause_before_s(attempt, pause_s))
         routing, calls = view.routing, dict[int, list[Call]]()
         for group in absent:
             if group < routing.topology.storage_groups and len(buckets := routing.buckets_of_storage_group(group)):

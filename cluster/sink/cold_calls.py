@@ -27,6 +27,7 @@ from ..messages import (
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
 from ..scripting.health.slow_nodes import FACTOR, MARGINS_S
 from ..scripting.view import View
+from ..support.backoff import pause_before_s
 from .object_calls import ask_store, attempts_of, give_up, node_for, patient_call, tokens_for
 from .run import SinkRun
 from .run_record import Fenced
@@ -115,7 +116,7 @@ def find_unfit_groups(run: SinkRun) -> Script[None]:
         if not groups:
             break
         if attempt:
-            yield Sleep(run.settings.back_off_s * 2 ** (attempt - 1))
+            yield Sleep(pause_before_s(attempt, run.settings.back_off_s))
         nodes = [node for group in groups for node in run.cold_nodes(group)]
         answers = yield [Call(node, AskDisks(), run.settings.call_timeout_s) for node in nodes]
         by_node = dict(zip(nodes, answers, strict=True))
@@ -148,7 +149,7 @@ def choose_disk(nodes: Sequence[str], file: str, size: int, settings: SinkSettin
     """
     for attempt in range(settings.attempts):
         if attempt:
-            yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
+            yield Sleep(pause_before_s(attempt, settings.back_off_s))
         answers = yield [Call(node, AskDisks(), settings.call_timeout_s) for node in nodes]
         if not any(isinstance(answer, Disks) and DISK_LEAVES in answer.states for answer in answers):
             break  # else nodes that have just been added may not know yet that they get files
@@ -206,7 +207,7 @@ def copy_to_node(
     error: TimeTierError = Unavailable(f"{node}: not tried")
     for attempt in range(settings.attempts):
         if attempt:
-            yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
+            yield Sleep(pause_before_s(attempt, settings.back_off_s))
         try:
             yield from _copy(call, file, disk, data, crc, epoch, settings)
             return

@@ -22,6 +22,7 @@ from ..blocks.block import checksum
 from ..errors import TimeTierError
 from ..messages import BlockBytes, BlockRead, Failure, FileRemove, Message, Pong
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..support.backoff import pause_before_s
 from .ownership import NotOwner, claim_prefix
 from .run import SinkRun, StoreFailed
 from .run_record import Fenced
@@ -113,7 +114,7 @@ def node_for(run: SinkRun, group: int, attempt: int) -> Script[str]:
     """Return the node for an attempt: for the first the one that was asked last, else after a pause the next one."""
     nodes, turn = run.cold_nodes(group), run.stores.turn
     if attempt:
-        yield Sleep(run.settings.back_off_s * 2 ** (attempt - 1))
+        yield Sleep(pause_before_s(attempt, run.settings.back_off_s))
     turn[group] = (turn.get(group, 0) + bool(attempt)) % len(nodes)
     return nodes[turn[group]]
 

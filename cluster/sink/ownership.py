@@ -29,6 +29,7 @@ from ..keys import item_key, timeline_key
 from ..messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..support.backoff import pause_before_s
 from .settings import SinkSettings
 
 MAX_TOKENS = 16  # earlier ones count, too, since their PUTs may arrive late
@@ -63,7 +64,7 @@ def claim_prefix(view: View, settings: SinkSettings, group: int, *, adopt: bool 
     failure = "it was not tried"
     for attempt in range(settings.attempts):
         if attempt:
-            yield Sleep(settings.back_off_s * 2**attempt * view.random.random())
+            yield Sleep(pause_before_s(attempt + 1, settings.back_off_s) * view.random.random())
         node, markers = yield from _read_markers(view, settings, group)
         claims, version = yield from _read_claims(view, settings)  # afterwards: it has each own token that was seen
         stamps = yield from _read_stamps(view, settings)
@@ -112,7 +113,7 @@ def folders_token(view: View, settings: SinkSettings) -> Script[str]:
     failure = "it was not tried"
     for attempt in range(settings.attempts):
         if attempt:
-            yield Sleep(settings.back_off_s * 2**attempt * view.random.random())
+            yield Sleep(pause_before_s(attempt + 1, settings.back_off_s) * view.random.random())
         claims, version = yield from _read_claims(view, settings)
         stamps = yield from _read_stamps(view, settings)
         last = claims.pop(_FOLDERS, _Claim())

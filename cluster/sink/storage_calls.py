@@ -25,6 +25,7 @@ from ..messages import (
 from ..scripting.bucket_ownership import MOVE_ATTEMPTS, ask_group, await_move, groups_to_list, served_versions
 from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..support.backoff import pause_before_s
 from ..timelines.deleted_spans import DeletedSpans
 from .settings import SinkSettings
 
@@ -56,7 +57,7 @@ def ask_first(
     reason = "there is no node to ask"
     for attempt in range(attempts or settings.attempts):
         if attempt:
-            yield Sleep(settings.back_off_s * 2 ** (attempt - 1))
+            yield Sleep(pause_before_s(attempt, settings.back_off_s))
         for node in sorted(nodes, key=view.is_suspect):
             (answer,) = yield [Call(node, message, settings.call_timeout_s)]
             if isinstance(answer, want):

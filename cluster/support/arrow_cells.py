@@ -163,7 +163,7 @@ def _duration_text(nanos: int) -> str:
     days, seconds = divmod(seconds, 86_400)
     fraction = f".{rest:09}".rstrip("0") if rest else ""
     clock = f"T{seconds}{fraction}S" if seconds or rest else ""
-    return f"{'-' * (nanos < 0)}P{f'{days}D' if days or not clock else ''}{clock}"
+    return f"{'-' if nanos < 0 else ''}P{f'{days}D' if days or not clock else ''}{clock}"
 
 
 # ---------------------------------------------------------------- periods of pandas

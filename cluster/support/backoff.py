@@ -5,11 +5,21 @@ from __future__ import annotations
 from random import Random
 
 _MOST_DOUBLINGS = 64  # enough to reach any limit, and far from an overflow
+_LONGEST_BETWEEN_ATTEMPTS_S = 60.0
 
 
 def doubled_s(first_s: float, times: int, longest_s: float) -> float:
     """Return a pause that has doubled so many `times`, up to a limit. For callers that count their attempts anyway."""
     return min(first_s * 2.0 ** min(times, _MOST_DOUBLINGS), longest_s)
+
+
+def pause_before_s(attempt: int, first_s: float) -> float:
+    """Return the pause before one of a few attempts, of which the first is number 0 and has none.
+
+    >>> pause_before_s(1, 0.2), pause_before_s(3, 0.2), pause_before_s(1_000, 0.2)
+    (0.2, 0.8, 60.0)
+    """
+    return doubled_s(first_s, attempt - 1, _LONGEST_BETWEEN_ATTEMPTS_S)
 
 
 class Backoff:

@@ -27,7 +27,7 @@ def folder_size(folder: Path, data_suffixes: tuple[str, ...], without: Collectio
                 if not entry.is_dir(follow_symlinks=False):
                     found = entry.stat(follow_symlinks=False)
                     is_data = entry.name.endswith(data_suffixes)
-                    part = FolderSize(found.st_blocks * _UNIT, found.st_size * is_data, is_data)
+                    part = FolderSize(found.st_blocks * _UNIT, found.st_size if is_data else 0, is_data)
                 elif Path(entry.path) in without:
                     continue
                 else:

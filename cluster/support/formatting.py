@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import math
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -35,7 +36,7 @@ def duration(duration_s: float) -> str:
     for name, length in _LONGEST_UNITS:
         count, left = divmod(left, length)
         if count:
-            parts.append(f"{count:,} {name}{'s' * (count > 1)}")
+            parts.append(f"{count:,} {name}{'s' if count > 1 else ''}")
         if parts and (count >= 10 or len(parts) == 2 or not left):
             break
         if parts and not count:
@@ -58,7 +59,16 @@ def count(number: int, noun: str) -> str:
     >>> count(1, "item"), count(2_000, "item")
     ('1 item', '2,000 items')
     """
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    return f"{number:,} {noun}{'s' if number != 1 else ''}"
+
+
+def first_of(names: Sequence[str], total: int) -> str:
+    """List the first names of so many.
+
+    >>> first_of(["a", "b"], 2), first_of(["a", "b"], 3)
+    ('a, b', 'a, b, ...')
+    """
+    return ", ".join([*names, "..."] if total > len(names) else names)
 
 
 def size(nbytes: float) -> str:

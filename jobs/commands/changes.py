@@ -126,7 +126,7 @@ def restart(
         cluster.namespace, nodes=nodes, config=given, undo=undo, force=force, timeout_s=timeout_s, tell=_tell
     )
     count = len(found["restarted"])
-    lines = [f"restarted {count} node{'s' * (count != 1)}"]
+    lines = [f"restarted {count} node{'s' if count != 1 else ''}"]
     lines += [f"changed: {name_keys(found['changed'])}"] if found["changed"] else []
     lines += [_older(found["older"])] if found["older"] else []
     show(found, "\n".join(lines), as_json=cluster.as_json)

@@ -114,8 +114,9 @@ def up(
     if foreground:
         _make_data_folder(folder)
         make_folder_durably(folder / "ray")
-        options = [f"--config={config_file}"] * (config_file is not None) + ["--json"] * cluster.as_json
-        options += ["--one-machine"] * one_machine + ["--from-survivors"] * from_survivors
+        flags = {"--json": cluster.as_json, "--one-machine": one_machine, "--from-survivors": from_survivors}
+        options = [] if config_file is None else [f"--config={config_file}"]
+        options += [flag for flag, is_set in flags.items() if is_set]
         return supervise_in_foreground(orders, options, note)
     environment = dict(os.environ)  # before Ray changes it
 

@@ -193,7 +193,7 @@ def _scale_gateways(count: int, timeout_s: float, cluster: ClusterOptions) -> in
     from ...actors.control.gateways import scale_gateways
 
     found = scale_gateways(cluster.namespace, count, timeout_s)
-    lines = [f"{count} gateway{'s' * (count != 1)} per zone"]
+    lines = [f"{count} gateway{'s' if count != 1 else ''} per zone"]
     lines += _change_lines(found)
     lines += [f"{one['node']}: {one['state']}: {one_line(one['reason'] or one['url'])}" for one in found["gateways"]]
     show(found, "\n".join(lines), as_json=cluster.as_json)
@@ -209,11 +209,11 @@ def _storage_text(found: BucketMoveStatus) -> str:
     """Return the progress of a change of storage groups as text."""
     groups = found.get("storage_groups")
     if found["state"] in ("none", "done"):
-        return f"{groups} storage group{'s' * (groups != 1)}; nothing moves"
+        return f"{groups} storage group{'s' if groups != 1 else ''}; nothing moves"
     if "buckets" not in found:
         return f"{found['state']}: {found.get('reason', '')}"
     lines = [
-        f"{found['state']}: from {found['from_groups']} to {groups} storage group{'s' * (groups != 1)}, "
+        f"{found['state']}: from {found['from_groups']} to {groups} storage group{'s' if groups != 1 else ''}, "
         f"{found['buckets_moved']:,} of {found['buckets']:,} buckets moved ({found['share']:.0%})"
     ]
     if found.get("moved_bytes"):
@@ -231,7 +231,7 @@ def _cold_text(found: BlockMoveStatus) -> str:
     """Return the progress of a change of cold groups as text."""
     groups = found.get("cold_groups")
     store, from_store = found.get("store"), found.get("from_store")
-    goal = f"{groups} cold group{'s' * (groups != 1)}" + (f" on {store}" if store else "")
+    goal = f"{groups} cold group{'s' if groups != 1 else ''}" + (f" on {store}" if store else "")
     if found["state"] in ("none", "done"):
         return f"{goal}; nothing moves"
     lines = [f"{found['state']}: from {found['from_groups'] if from_store == store else from_store} to {goal}"]

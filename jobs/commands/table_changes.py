@@ -35,7 +35,7 @@ def changes(table: str, cursor: str | None, follow: bool, cluster: ClusterOption
     with cluster.open() as store:
         try:
             for page in _pages(store.table(table), cursor, follow=follow):
-                lines = ["restart"] * page.restart + [_line(*one) for one in page.changed]
+                lines = (["restart"] if page.restart else []) + [_line(*one) for one in page.changed]
                 if lines or (cluster.as_json and (page.cursor != cursor or not follow)):
                     changed = [
                         {**formatting.text_fields("owner", os.fsencode(o)), "version": v} for o, v in page.changed

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from ...cluster.errors import InvalidRequest
+from ...cluster.support.formatting import first_of
 from .column_names import loose
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .json_scanner import JsonScanner, MalformedJson, Path, lists_of_objects
@@ -145,7 +146,7 @@ def _refuse_columns(sample: bytes, names: set[str], required: Sequence[str], fil
         return
     if not names or scanner.peek() or (scanner.is_cut and len(sample) < SAMPLE_BYTES):
         return
-    shown = ", ".join(sorted(names)[:_MAX_NAMED]) + ", ..." * (len(names) > _MAX_NAMED)
+    shown = first_of(sorted(names)[:_MAX_NAMED], len(names))
     raise InvalidRequest(
         f"{file} has a single object, and its fields ({shown}) are not records with {' and '.join(required)}: {_REMEDY}"
     )

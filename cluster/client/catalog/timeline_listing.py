@@ -23,6 +23,7 @@ from ...placement.bucket_set import BucketSet
 from ...scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
 from ...scripting.effects import Call, CallFailed, Script, Sleep, reason_of
 from ...scripting.view import View
+from ...support.backoff import pause_before_s
 from ...support.lazy_numpy import np
 
 ENOUGH_S = 1.0  # a page that takes longer ends early
@@ -282,7 +283,7 @@ def _ask_again(
         open_ones = [(nodes, floors) for nodes, floors in undecided if floors]
         if not open_ones:
             return
-        yield Sleep(_RETRY_PAUSE_S * 2**attempt)
+        yield Sleep(pause_before_s(attempt + 1, _RETRY_PAUSE_S))
         answers = yield [
             patient_call(
                 view,

@@ -28,7 +28,7 @@ from ...client.group_calls import GroupCalls, checked_group
 from ...client.keyed_writes import IdempotencyKey
 from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
-from ...client.store_interface import TableStore, check_loop
+from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
 from ...client.timestamp_units import Warned, other_unit, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
@@ -101,7 +101,7 @@ async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
 class RemoteStore(TableStore):
     """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
 
-    buckets = 1  # the gateway does the routing, so the bucket in a timeline key is unused
+    buckets = UNKNOWN_BUCKETS  # the gateway does the routing
     keys_every_write = True
 
     def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:

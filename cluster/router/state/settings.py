@@ -150,7 +150,7 @@ class Settings:
         store.config, old_config = config, store.config
         new = store.topology()
         has_disks = any(placement.prefix is None for placement in old.placements)
-        for name in ("buckets", "storage_replicas", "cold_replicas", *["cold_disks"] * has_disks):
+        for name in ("buckets", "storage_replicas", "cold_replicas", *(["cold_disks"] if has_disks else [])):
             if getattr(new, name) != getattr(old, name):
                 store.config = old_config
                 raise Refused(

@@ -158,7 +158,7 @@ class Rejoin:
         knows_losses: Callable[[], bool] = lambda: False,
     ) -> None:
         self._knows_losses = knows_losses
-        self._pause_s = BUSY_PAUSE_S * is_busy
+        self._pause_s = BUSY_PAUSE_S if is_busy else 0.0
         self._step = step
         self._clock = clock
         self._nodes = nodes
