@@ -4,6 +4,10 @@ Two cores can't show the gain by the clock, so this takes the CPU of the command
 clock, each node answers through a slow link. Groups have one replica. An owner has 100 items of 100 bytes of text, of
 which the older half sinks.
 
+A message of a backup, export or restore has 2 or 4 MiB, whose CPU time exceeds that delay: four groups would wait for
+the two cores. So with slow links these messages have a 32nd of their size, which gives the round trips of 32 times the
+data. The column "busy cores" shows whether the cores were the limit.
+
 `verify` needs three replicas. It gets more owners with two items each, since its own work is for each timeline.
 
 Ray's own threads take 0.007 of a core in a process that only waits, and sixteen groups on two cores make a command wait
@@ -15,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -35,12 +40,13 @@ from timetier.jobs.commands.common import table_of
 from ..bad_disk.relay import Link
 from ..harness.command import progress
 from ..harness.prefill import _fill_engine, link_engine
-from ..harness.processes import cpu_seconds, machine_cpu_seconds
+from ..harness.processes import ROOT, cpu_seconds, machine_cpu_seconds
 from ..harness.rejoins import WAIT_S
 from .phases import TABLE, Posts
 
 JOBS = "sink", "backup", "check", "export", "restore", "verify"
 DELAY_S = 0.05
+_MESSAGE_DIVISOR_WITH_SLOW_LINKS = 32
 _BUCKETS_A_GROUP = 64
 _PER_OWNER = 100
 _VERIFIED_OWNERS, _VERIFIED_OWNERS_WITH_SLOW_LINKS = 2, 10  # factors
@@ -112,9 +118,12 @@ def _slow_down(paths: list[str], delay_s: float) -> None:
     threading.Thread(target=loop.run_forever, daemon=True).start()
 
 
-def _run(job: str, folder: Path, config: Config, nodes: list[int], *words: object) -> dict[str, float]:
-    """Run a job. Raises RuntimeError."""
+def _run(
+    job: str, folder: Path, config: Config, nodes: list[int], *words: object, divisor: int = 1
+) -> dict[str, float]:
+    """Run a job. `divisor`: of the size of its messages. Raises RuntimeError."""
     command = [sys.executable, "-m", f"{__package__}.timed_command", str(folder / "ray"), config.namespace]
+    command.append(str(divisor))
     machine_s = machine_cpu_seconds()
     with subprocess.Popen([*command, *map(str, words)], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None and process.stdout.readline(), "it tells when its start is over"
@@ -139,18 +148,22 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
     groups, delay_s, engines, backups = size["groups"], size["delay_s"], folder / "engines", folder / "backups"
     data = Posts("owner-", groups * size["items"] // _PER_OWNER, _BASE_US, _STEP_US, _PER_OWNER, 100)
     figures: dict[str, float] = {}
+    divisor = _MESSAGE_DIVISOR_WITH_SLOW_LINKS if delay_s else 1
     verified = len(data.names) * (_VERIFIED_OWNERS_WITH_SLOW_LINKS if delay_s else _VERIFIED_OWNERS)
     short = Posts("owner-", verified, _BASE_US, _STEP_US, _PER_VERIFIED_OWNER, 100)
     idle = Config.model_validate({"storage": {"replicas": 1}, "cold": {"replicas": 1}, "gateway": {"count": 0}})
+    os.environ.setdefault("PYTHONPATH", str(ROOT))  # tasks import `small_messages`
     with running_cluster(idle, namespace="idle", data_dir=folder / "ray", num_cpus=_RAY_CPUS, timeout_s=WAIT_S):
         with _cluster(config := _config("old", folder, groups, 1), engines, data, delay_s) as nodes:
             half = _BASE_US + _PER_OWNER // 2 * _STEP_US
             figures |= _run("sink", folder, config, nodes, "sink", "--before", half, "--by-event-time")
-            figures |= _run("backup", folder, config, nodes, "backup", backups)
+            figures |= _run("backup", folder, config, nodes, "backup", backups, divisor=divisor)
             figures |= _run("check", folder, config, nodes, "backup", backups, "--verify")
-            figures |= _run("export", folder, config, nodes, "export", TABLE, folder / "export.parquet")
+            figures |= _run(
+                "export", folder, config, nodes, "export", TABLE, folder / "export.parquet", divisor=divisor
+            )
         with _cluster(config := _config("new", folder, groups, 1), engines, None, delay_s) as nodes:
-            figures |= _run("restore", folder, config, nodes, "restore", backups)
+            figures |= _run("restore", folder, config, nodes, "restore", backups, divisor=divisor)
             with timetier.connect(namespace=config.namespace) as store:
                 counts = {len(page.items) for page in store.table(TABLE).timelines(data.names[::97], limit=200)}
             if counts != {_PER_OWNER}:
@@ -164,6 +177,7 @@ def text(runs: dict[str, dict[str, float]]) -> str:
     """Format the figures of some clusters, by their names, and the ratios between them."""
     columns = {
         "seconds": "seconds",
+        "busy_cores": "busy cores",
         "command_cpu_s": "CPU: command",
         "busiest_task_cpu_s": "busiest task",
         "busiest_own_cpu_s": "either, without Ray's threads",

@@ -16,6 +16,7 @@ import statistics
 import subprocess
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -86,18 +87,21 @@ def _costs(part: _Part, quick: bool, earlier: Path | None, rounds: int) -> dict[
 def _group_runs(
     counts: Sequence[int], items: int, quick: bool, earlier: Path | None, rounds: int
 ) -> dict[str, dict[str, float]]:
-    """Return the figures of `group_jobs.py` by cluster. Those of one group are the medians of some rounds."""
+    """Return the figures of `group_jobs.py` by cluster. With one group or slow links, the medians of some rounds."""
 
     def figures(groups: int, delay_s: float = 0.0, release: Path | None = None) -> dict[str, float]:
         # With slow links, the cores must not be the limit.
         size = {"groups": groups, "items": min(items, _ITEMS_WITH_SLOW_LINKS) if delay_s else items, "delay_s": delay_s}
         return _figures(_Part("group_jobs", "measure", size, size | {"items": 2_000}), quick, release)
 
-    releases = {"1": None} | ({"1, earlier": earlier} if earlier else {})
-    pairs = [{name: figures(1, release=release) for name, release in releases.items()} for _ in range(rounds)]
-    runs = {name: {of: statistics.median(one[name][of] for one in pairs) for of in pairs[0][name]} for name in releases}
-    runs |= {str(groups): figures(groups) for groups in ((2,) if quick else counts) if groups > 1}
-    return runs if quick else runs | {f"{groups}, slow": figures(groups, group_jobs.DELAY_S) for groups in (1, 4)}
+    repeated = {"1": partial(figures, 1)}
+    if earlier:
+        repeated["1, earlier"] = partial(figures, 1, release=earlier)
+    if not quick:
+        repeated |= {f"{groups}, slow": partial(figures, groups, group_jobs.DELAY_S) for groups in (1, 4)}
+    taken = [{name: measure() for name, measure in repeated.items()} for _ in range(rounds)]
+    runs = {name: {of: statistics.median(one[name][of] for one in taken) for of in taken[0][name]} for name in repeated}
+    return runs | {str(groups): figures(groups) for groups in ((2,) if quick else counts) if groups > 1}
 
 
 def text(report: Report) -> str:

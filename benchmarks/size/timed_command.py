@@ -21,6 +21,9 @@ from timetier.jobs import sink
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import enter, run_command
 
+from ..harness.processes import machine_cpu_seconds
+from .small_messages import divide_messages
+
 _MODULES = (
     "cluster.backup.restore",
     "cluster.backup.check",
@@ -51,7 +54,7 @@ def _import_all() -> list[partial[object]]:
     ]  # it imports pandas
 
 
-async def _start_workers(namespace: str) -> None:
+async def _start_workers(namespace: str, divisor: int) -> None:
     """Have Ray start the processes of tasks, which a real job does once in hours."""
     async with await connect_async(namespace=namespace) as store:
         if hasattr(store, "runner") and store.view.has_several_groups:
@@ -59,17 +62,19 @@ async def _start_workers(namespace: str) -> None:
             from timetier.cluster.scripting.shares import Share
             from timetier.cluster.sink.settings import SinkSettings
 
-            needs: list[Any] = [*_import_all(), partial(time.sleep, 3.0)]  # so that each gets a worker of its own
+            needs: list[Any] = [*_import_all(), partial(divide_messages, divisor)]
+            needs.append(partial(time.sleep, 3.0))  # so that each gets a worker of its own
             idle = Share("start", partial(find_files, [], SinkSettings()), needs=needs)
-            await (await store.runner(print)).results([idle] * _WORKERS)
+            await (await store.runner(sys.exit)).results([idle] * _WORKERS)  # a note: no task has done it
 
 
-def main(folder: str, namespace: str, *words: str) -> None:
+def main(folder: str, namespace: str, divisor: str, *words: str) -> None:
     for do_import in _import_all():
         do_import()
+    divide_messages(int(divisor))
     began_s = time.monotonic()
     enter(Path(folder), None)
-    asyncio.run(_start_workers(namespace))
+    asyncio.run(_start_workers(namespace, int(divisor)))
     start_s, tasks, log = time.monotonic() - began_s, _Tasks(), logging.getLogger("timetier.actors.client.share_tasks")
     log.setLevel(logging.INFO)
     log.addHandler(tasks)
@@ -77,6 +82,7 @@ def main(folder: str, namespace: str, *words: str) -> None:
     print("begun", file=sys.__stdout__, flush=True)
     ray_cpu_s = getattr(process_facts, "ray_threads_cpu_s", lambda: 0.0)
     began_ray_cpu_s, began_s, began_cpu_s = ray_cpu_s(), time.monotonic(), time.process_time()
+    began_machine_s = machine_cpu_seconds()
     with contextlib.redirect_stdout(io.StringIO()) as output:
         if words[0] == "sink":  # the program of its Ray job
             try:
@@ -88,6 +94,7 @@ def main(folder: str, namespace: str, *words: str) -> None:
     if status:
         sys.exit(f"timetier {words[0]} has failed: {output.getvalue()}")
     taken = {"seconds": time.monotonic() - began_s, "command_cpu_s": time.process_time() - began_cpu_s}
+    taken["busy_cores"] = (machine_cpu_seconds() - began_machine_s) / taken["seconds"]
     own_cpu_s = taken["command_cpu_s"] - max(0.0, ray_cpu_s() - began_ray_cpu_s)
     taken["busiest_own_cpu_s"] = max([own_cpu_s, *tasks.own_cpu_s])
     print(json.dumps(taken | {"start_s": start_s, "tasks": tasks.cpu_s}), file=sys.__stdout__, flush=True)
