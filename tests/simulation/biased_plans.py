@@ -331,7 +331,10 @@ def shares_without_a_group(seed: int) -> Plan:
     faults = [Fault(0, 1.0, kind, node, lasts_s=600.0) for node in nodes]
     faults += [Fault(0, at_s, "sink") for at_s in (0.3, 1.2, 33.0)]  # the second round of erasure is due in the last
     shape = replace(shape, stays_down=nodes[0] if is_cold else f"storage group {number}", orphan_grace_s=0.0)
-    return Plan(seed, shape, _operations(random, shape, 50, _REWRITES), _numbered(faults))
+    # After the first run, each group gets something to sink: the other operations are mostly for the first owner.
+    for_all = replace(_fill(50, shape, [(BASE_US, b"all")] * len(owners)), owners=owners, at_s=0.8)
+    operations = sorted([*_operations(random, shape, 50, _REWRITES), for_all], key=lambda one: one.at_s)
+    return Plan(seed, shape, operations, _numbered(faults))
 
 
 def _owner_in(group: int, random: Random) -> str:

@@ -21,6 +21,7 @@ from .mixed_world import MixedWorld
 from .plan import BAD_NODE_FAULTS, Fault, stream
 from .workloads.backups import Backups
 from .workloads.keyed_drops import KeyedDrop
+from .workloads.tasks import task_name
 from .workloads.twin import run_twin
 from .workloads.workload import Workload
 from .world import MACHINES, World
@@ -232,6 +233,10 @@ class Faults:
 
     def _isolate(self, fault: Fault) -> None:
         names = [name for name in (*self._world.nodes, *self._workload.names()) if name != fault.node]
+        plan = self._world.plan
+        if plan.shape.stays_down:  # so it must be down for the sinks that start later, too
+            sinks = [f"sink-{one.number}" for one in plan.faults if one.kind == "sink"]
+            names += sinks + [task_name(share, 0, sink) for sink in sinks for share in range(plan.shape.cold_groups)]
         self._cut_links([(fault.node, n) for n in names] + [(n, fault.node) for n in names], fault)
 
     def _cut(self, fault: Fault) -> None:

@@ -21,6 +21,10 @@ LOST_SHARE = 0.15  # of the attempts: the job repeats them, whether they are dea
 _POLL_S = 0.01
 
 
+def task_name(share: int, attempt: int, job: str) -> str:
+    return f"task-{share}-{attempt}-of-{job}"
+
+
 class SimulatedTasks(Runner):
     """`has_faults`: else each task starts at once and ends. `stall_s`: see `stalls.py`."""
 
@@ -43,9 +47,7 @@ class SimulatedTasks(Runner):
             late_s = random.choice([0.0, 0.0, 0.02, 0.3]) * self._has_faults
             lost_after_s = random.uniform(0.0, 0.15)
             work = partial(self._task, pickle.dumps(share.work), attempt, late_s, results)
-            self._jobs.start(
-                f"task-{number}-{attempt}-of-{self._name}", work, lost_after_s * is_lost * random.randrange(2)
-            )
+            self._jobs.start(task_name(number, attempt, self._name), work, lost_after_s * is_lost * random.randrange(2))
             ends_s = loop.time() + lost_after_s
             while not results and not (is_lost and loop.time() > ends_s):  # noqa: ASYNC110 (it is another process)
                 await asyncio.sleep(_POLL_S)
