@@ -152,7 +152,8 @@ def measure(folder: Path, size: dict[str, Any]) -> dict[str, float]:
     verified = len(data.names) * (_VERIFIED_OWNERS_WITH_SLOW_LINKS if delay_s else _VERIFIED_OWNERS)
     short = Posts("owner-", verified, _BASE_US, _STEP_US, _PER_VERIFIED_OWNER, 100)
     idle = Config.model_validate({"storage": {"replicas": 1}, "cold": {"replicas": 1}, "gateway": {"count": 0}})
-    os.environ.setdefault("PYTHONPATH", str(ROOT))  # tasks import `small_messages`
+    paths = os.environ.get("PYTHONPATH"), str(ROOT)  # tasks import `small_messages`
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     with running_cluster(idle, namespace="idle", data_dir=folder / "ray", num_cpus=_RAY_CPUS, timeout_s=WAIT_S):
         with _cluster(config := _config("old", folder, groups, 1), engines, data, delay_s) as nodes:
             half = _BASE_US + _PER_OWNER // 2 * _STEP_US
