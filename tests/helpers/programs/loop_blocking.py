@@ -113,6 +113,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
         await held.measure("delete_range", table.delete_range("ticking", before=5))
         await held.measure("iterate", _all_of(table))
         await store.table("dropped").put("ticking", 1, b"x")
+        await held.measure("erase_owner", store.erase_owner("another"))
         await held.measure("drop_table", store.drop_table("dropped"))
         with suppress(timetier.InvalidRequest):  # these three need a gateway
             await held.measure("issue_link", store.issue_link("dropped", "ticking", 1))
