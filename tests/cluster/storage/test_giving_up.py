@@ -126,7 +126,8 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
             complaints.error = Corrupt("Corruption: checksum mismatch")
             service, began = cluster.services[TIRED], now()
             service._life.end_after_error(EngineFailed("the disk stumbles"))
-            await wait_for(lambda: service.status()["incarnation"] == 0, "the data to be given up", 20)
+            # It is 0 only for moments: the next one begins at once, though its engine does not open yet.
+            await wait_for(lambda: service.status()["incarnation"] != 1, "the data to be given up", 20)
             assert now() - began >= DAMAGED_FOR_S
             complaints.error = None
             await wait_for(lambda: service.status()["state"] == "voting", "the replica to have everything", 30)
