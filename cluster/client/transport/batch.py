@@ -142,11 +142,18 @@ class RequestBatch(ABC, Generic[Q, R]):
                 if self._is_moving and self._move_rounds < _MOVE_ROUNDS:
                     pause_s = min(pause_s, _MOVE_PAUSE_S)
                     self._move_rounds += 1
-                pause_s += self._hinted_pause_s()
-                yield Sleep(max(0.0, min(pause_s, self._left_s())))
-                # Responses to earlier attempts may have arrived meanwhile.
-                self.pending = [index for index in self.pending if self.results[index] is None]
+                yield from self._pause(pause_s + self._hinted_pause_s())
         return cast("list[R | TimeTierError]", self.results)
+
+    def _pause(self, pause_s: float) -> Script[None]:
+        """Wait for the next round, or until the end if too little time would be left for it."""
+        left_s, shortest_s = self._left_s(), self.shortest_retry_s()
+        yield Sleep(max(0.0, pause_s if pause_s + shortest_s <= left_s else left_s))
+        # Responses to earlier attempts may have arrived meanwhile.
+        self.pending = [index for index in self.pending if self.results[index] is None]
+        if self.pending and 0 < self._left_s() < shortest_s:
+            self._give_up()
+            self.pending = []
 
     def _left_s(self) -> float:
         """Return how much longer the store may stay silent."""
@@ -182,6 +189,10 @@ class RequestBatch(ABC, Generic[Q, R]):
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
         """Note that an attempt of these requests may have been applied, or may still be."""
+
+    def shortest_retry_s(self) -> float:
+        """Return how much time must be left after a pause for the pending requests to be sent again."""
+        return 0.0
 
     def timeout_error(self, index: int, message: str, retry_after_s: float, **fields: str) -> TimeTierError:
         """Return the error of a request that timed out. `retry_after_s`: hint for the caller."""

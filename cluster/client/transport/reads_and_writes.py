@@ -357,6 +357,12 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
     def mark_unknown(self, indices: Sequence[int]) -> None:
         self.unknown.update(indices)
 
+    def shortest_retry_s(self) -> float:
+        if self.unknown.issuperset(self.pending):
+            return 0.0
+        # An attempt that the deadline cuts short would turn "not applied" into an unknown outcome.
+        return min(self.view.settings.attempt_timeout_s, self.timeout_s / 10)
+
     def timeout_error(self, index: int, message: str, retry_after_s: float, **fields: str) -> TimeTierError:
         if index in self.unknown:
             advice = "the write may have been applied, or may still be: read before you retry"

@@ -53,7 +53,7 @@ class Asked:
         except StopIteration as stop:
             return stop.value
 
-    def write(self, answer: Callable[[int, Call], Message], timeout_s: float = 10.0) -> Any:
+    def write(self, answer: Callable[[int, Call], Message | CallFailed], timeout_s: float = 10.0) -> Any:
         return self.run(write(self.view, [PUT_ALICE], timeout_s), answer)[0]
 
 
@@ -100,6 +100,19 @@ def test_the_error_at_the_deadline_names_reason_and_hint_and_keeps_them_when_it_
             assert words in str(seen)
             assert f"retry in {hint_s:g} s" in str(seen)
             assert "not applied" in str(seen)
+
+
+def test_a_refused_write_is_not_sent_again_when_no_answer_can_arrive_in_time() -> None:
+    def answer(_number: int, call: Call) -> Message | CallFailed:
+        if call.silence_s < 0.1:  # how long each node takes
+            return CallFailed(call.node, "it did not answer a ping", sent=True)
+        return FULL
+
+    for hundredths in range(200, 500):
+        asked = Asked()
+        error = asked.write(answer, timeout_s=hundredths / 100)
+        assert type(error) is Unavailable, "its outcome was known"
+        assert asked.now >= hundredths / 100
 
 
 def test_a_hint_survives_the_frame_and_reads_honour_it_too() -> None:
