@@ -16,7 +16,6 @@ from ..support.backoff import Backoff
 from .link_rewriter import FILE_BYTES
 
 _PAUSE_S = 0.1
-_FIRST_POLL_S = 0.005  # the Router's word reaches a node in milliseconds
 _LONGEST_PAUSE_S = 2.0
 
 M = TypeVar("M", bound=Message)
@@ -99,7 +98,6 @@ class Replicas:
         Return the first replica's phase.
         """
         ends_s = self._view.now() + self._settings.max_wait_s
-        backoff = Backoff(_FIRST_POLL_S, _PAUSE_S)
         while True:
             facts = await self.ask_all(AskRestore(), RestoreFacts)
             behind = [node for node, reported in facts.items() if reported.phase not in phases]
@@ -107,4 +105,4 @@ class Replicas:
                 return next(iter(facts.values())).phase
             if self._view.now() > ends_s:
                 raise Unavailable(f"{behind[0]} gets no updates from the Router: run the same command again to resume")
-            await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(_PAUSE_S)

@@ -109,13 +109,10 @@ async def send_states(
 
 
 async def check_replicas(
-    order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, resending: asyncio.Lock, site: Site
+    order: RestoreOrder, group: int, parts: Sequence[BackupPart], sent: Restored, site: Site
 ) -> None:
-    """A share: compare what each replica of a group reads back with what was sent. Raises Corrupt, Unavailable.
-
-    `resending`: held while a replica gets again what it has lost. One for all groups bounds the memory.
-    """
-    await _GroupRestore(order, group, parts, sent, site).verify(resending)
+    """A share: compare what each replica of a group reads back with what was sent. Raises Corrupt, Unavailable."""
+    await _GroupRestore(order, group, parts, sent, site).verify()
 
 
 class _GroupRestore:
@@ -134,6 +131,7 @@ class _GroupRestore:
         self.manifest = order.manifest
         self.limiter = order.limiter(site)
         self.nodes = Replicas(site.view, site.carrier, order.restore, order.settings)
+        self.resending = asyncio.Lock()  # to one replica at a time, which bounds the memory
         owned = BucketSet.of(self.view.routing.buckets_of_storage_group(group), self.manifest.buckets)
         self.only = owned.mask if self.view.has_several_groups else None
 
@@ -228,9 +226,8 @@ class _GroupRestore:
 
     # ------------------------------------------------------------ verifying
 
-    async def verify(self, resending: asyncio.Lock) -> None:
-        nodes = self.view.routing.storage_nodes(self.group)
-        checks = [asyncio.create_task(self._check(node, resending)) for node in nodes]
+    async def verify(self) -> None:
+        checks = [asyncio.create_task(self._check(node)) for node in self.view.routing.storage_nodes(self.group)]
         try:
             for done, check in enumerate(checks):
                 self.site.progress((done,))
@@ -241,12 +238,12 @@ class _GroupRestore:
             await asyncio.gather(*checks, return_exceptions=True)
         self.site.progress((len(checks),))
 
-    async def _check(self, node: str, resending: asyncio.Lock) -> None:
+    async def _check(self, node: str) -> None:
         expected = self.sent.held
         found = await self._held_by(node, range(self.manifest.buckets))
         lacking = {bucket for bucket, held in expected.items() if found.get(bucket, (0,))[0] < held[0]}
         if lacking:
-            async with resending:
+            async with self.resending:
                 await self._send_again(node, lacking)
             found |= await self._held_by(node, sorted(lacking))
         wrong = sorted(bucket for bucket in {*expected, *found} if expected.get(bucket) != found.get(bucket))

@@ -87,12 +87,12 @@ class Share(Generic[T]):
 class Runner:
     """Does the shares of one job in this process, one step of the job at a time.
 
-    `connection`: None for a job that needs no cluster. `at_once`: more suit shares that only wait.
+    `connection`: None for a job that needs no cluster.
     """
 
-    def __init__(self, connection: Connection | None = None, *, at_once: int = SHARES_AT_ONCE) -> None:
+    def __init__(self, connection: Connection | None = None) -> None:
         self.connection = connection
-        self._room = asyncio.Semaphore(at_once)
+        self._room = asyncio.Semaphore(SHARES_AT_ONCE)
         self._at_work = 0
         self._handed_s = 0.0  # when it got the present shares
 

@@ -26,7 +26,7 @@ from timetier.cluster.backup.restore import RestoreReport, restore_backup
 from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Unavailable
-from timetier.cluster.messages import AskRestored, Dump, FileRead, FileWrite, Message, Restore
+from timetier.cluster.messages import Dump, FileRead, FileWrite, Message, Restore
 from timetier.cluster.placement.topology import BEGINNING, Restoring
 
 OWNERS = [f"u{number}" for number in range(48)]
@@ -146,11 +146,8 @@ def test_a_restore_goes_on_beside_a_lost_task_and_a_group_that_fails(tmp_path: P
 
     async def steps(cluster: ManyGroups) -> None:
         manifest, outage, sent_to = find_backup(target, "one"), cluster.down("storage group 2", "gone"), set[str]()
-        read_back = set[str]()
 
         def seen(node: str, message: Message) -> None:
-            if isinstance(message, AskRestored):
-                read_back.add(node.rpartition("-")[0])
             if isinstance(message, Restore | FileWrite) and not sent_to:
                 outage.__enter__()
             if isinstance(message, Restore | FileWrite):
@@ -158,8 +155,8 @@ def test_a_restore_goes_on_beside_a_lost_task_and_a_group_that_fails(tmp_path: P
 
         cluster.seen = seen
         with pytest.raises(Unavailable, match="storage-2-0 is required"):
-            await restore(cluster, target, manifest, PickledTasks(cluster))
-        assert read_back == {f"storage-{group}" for group in range(storage) if group != 2}
+            await restore(cluster, target, manifest, tasks := PickledTasks(cluster))
+        assert sum(name.startswith("reading back") for name in tasks.names) == storage - 1
         outage.__exit__(None, None, None)
         tasks = PickledTasks(cluster, "restore of storage group 2", lambda message: isinstance(message, Restore))
         assert (await restore(cluster, target, manifest, tasks)).items == manifest.items
