@@ -78,6 +78,7 @@ def test_no_file_is_removed_because_the_links_to_it_have_moved(tmp_path: Path) -
         async with RebalancingCluster(tmp_path) as cluster:
             timelines = await load(cluster)
             assert (await run(cluster, "first")).errors == []
+            await cluster.quiesce()
             expected = await cluster.pages(timelines)
             cluster.hears = False
             await cluster.move(2, batches=3)  # not the bucket of the run's record, whose writes would tell the client
@@ -102,6 +103,7 @@ def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
         async with RebalancingCluster(tmp_path) as cluster:
             timelines = await load(cluster)
             assert (await run(cluster, "first")).errors == []
+            await cluster.quiesce()
             expected = await cluster.pages(timelines)
             growth = await cluster.move(2, batches=1, stop_sealed=True)
             assert growth.sealed
