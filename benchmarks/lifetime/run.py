@@ -29,7 +29,7 @@ from .feed_users import Plan
 _QUICK_PLAN = Plan(seconds=12.0, owners=100, writes=100, reads=20)
 _QUICK_SIZE = table.Size(items=1_000, owners=100, log_keep_s=1.0, quiet_s=1.0)
 _QUICK_BUCKET = BigBucket(owners=200, windows=4)
-_QUICK_READS = first_reads.Plan(pairs=1, copies=1, thin=4)
+_QUICK_READS = first_reads.Plan(pairs=1, copies=2, thin=4)
 _TEXTS = {"feed": feed_report.text, "table": table.text, "bucket": bucket.text}
 _TEXTS |= {"years": years.text, "files": many_files.text, "first": first_reads.text}
 _OPTIONS_OF = {"feed": {"seconds", "owners", "writes"}, "table": {"items", "owners"}, "bucket": {"owners", "windows"}}
