@@ -91,8 +91,8 @@ class BackgroundRun:
             "items": rows,
             "items_per_s": {name: round(rate) for name, rate in rates.items()},
             "reads": reads,
-            "sink_to_writes": round(rates["sink"] / rates["writes"], 2),
-            "move_to_rejoin": round(rates["move"] / rates["rejoin"], 2),
+            "sink_to_writes": _ratio(rates["sink"], rates["writes"]),
+            "move_to_rejoin": _ratio(rates["move"], rates["rejoin"]),
             "p99_to_quiet": max(figures["p99_to_quiet"] for figures in reads.values()),
         }
 
@@ -179,6 +179,11 @@ class BackgroundRun:
         await until(is_constant, 20 * POLL_S)
 
 
+def _ratio(one: float, other: float) -> float:
+    """Return three significant digits: in a small run, fixed waits make some ratios tiny."""
+    return float(f"{one / other:.3g}")
+
+
 def _compared(found: Latencies, quiet: Latencies) -> dict[str, Any]:
     return {
         "reads": len(found.reads),
@@ -187,7 +192,7 @@ def _compared(found: Latencies, quiet: Latencies) -> dict[str, Any]:
         "p99_ms": round(1e3 * found.at(0.99), 2),
         "quiet_p50_ms": round(1e3 * quiet.at(0.5), 2),
         "quiet_p99_ms": round(1e3 * quiet.at(0.99), 2),
-        "p99_to_quiet": round(found.at(0.99) / quiet.at(0.99), 2),
+        "p99_to_quiet": _ratio(found.at(0.99), quiet.at(0.99)),
     }
 
 
