@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import faulthandler
+
 import pytest
 
 from .test_forks import IN_CHILD
@@ -36,6 +38,7 @@ print(table.count("children"))
 @pytest.mark.full
 @pytest.mark.parametrize("forks", [15, pytest.param(1_000, marks=pytest.mark.soak)])
 def test_forks_beside_threads_that_call_connect_and_close(program, forks):
+    faulthandler.cancel_dump_traceback_later()  # on a slow machine, pytest's limit would come before the program's
     assert program(f"FORKS = {forks}{IN_CHILD}{STRESS}", timeout_s=300 + 2 * forks) == str(forks)
 
 
