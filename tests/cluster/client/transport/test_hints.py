@@ -115,6 +115,17 @@ def test_a_refused_write_is_not_sent_again_when_no_answer_can_arrive_in_time() -
         assert asked.now >= hundredths / 100
 
 
+def test_a_write_of_unknown_outcome_is_sent_again_however_little_time_is_left() -> None:
+    def answer(number: int, call: Call) -> Message | CallFailed:
+        if number == 0:
+            return CallFailed(call.node, "the connection was lost", sent=True)
+        return FULL if number < 6 else DONE
+
+    patient, hurried = Asked(), Asked()
+    assert patient.write(answer) == 1
+    assert hurried.write(answer, timeout_s=patient.now * 1.02) == 1
+
+
 def test_a_hint_survives_the_frame_and_reads_honour_it_too() -> None:
     assert decode(encode(BUSY)) == BUSY
     asked = Asked()
