@@ -176,6 +176,11 @@ class DiskSpace:
         return max(0, needed - self.free_bytes) if self.free_bytes >= 0 else 0
 
     @property
+    def is_near_reserve(self) -> bool:
+        """Whether writes are still taken, but only a few reserves of them fit."""
+        return 0 <= self.free_bytes - self.reserve_bytes < _WARNING_RESERVES * self.reserve_bytes
+
+    @property
     def warning(self) -> str:
         """That writes will soon be rejected, as text for users; "" if there is room, or they are rejected already."""
         room_bytes = self.free_bytes - self.reserve_bytes

@@ -162,6 +162,18 @@ def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_r
     run(body())
 
 
+def test_near_the_reserve_a_full_disk_is_noticed_before_the_next_write(tmp_path: Path) -> None:
+    async def body() -> None:
+        free = RESERVE_BYTES + MIB
+        async with StorageCluster(tmp_path, CONFIG, free_bytes=lambda _folder: free) as cluster:
+            writer = Writer(cluster)
+            assert await writer.write() == 1
+            free = RESERVE_BYTES - MIB
+            assert "disk_reserve_mb" in str(await writer.write(timeout_s=2.0))
+
+    run(body())
+
+
 @pytest.mark.long
 def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_path: Path) -> None:
     async def body() -> None:
@@ -182,7 +194,7 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
                             return
 
                 await asyncio.gather(*(keep_writing() for _ in range(20)))
-                assert all(type(refusal) is Unavailable for refusal in refusals), refusals
+                assert [str(refusal) for refusal in refusals if type(refusal) is not Unavailable] == []
                 await until_full(cluster, 0, 1, 2)
                 began = time.monotonic()
                 result = await writer.write(timeout_s=1.0)
