@@ -419,6 +419,7 @@ def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -
             assert (first.files_copied, first.files_kept) == (first.files, 0)
             again = await take(old, target, "two")
             assert (again.files_copied, again.files_kept, again.copied_bytes) == (0, first.files, 0)
+            await old.quiesce()
             await old.sink("t", 500, "second")
             third = await take(old, target, "three")
             assert third.files_copied + third.files_kept == third.files
