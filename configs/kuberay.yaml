@@ -3,7 +3,7 @@
 # lost. docs/guide/machines.md tells how such a cluster is operated.
 #
 # 1. Build the image with Ray and TimeTier by the Dockerfile, in a checkout of TimeTier, and push it to your registry:
-#        docker build --tag timetier:0.8.0 .
+#        docker build --tag timetier:0.9.0 .
 # 2. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
 #        kubectl apply -f kuberay.yaml -f kuberay-sink.yaml
 # 3. The cluster starts by itself. Commands run in the head:
@@ -32,7 +32,7 @@ spec:
           fsGroupChangePolicy: OnRootMismatch   # else each start of a Pod walks through all cold files
         containers:
           - name: ray-head
-            image: &image timetier:0.8.0   # <- the image of step 1
+            image: &image timetier:0.9.0   # <- the image of step 1
             # KubeRay runs this before `ray start`. Once Ray and all zones are there, it starts what does not run yet.
             command: ["(until timetier up --config /etc/timetier/timetier.yaml; do sleep 20; done &)"]
             env:
