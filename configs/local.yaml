@@ -92,7 +92,6 @@ sink:                         # the job that moves old items to the cold tier
   merge_files: 8              # number of small files of similar size, table and cold group that are merged into one
   merge_windows: true         # merge old windows into ones that are 3, 12 and 48 times as long
   orphan_grace: 10m           # how long a cold file is kept after its last block was replaced, or after its run crashed
-  rest: 0                     # without effect: the nodes throttle the sink
 
 backup:                       # backups that the cluster takes by itself
   uri: null                   # their folder, as the head sees it, or a URI such as s3://bucket/folder; null = none

@@ -30,7 +30,6 @@ from .commands.export import export
 from .commands.files import files
 from .commands.load import load
 from .commands.logs import logs
-from .commands.mend import mend
 from .commands.owners import owners
 from .commands.scale import scale
 from .commands.scrub import scrub
@@ -49,7 +48,7 @@ _SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Run a cluster": (up, down, status, logs, dashboard, config, restart, upgrade, scale, token),
     "Write and read": (load, export, put, get, timeline, delete, erase),
     "Inspect data and set policies": (tables, owners, changes, consumers, explain, tiers, files, map_command),
-    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt, mend),
+    "Maintain data": (sink, backup, restore, verify, repair, scrub, disk, clocks, adopt),
 }
 
 

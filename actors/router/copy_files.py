@@ -124,12 +124,6 @@ def is_marked(data_dir: Path, node: str, cluster_id: str) -> bool:
     )
 
 
-def clusters_of_copies(data_dir: Path) -> dict[Path, str]:
-    """Return the cluster that each keeper's file in a data folder belongs to. Raises OSError."""
-    paths = [path for path in _listed(data_dir / FOLDER) if path.suffix == ".copy"]
-    return {path: file.cluster_id for path in paths if (file := _read(path)) is not None}
-
-
 def _listed(folder: Path) -> list[Path]:
     """Unlike `glob`, this does not take a folder that can't be read for an empty one."""
     try:

@@ -6,8 +6,14 @@ from pathlib import Path
 
 from pydantic import Field, StrictBool, StrictInt, ValidationInfo, field_validator, model_validator
 
-from .fields import Duration
+from .fields import Duration, is_stored
 from .scheduled import ScheduledSection
+
+# Options of an address that releases up to 0.8 have accepted without effect. A backup would fail with them.
+_FORMER_OPTIONS = {
+    *("allow_bucket_creation", "allow_bucket_deletion", "allow_delayed_open", "smart_defaults"),
+    *("location", "project_id", "retry_limit_seconds"),
+}
 
 
 class BackupConfig(ScheduledSection):
@@ -45,6 +51,19 @@ class BackupConfig(ScheduledSection):
             return uri
         folder: Path = (info.context or {}).get("folder", Path())
         return str((folder / Path(uri).expanduser()).absolute())
+
+    @field_validator("uri")
+    @classmethod
+    def _without_former_options(cls, uri: str | None, info: ValidationInfo) -> str | None:
+        if uri is None or not uri.startswith(("s3://", "gs://", "gcs://")):
+            return uri
+        place, _, query = uri.partition("?")
+        options = [(option.partition("=")[0], option) for option in query.split("&")]
+        if not (former := [name for name, _ in options if name in _FORMER_OPTIONS]):
+            return uri
+        if not is_stored(info):
+            raise ValueError(f"the option {former[0]!r} is unknown: remove it")
+        return f"{place}?{'&'.join(option for name, option in options if name not in former)}".rstrip("?")
 
     @model_validator(mode="after")
     def _has_a_destination(self) -> BackupConfig:

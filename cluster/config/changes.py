@@ -34,7 +34,9 @@ _FIXED = {
 
 def fingerprint(config: Config) -> str:
     """Return a short name for what nodes take from a configuration."""
-    return blake2b(config.for_nodes().encode(), digest_size=6).hexdigest()
+    # A running 0.8 compares this with its own, which has the key `sink.rest`.
+    text = config.for_nodes().replace(',"storage_mb_per_s":', ',"rest":0.0,"storage_mb_per_s":')
+    return blake2b(text.encode(), digest_size=6).hexdigest()
 
 
 def changed_keys(old: Config, new: Config) -> list[str]:

@@ -11,13 +11,14 @@ from pydantic import (
     StrictBool,
     StrictFloat,
     StrictInt,
+    ValidationInfo,
     model_validator,
 )
 
 from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
 from ..gates import Gate
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key
+from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key, is_stored
 from .scheduled import ScheduledSection
 
 _MERGE_KEY = Gate(5)
@@ -194,9 +195,6 @@ class SinkConfig(ScheduledSection):
     merge_windows: StrictBool = gated_key(
         _MERGE_KEY, default=True, description="merge old windows into ones that are 3, 12 and 48 times as long"
     )
-    rest: Seconds = Field(
-        default=0.0, ge=0, le=100, description="accepted, and without effect: the nodes throttle the sink"
-    )
     storage_mb_per_s: StrictInt | None = Field(
         default=None,
         ge=1,
@@ -223,3 +221,11 @@ class SinkConfig(ScheduledSection):
     def omits_schedule(self) -> bool:
         """Return whether the schedule is the default one because none was given, not even null."""
         return self.cron is None and "every" not in self.model_fields_set
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_rest(cls, values: Any, info: ValidationInfo) -> Any:
+        """Releases up to 0.8 have stored the key `rest`, which had no effect."""
+        if is_stored(info) and isinstance(values, dict):
+            return {key: value for key, value in values.items() if key != "rest"}
+        return values

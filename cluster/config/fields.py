@@ -48,6 +48,11 @@ Seconds = Annotated[StrictFloat, Field(allow_inf_nan=False)]
 FullPath = Annotated[Path, AfterValidator(_absolute)]
 
 
+def is_stored(info: ValidationInfo) -> bool:
+    """Return whether a configuration is one that a cluster has kept, perhaps under an earlier release, and no file."""
+    return bool((info.context or {}).get("is_stored"))
+
+
 class Section(BaseModel):
     """A part of the configuration: it can't be changed, and unknown keys are errors."""
 

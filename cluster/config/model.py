@@ -225,7 +225,7 @@ class Config(Section):
     @classmethod
     def _parse(cls, text: str | bytes, context: dict[str, bool], unknown_keys: Literal["forbid", "ignore"]) -> Config:
         try:
-            return cls.model_validate_json(text, context=context, extra=unknown_keys)
+            return cls.model_validate_json(text, context=context | {"is_stored": True}, extra=unknown_keys)
         except ValidationError as error:
             raise ConfigError(describe_errors(ConfigDocument("kept configuration"), cls, error)) from None
 

@@ -25,7 +25,6 @@ import json
 import secrets
 import shlex
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -287,27 +286,13 @@ def first_fields(cluster_id: str, node: str, *, learning: bool) -> dict[str, Any
     }
 
 
-def read_cluster_id(folder: Path) -> str:
-    """Return the cluster that a folder's identity names. Raises Refused, OSError."""
-    return str(_read(folder / IDENTITY_FILE)["cluster_id"])
-
-
-def rebuilt_identity(cluster_id: str, node: str, incarnation: int) -> bytes:
-    """Return an identity file for complete and current data whose own was overwritten.
-
-    Its earlier lives are unknown. A node has fewer than one a second, so the time is a boot above all of them, and no
-    ballot is used again. A full list of lives before that one makes peers accept whichever they saw last.
-    """
-    boot = int(time.time())
-    past = [earlier << TOKEN_BITS for earlier in range(boot - PAST_LIVES, boot)]
-    fields = first_fields(cluster_id, node, learning=False)
-    return _encode(fields | {"incarnation": incarnation, "boot": boot, "past": past, "formatted": True})
-
-
 def how_to_mend(folder: Path) -> str:
     """Return the advice for the folder of a node or the Router that has files of another cluster."""
     command = f"timetier mend {shlex.quote(str(folder.parent))}"
-    return f"If another store was still running at this path, and has overwritten files here, run `{command}`"
+    return (
+        "If a store of release 0.5 or earlier was still running at this path, and has overwritten files here, "
+        f"run `{command}` with release 0.8"
+    )
 
 
 def _read_or_format(own: OwnFolder, lock: FolderLock, cluster_id: str, node: str, *, learning: bool) -> Identity:

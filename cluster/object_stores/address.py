@@ -1,6 +1,6 @@
 """Parses object store URLs: `s3://BUCKET/PATH?endpoint=URL&region=NAME`, `gs://...`, `az://...` (*pure*).
 
-pyarrow's URL options are accepted too. Errors never quote an option's value, which may contain credentials.
+pyarrow's options for the server and TLS work too. Errors never quote an option's value, which may contain credentials.
 """
 
 from __future__ import annotations
@@ -13,11 +13,6 @@ from ..cold_placement import server_of
 
 _SCHEMES = {"s3": "s3", "gs": "gs", "gcs": "gs", "az": "az"}
 _BUCKET = re.compile(r"[A-Za-z0-9$][\w.-]*", re.ASCII)
-# Accepted for compatibility. These options only tune pyarrow's client, or concern the creation of buckets.
-_IGNORED_OPTIONS = {
-    "s3": {"allow_bucket_creation", "allow_bucket_deletion", "allow_delayed_open", "smart_defaults"},
-    "gs": {"location", "project_id", "retry_limit_seconds"},
-}
 
 
 @dataclass(frozen=True)
@@ -69,8 +64,8 @@ def parse_address(uri: str) -> StoreAddress | None:
     verifies = options.pop("tls_verify_certificates", "true").lower()
     if verifies not in ("true", "1", "false", "0"):
         raise ValueError("tls_verify_certificates is true or false")
-    if unknown := options.keys() - _IGNORED_OPTIONS.get(scheme, set()):
-        raise ValueError(f"the option {min(unknown)!r} is unknown: the usual ones are endpoint and region")
+    if options:
+        raise ValueError(f"the option {min(options)!r} is unknown: the usual ones are endpoint and region")
     return StoreAddress(
         scheme, bucket, path, endpoint, region, keys, is_anonymous, authorities, verifies in ("true", "1")
     )

@@ -10,7 +10,6 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 
 from ..errors import Corrupt
@@ -19,7 +18,7 @@ from ..identity.folder_stamp import birth_ns
 from ..replica.state.rows import IDENTITY_KEY
 from ..support.durable_file import sync_folder
 from ..support.own_folder import FolderLost
-from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine, EngineFailed, RocksEngine
+from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine, EngineFailed
 
 ENGINE_FOLDER = "engine"
 CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `rejoin/engine_files.py`
@@ -29,17 +28,6 @@ OpenEngine = Callable[[Path, bool], DurableEngine]
 
 CutOut = Callable[[Path, str, Callable[[], None]], None]
 """Cuts a table out of the closed engine in a folder, with a check for whether to go on; see `rocksdb/excision.py`."""
-
-
-def owners_of_engines(folder: Path) -> list[tuple[str, str, int]]:
-    """Return the cluster, node and incarnation that each engine of a stopped node names. Raises as `RocksEngine`."""
-    owners = []
-    for place in folder.glob(f"{ENGINE_FOLDER}*"):
-        with closing(RocksEngine(place, create=False, cache_mb=8, write_buffer_mb=16)) as engine:
-            if row := engine.get(IDENTITY_KEY):
-                cluster_id, node, incarnation = row.decode().split()
-                owners.append((cluster_id, node, int(incarnation)))
-    return owners
 
 
 def remove_engine(folder: Path) -> None:

@@ -58,10 +58,6 @@ def cold_prefix(url: str | None, endpoint: str, region: str) -> ObjectPrefix | N
     help="Maximum copy rate per node, in MiB/s or with a unit: 10MB/s. Alone, it changes the limit of the "
     "move under way, and 0 removes that limit.",
 )
-@click.option("--status", is_flag=True, help="The same as `timetier scale status`.")
-@click.option("--pause", is_flag=True, help="The same as `timetier scale pause`.")
-@click.option("--resume", is_flag=True, help="The same as `timetier scale resume`.")
-@click.option("--roll-back", is_flag=True, help="The same as `timetier scale roll-back`.")
 @timeout_option("added nodes")
 @cluster_options
 def scale(
@@ -76,7 +72,6 @@ def scale(
     rate: float | None,
     timeout_s: float,
     cluster: ClusterOptions,
-    **orders: bool,
 ) -> int:
     """Add or remove nodes, gateways and groups, or move the cold tier.
 
@@ -89,11 +84,11 @@ def scale(
         raise click.UsageError("pass --cold-url or --cold-disks, not both")
     has_cold = bool(cold_groups or cold_url or cold_disks)
     has_groups = storage_groups is not None or has_cold
-    orders["rate"] = rate is not None and not has_groups
-    if sum(map(bool, (cache_nodes, gateways is not None, storage_groups, has_cold, *orders.values()))) != 1:
+    is_new_rate = rate is not None and not has_groups
+    if sum(map(bool, (cache_nodes, gateways is not None, storage_groups, has_cold, is_new_rate))) != 1:
         raise click.UsageError(
-            "pass one of --cache-nodes, --gateways, --storage-groups, --cold-groups, --cold-url, --cold-disks, "
-            "--status, --pause, --resume and --roll-back; or --rate, alone or with what starts a move"
+            "pass one of --cache-nodes, --gateways, --storage-groups, --cold-groups, --cold-url and --cold-disks; "
+            "or --rate, alone or with what starts a move; or a subcommand, such as status"
         )
     if rate == 0 and has_groups:
         raise click.UsageError("--rate 0 lifts the limit of a move that is under way: pass it alone")
@@ -107,9 +102,8 @@ def scale(
         return _scale_gateways(gateways, timeout_s, cluster)
     from ...actors.control import scale, scale_cold
 
-    if not has_groups:
-        order = next(name for name, is_wanted in orders.items() if is_wanted).replace("_", " ")
-        _control_move(order, mb_per_s, timeout_s, cluster)
+    if is_new_rate:
+        _control_move("rate", mb_per_s, timeout_s, cluster)
     else:
         start = (
             partial(scale.scale_storage, groups=storage_groups)

@@ -56,8 +56,7 @@ def test_root_writes_nothing_to_the_store_of_another_user(tmp_path):
     before = contents(folder)
     with pytest.raises(timetier.ConfigError, match="sudo -u '#54321'"):
         timetier.local(folder)
-    for words in (["backup", tmp_path / "backups", "--data-dir"], ["mend"]):
-        assert "belongs to the user" in command(*words, folder).stderr
+    assert "belongs to the user" in command("backup", tmp_path / "backups", "--data-dir", folder).stderr
     assert contents(folder) == before and {path.stat().st_uid for path in folder.rglob("*")} == {54321}
 
 

@@ -96,15 +96,12 @@ def _command(name: str, command: click.Command, first_uses: dict[tuple[str, str]
         yield f"```text\n{textwrap.dedent(text[2:])}\n```" if is_verbatim else paragraph(escaped(text))
     options = [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
     common = [one for one in options if _row(one) in map(_row, _COMMON)]
-    aliases = [one for one in options if one.help == f"The same as `timetier {name} {one.opts[0][2:]}`."]
     by_command: dict[str, list[click.Option]] = {}
     for one in options:
-        if one not in common + aliases:
+        if one not in common:
             by_command.setdefault(first_uses.setdefault(_row(one), name), []).append(one)
     yield _options(by_command.pop(name, []))
     notes = [f"As for {_link(first)}: {_flags(same)}." for first, same in by_command.items()]
-    if aliases:
-        notes.append(f"{_flags(aliases)} stand for the subcommands below.")
     if options and len(common) < len(_COMMON):
         notes.append(f"Common options: only {_flags(common)}." if common else "No common options.")
     yield "\n".join(notes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -59,3 +60,28 @@ def test_the_number_of_groups_may_be_the_configured_or_the_scaled_one() -> None:
     check_while_running(two, Config(), two)
     with pytest.raises(ConfigError, match="= 3, but the cluster runs with 2"):
         check_while_running(three, Config(), two)
+
+
+def test_nodes_of_the_previous_release_have_the_same_fingerprint() -> None:
+    assert fingerprint(Config.from_json('{"data_dir": "/data"}')) == "12e88ed50433"
+
+
+@pytest.mark.parametrize(
+    ("former", "present", "name"),
+    [
+        ({"sink": {"rest": 2.0, "file_mb": 8}}, {"sink": {"file_mb": 8}}, "sink.rest"),
+        ({"backup": {"uri": "gs://b/p?project_id=a"}}, {"backup": {"uri": "gs://b/p"}}, "project_id"),
+        (
+            {"backup": {"uri": "s3://b?allow_bucket_creation=true&region=r"}},
+            {"backup": {"uri": "s3://b?region=r"}},
+            "allow_bucket_creation",
+        ),
+    ],
+)
+def test_what_was_ignored_is_dropped_from_a_stored_configuration_and_refused_in_a_file(former, present, name, tmp_path):
+    stored = json.dumps(former | {"data_dir": "/data"})
+    for read in (Config.from_json, Config.of_running_cluster):
+        assert read(stored) == Config.model_validate(present | {"data_dir": "/data"})
+    (file := tmp_path / "cluster.yaml").write_text(json.dumps(former))
+    with pytest.raises(ConfigError, match=name):
+        load_config(file)

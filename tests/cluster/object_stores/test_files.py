@@ -45,8 +45,8 @@ def test_one_address_serves_files_and_the_cold_tier(server: str) -> None:
     ("uri", "expected"),
     [
         ("s3://K:a%2Fb+c@b/x%20y", StoreAddress("s3", "b", "x y", keys=("K", "a/b+c"))),
-        ("s3://b?endpoint_override=h&allow_bucket_creation=true", StoreAddress("s3", "b", endpoint="https://h")),
-        ("gcs://anonymous@b/p?retry_limit_seconds=5", StoreAddress("gs", "b", "p", is_anonymous=True)),
+        ("s3://b?endpoint_override=h", StoreAddress("s3", "b", endpoint="https://h")),
+        ("gcs://anonymous@b/p", StoreAddress("gs", "b", "p", is_anonymous=True)),
     ],
 )
 def test_addresses_of_pyarrow(uri: str, expected: StoreAddress) -> None:

@@ -68,9 +68,8 @@ def recorded(script: Script[SinkReport], rests_s: list[float]) -> Script[SinkRep
             return report
 
 
-def test_the_sink_never_pauses_by_itself_even_if_its_configuration_has_a_rest(tmp_path: Path) -> None:
-    configured = settings_of(SinkConfig(rest=2.0))
-    assert configured == settings_of(SinkConfig()) and configured.limits == NO_LIMITS
+def test_the_sink_never_pauses_by_itself(tmp_path: Path) -> None:
+    assert settings_of(SinkConfig()).limits == NO_LIMITS
 
     async def body(world: SinkWorld) -> None:
         world.load(4, 40)

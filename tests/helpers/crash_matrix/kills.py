@@ -77,7 +77,6 @@ def small_config(minio: Minio | None = None) -> Config:
             "buckets": 64,
             "storage": {"engine_cache_mb": 8, "engine_write_buffer_mb": 4},
             "cold": {"disks": 2, **store},
-            "sink": {"rest": 0},
             "tables": {},
             "default_table": {"timestamp_unit": "us", "cold_after": "1d", "window": "1d", "retention": None},
         }

@@ -542,7 +542,7 @@ def test_a_cache_node_is_added_and_removed_by_one_command_each(shell: Shell) -> 
 
 def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -> None:
     cold = {"state": "none", "cold_groups": 1}
-    assert shell.json("scale", "--status") == {"state": "none", "storage_groups": 1, "cold": cold}
+    assert shell.json("scale", "status") == {"state": "none", "storage_groups": 1, "cold": cold}
     assert shell.run("scale", "status").stdout == b"1 storage group; nothing moves\n1 cold group; nothing moves\n"
     assert_one_error_line(shell.run("scale", "roll-back"), 1, "no number of groups is changing")
     assert_one_error_line(shell.run("scale", "--rate", "0"), 1, "no number of groups is changing")
@@ -553,10 +553,7 @@ def test_the_state_of_storage_groups_is_shown_without_any_change(shell: Shell) -
     [
         [],
         ["--cache-nodes", "2", "--storage-groups", "2"],
-        ["--storage-groups", "2", "--status"],
-        ["--pause", "--resume"],
-        ["--gateways", "0", "--status"],
-        ["--pause", "--rate", "5"],
+        ["--gateways", "0", "--storage-groups", "2"],
         ["--cache-nodes", "2", "--rate", "5"],
     ],
 )

@@ -64,7 +64,7 @@ NAME_THE_GROUP = [
     "upgrade --finish --timeout 1",
     "scale --storage-groups 1 --timeout 1",
 ]
-NEED_NO_GROUP = {"dev", "demo", "bench", "up", "down", "dashboard", "map", "adopt", "mend"}  # or another cluster
+NEED_NO_GROUP = {"dev", "demo", "bench", "up", "down", "dashboard", "map", "adopt"}  # or another cluster
 
 
 def timetier(line: str) -> tuple[int, str]:

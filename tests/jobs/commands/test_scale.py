@@ -57,7 +57,7 @@ def timetier(*arguments: str) -> tuple[int, str]:
         ("--cold-url s3://bucket --cold-endpoint http://KEY:hush@127.0.0.1:1", "without credentials"),
         ("--cold-region r", "go with --cold-url"),
         ("--cold-url s3://bucket --cold-disks", "not both"),
-        ("--cold-disks --pause", "pass one of"),
+        ("--cold-disks --gateways 1", "pass one of"),
         ("--cold-disks --storage-groups 2", "pass one of"),
     ],
 )
@@ -147,9 +147,9 @@ def until_only(*nodes: str) -> None:
 
 
 def roll_back() -> None:
-    assert "paused: from " in scale("--pause")
+    assert "paused: from " in scale("pause")
     scale("--rate", "0")
-    scale("--roll-back")
+    scale("roll-back")
     until_only("cold-0-0")
 
 
@@ -180,7 +180,7 @@ def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(
         assert folders_with_files(minio, first) == set()
         scale("--cold-url", first, *server, "--rate", CRAWL)  # the prefix is still this cluster's
         os.kill(call_actor(running_router(NAMESPACE), "status")["pid"], signal.SIGKILL)
-        until(lambda: timetier("scale", "--status")[0] == 0, "the Router is back", state=lambda: None)
+        until(lambda: timetier("scale", "status")[0] == 0, "the Router is back", state=lambda: None)
     assert traffic.failed == []
 
     stop_cluster(NAMESPACE)
@@ -213,7 +213,7 @@ def test_the_cold_tier_moves_to_an_object_store_and_back_beside_a_client(
     assert traffic.failed == []
     assert folders_with_files(minio, second) == set()
     assert list(folder.glob("cold-1-0/disk-*/*.arrow"))
-    assert json.loads(scale("--status", "--json"))["cold"]["state"] == "done"
+    assert json.loads(scale("status", "--json"))["cold"]["state"] == "done"
 
 
 @pytest.mark.long
