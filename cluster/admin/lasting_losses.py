@@ -7,7 +7,7 @@ that has too few good copies is of no use.
 from __future__ import annotations
 
 from ..keys import main_table, owner_text, split_timeline
-from ..messages import DAMAGED_BLOCKS, AskLosses, LossList
+from ..messages import AskLosses, LossList
 from ..placement.topology import Topology
 from ..scripting.effects import Call, Script, Sleep
 
@@ -20,8 +20,6 @@ CONFIRMED_S = 12.0
 
 def lasting_loss(topology: Topology) -> Script[str]:
     """Return what is lost and what to do, as text for users; "" if no group lacks a majority for that reason."""
-    if not DAMAGED_BLOCKS.is_open(topology.cluster_version):
-        return ""
     began = now = yield Sleep(0)
     known: dict[str, LossList] = {}
     while found := (yield from _stuck_replicas(topology, known)):

@@ -11,13 +11,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ..errors import InvalidRequest
 from ..keys import bucket_of, is_system
 from ..messages import (
     ACCEPT_LOSS,
-    ACCEPTED_LOSSES,
     COUNT_ITEMS,
-    DAMAGED_BLOCKS,
     AskLosses,
     AskUnmended,
     ItemCounts,
@@ -63,20 +60,9 @@ class LossReport:
 
 
 def find_losses(topology: Topology, *, accepts: bool) -> Script[LossReport]:
-    """Ask all storage nodes. Raises InvalidRequest at a cluster version at which nothing is cut out."""
-    if not DAMAGED_BLOCKS.is_open(topology.cluster_version):
-        raise InvalidRequest("no replica has lost single timelines, since the upgrade of this cluster is not finished")
+    """Ask all storage nodes."""
     report = LossReport()
     nodes = in_tiers(topology.node_names(), "storage")
-    if not ACCEPTED_LOSSES.is_open(topology.cluster_version):
-        yield from _ask_all(nodes, AskLosses(), report)
-        if report.lost:
-            report.refusal = (
-                "a loss can be accepted only when the upgrade of this cluster is finished: "
-                "run `timetier upgrade --force` if nodes of the earlier release are left, then "
-                f"`timetier upgrade --finish`; or {_FROM_SURVIVORS}"
-            )
-        return report
     yield from _ask_all(nodes, AskLosses(action=COUNT_ITEMS), report)
     report.refusal = _beyond_help(report)
     report.items = _sum_of_items(report)

@@ -28,7 +28,6 @@ import numpy as np
 from ..errors import InvalidRequest
 from ..keys import bucket_of, bucket_prefix, main_table, split_timeline
 from ..messages import (
-    REPAIRS_IN_CACHES,
     AskDigests,
     AskLives,
     BarTimelines,
@@ -531,9 +530,7 @@ def bar_from_caches(
     `stale`: the nodes that have failed so far, with the reason; it gets those that fail now.
     """
     nodes = [node for node in in_tiers(topology.node_names(), "cache") if node not in stale]
-    if not REPAIRS_IN_CACHES.is_open(topology.cluster_version):
-        stale |= dict.fromkeys(nodes, "the upgrade is not finished")
-    elif nodes:
+    if nodes:
         answers = yield [Call(node, BarTimelines(timelines), timeout_s) for node in nodes]
         for node, answer in zip(nodes, answers, strict=True):
             if not isinstance(answer, Pong):

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Annotated, ClassVar
 
 import msgspec
 
 from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest
 from ..errors import VersionConflict
-from ..gates import Gate
 from ..keys import item_key, timeline_key
 from ..messages import PUT
 from ..scripting.effects import Script
@@ -26,14 +24,11 @@ from .reader import complete_backups
 from .target import Target
 
 MOST_FOLDERS = 256  # beyond that, those with the oldest backups are forgotten
-BACKUP_FOLDERS = Gate(5)  # not waited for: to an earlier release it is an item that nothing reads
-_KEY: Annotated[bytes, BACKUP_FOLDERS] = item_key(0, b"folders")
+_KEY = item_key(0, b"folders")
 
 
 class LastBackup(msgspec.Struct, frozen=True):
     """The last backup in a folder. Without a `name`, as after a restore from there, any backup will do."""
-
-    gate: ClassVar[Gate] = BACKUP_FOLDERS
 
     name: str
     began_us: int

@@ -38,8 +38,7 @@ BucketContents = tuple[int, int, bytes]
 class RestoreOrder(NamedTuple):
     """What all shares are told.
 
-    `manifest`: without its parts. `restore`: its `restore_name`. `tokens`: see `ColdTier`. `in_bulk`: whether
-    `BULK_RESTORE` was open when the states began: it may open at any time.
+    `manifest`: without its parts. `restore`: its `restore_name`. `tokens`: see `ColdTier`.
     """
 
     target: Target
@@ -47,7 +46,6 @@ class RestoreOrder(NamedTuple):
     restore: str
     settings: RestoreSettings
     tokens: dict[int, list[str]]
-    in_bulk: bool
 
     def limiter(self, site: Site) -> RateLimiter:
         return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
@@ -145,7 +143,7 @@ class _GroupRestore:
             rewriter = LinkRewriter(
                 self.view.routing, self.manifest, name, blocks, cold, self.limiter, self.settings.file_bytes
             )
-        sender = self._sender(self.view.routing.storage_nodes, may_buffer=order.in_bulk)
+        sender = self._sender(self.view.routing.storage_nodes, may_buffer=True)
         try:
             await self._copy_states(rewriter, sender)
         finally:
@@ -160,7 +158,7 @@ class _GroupRestore:
 
     async def _copy_states(self, rewriter: LinkRewriter | None, sender: StateSender) -> None:
         bucket = -1
-        digest = BucketDigest(by_xxh3=self.order.in_bulk)
+        digest = BucketDigest()
         for done, part in enumerate(self.parts):
             self.site.progress((done,))
             self.order.require_current(self.site)
@@ -168,7 +166,7 @@ class _GroupRestore:
                 if bucket_of(state.timeline) != bucket:
                     self._record_digest(bucket, digest)
                     bucket = bucket_of(state.timeline)
-                    digest = BucketDigest(by_xxh3=self.order.in_bulk)
+                    digest = BucketDigest()
                 self.sent.parts_of[bucket].add(done)
                 if rewriter is not None and is_system(state.timeline):
                     state = await rewriter.rewrite(state)
@@ -194,12 +192,12 @@ class _GroupRestore:
                 state.request_ids = self._recent_request_ids(state)
         return states
 
-    def _ids_since_us(self) -> int | None:
-        """Return the time before which request ids are left out, None to keep all.
+    def _ids_since_us(self) -> int:
+        """Return the time before which request ids are left out.
 
         Neither a clock nor the configuration has a say in it: a run that resumes this one must leave out the same.
         """
-        return self.manifest.began_us - int(self.settings.young_s * 1e6) if self.order.in_bulk else None
+        return self.manifest.began_us - int(self.settings.young_s * 1e6)
 
     def _recent_request_ids(self, state: TimelineState) -> list[tuple[int, list[bytes]]]:
         """Return only as many request ids as this cluster keeps."""
@@ -269,7 +267,7 @@ class _GroupRestore:
         done = 0
         while done < len(wanted):
             bucket = wanted[done]
-            request = AskRestored(self.order.restore, bucket, by_xxh3=self.order.in_bulk)
+            request = AskRestored(self.order.restore, bucket, by_xxh3=True)
             answer = await self.nodes.ask(node, request, RestoredBuckets, self.sent.reading_s)
             timelines, rows = unpack_i64(answer.timelines), unpack_i64(answer.rows)
             digests = [answer.digests[at : at + DIGEST_BYTES] for at in range(0, len(answer.digests), DIGEST_BYTES)]

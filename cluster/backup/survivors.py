@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import Unavailable
-from ..messages import DAMAGED_SURVIVORS, AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
+from ..messages import AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
 from ..placement.rebalancing import moving_buckets, owners_during
 from ..placement.routing import Routing
 from ..placement.topology import Topology
@@ -135,7 +135,7 @@ class LoneDump:
         """Return the states from `position` on. Raises Unavailable, ProtocolError."""
         dump = Dump(position.cursor, self._settings.scan_bytes, position.version, position.row_cursor, known)
         view, nodes = self._view, [self._replica.node]
-        query = DumpSurvivor(dump, skips_damage=DAMAGED_SURVIVORS.is_open(view.routing.topology.cluster_version))
+        query = DumpSurvivor(dump, skips_damage=True)
         _, answer = yield from ask_first(view, nodes, query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)
         self.unreadable.update(answer.unreadable)
         return page_of(answer, position)._replace(served=self._replica.buckets)

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
 
-from ..gates import Gate
 from ..keys import item_key, timeline_key
 
-SINK_SHARES = Gate(6)  # the record of the runs may have a section for each cold group
 RECORD_KEY = item_key(0, b"run")
 POPPED_SHARE = 0.25  # the fraction of `erase_within` for which a popped item may be kept
 
@@ -37,7 +33,7 @@ class ErasureRound(msgspec.Struct, frozen=True):
     epoch: int = 0
     skipped: str = ""
     quiet_us: int | msgspec.UnsetType = msgspec.UNSET
-    missed: Annotated[list[str] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
+    missed: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ErasureRounds(msgspec.Struct, frozen=True):

@@ -16,30 +16,27 @@ from collections.abc import Sequence
 from functools import cache
 from itertools import pairwise
 from struct import Struct
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from ..gates import Gate
 from .ipc_file import LEVEL, message_of
-
-STRIPES = Gate(6)  # not waited for: an earlier release reads and copies such a block like any other
 
 _CODEC = pa.Codec("zstd", LEVEL)
 _ZSTD = 1  # `CompressionType` of Message.fbs
-_I16: Annotated[Struct, STRIPES] = Struct("<h")
-_I32: Annotated[Struct, STRIPES] = Struct("<i")
-_U32: Annotated[Struct, STRIPES] = Struct("<I")
-_I64: Annotated[Struct, STRIPES] = Struct("<q")
-_NODES: Annotated[Struct, STRIPES] = Struct("<12q")  # of a record batch: rows and nulls of each column
-_PLACES: Annotated[Struct, STRIPES] = Struct("<30q")  # and offset in the body and length of each buffer
+_I16 = Struct("<h")
+_I32 = Struct("<i")
+_U32 = Struct("<I")
+_I64 = Struct("<q")
+_NODES = Struct("<12q")  # of a record batch: rows and nulls of each column
+_PLACES = Struct("<30q")  # and offset in the body and length of each buffer
 _ALL_BUFFERS = 15
 _FILLED = (1, 2, 4, 6, 7, 9, 10, 12, 14)  # among them: the others are for nulls
 _BUFFERS = len(_FILLED)
 _WIDTHS = (4, 0, 8, 4, 0, 4, 0, 8, 8)  # bytes for a row in each of these; 0: as the offsets before it say
-_STARTS: Annotated[Struct, STRIPES] = Struct(f"<{2 * _BUFFERS}i")
+_STARTS = Struct(f"<{2 * _BUFFERS}i")
 _MAX_PLAIN_BYTES = 1 << 30  # more than any block has: a wrong size must not take all memory
 
 
@@ -58,7 +55,6 @@ class StripeIndex(msgspec.Struct, array_like=True):
     the message's body, then after decompression.
     """
 
-    gate: ClassVar[Gate] = STRIPES
     first_owners: list[bytes]
     last_owners: list[bytes]
     starts: bytes

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from hashlib import blake2b
 
-from ..blocks.erasure_rounds import SINK_SHARES, run_timeline
+from ..blocks.erasure_rounds import run_timeline
 from ..errors import TimeTierError, Unavailable
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import DELETE, PUT
@@ -64,7 +64,7 @@ def write_notes(view: View, kind: int, timelines: Collection[bytes], timeout_s: 
     """Write a note for each timeline. Raises Unavailable."""
     ordered = sorted(timelines)
     requests = []
-    if ordered and SINK_SHARES.is_open(view.routing.topology.cluster_version):
+    if ordered:
         requests.append(WriteRequest(flag_timeline(view), bytes((DELETE,)), [item_key(0)], [b""]))
     for start in range(0, len(ordered), _NOTES_AT_ONCE):
         part = ordered[start : start + _NOTES_AT_ONCE]

@@ -7,12 +7,10 @@ from typing import Annotated
 
 from pydantic import Discriminator, Field, StrictBool, StrictInt, Tag, model_validator
 
-from ..gates import Gate
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section, added_key, gated_key
+from .fields import Duration, FullPath, Replicas, Seconds, Section, added_key
 from .yaml_file import TAG
 
-_SCRUB_KEY = Gate(5)
 NUMBER_TAG, RANGE_TAG = f"{TAG}number", f"{TAG}range"  # of the two forms of `cache.nodes`
 
 
@@ -148,8 +146,7 @@ class StorageConfig(Section):
         description="MiB of data from which a rejoining replica copies a peer's files instead of rows; null = always "
         "rows",
     )
-    scrub_every: Duration = gated_key(
-        _SCRUB_KEY,
+    scrub_every: Duration = added_key(
         default=7 * 86_400.0,
         ge=60,
         description="time between the starts of scrubbing rounds, in which a replica checks all its files on the disk",

@@ -16,18 +16,15 @@ import socket
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import ClassVar
 
 import msgspec
 
 from ..carriers.connection import host_id
 from ..errors import ConfigError
-from ..gates import Gate
 from ..support.durable_file import write_durably
 from ..support.own_folder import OwnFolder
 from .local_stores import process_state
 
-CLAIMS = Gate(5)  # they need not wait for it: an earlier release ignores these files
 _CLAIM_FILES = "local-store.*.claim"
 # Matches the type and the options of a mount.
 _OWN_LOCKS = re.compile(
@@ -37,8 +34,6 @@ _OWN_LOCKS = re.compile(
 
 class Claim(msgspec.Struct, frozen=True):
     """Where a process runs, and how it sees the folder."""
-
-    gate: ClassVar[Gate] = CLAIMS
 
     hostname: str
     machine_id: str  # outlasts a reboot; "" if the system has none

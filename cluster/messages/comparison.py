@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
 from .base import NO_LIFE, Ballot, Life, Message
-from .damage import DAMAGED_BLOCKS, Lost
+from .damage import Lost
 from .peers import Value
 
 
@@ -48,19 +45,12 @@ class ChangedList(Message):
     whole: bool
 
 
-JOURNAL_POSITIONS = Gate(5)
-
-
 class AskJournals(Message):
     """Rejoin: request for how far a voting replica has caught up with its peers."""
-
-    gate: ClassVar[Gate] = JOURNAL_POSITIONS
 
 
 class Journals(Message):
     """Response to `AskJournals`. `end`: of its journal. `compared`: by peer, up to where it durably has all of its."""
-
-    gate: ClassVar[Gate] = JOURNAL_POSITIONS
 
     end: Position
     compared: dict[int, Position]
@@ -87,13 +77,13 @@ class AskAccepted(Message):
     """Rejoin: request for all promised, accepted and applied entries of `bucket`, for timelines from `cursor` on.
 
     `life`: of the learner that asks. It must have been recorded durably, so that its earlier votes no longer count.
-    `knows_losses`: it heeds `AcceptedList.lost`; otherwise a replica that has lost anything refuses.
+    `knows_losses`: always set; a node of 0.8 that has lost anything would otherwise refuse.
     """
 
     life: Life
     bucket: int
     cursor: bytes
-    knows_losses: Annotated[bool, DAMAGED_BLOCKS] = False
+    knows_losses: bool = False
 
 
 class AcceptedList(Message):
@@ -112,11 +102,8 @@ class AcceptedList(Message):
     next_bucket: int
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
-    lost: Annotated[Lost, DAMAGED_BLOCKS] = Lost()
-    placed: Annotated[int, DAMAGED_BLOCKS] = 0
-
-
-WIPED_IN_DIGESTS = Gate(5)
+    lost: Lost = Lost()
+    placed: int = 0
 
 
 class AskDigests(Message):
@@ -132,7 +119,7 @@ class AskDigests(Message):
     timelines: list[bytes] = []
     at: bytes = b""
     table: bytes = b""
-    wiped: Annotated[bytes, WIPED_IN_DIGESTS] = b""
+    wiped: bytes = b""
 
 
 class Digests(Message):
@@ -155,7 +142,7 @@ class Digests(Message):
     next_cursor: bytes
     life: Life = NO_LIFE  # life of the responding replica
     donor: int = -1
-    wiped: Annotated[bytes, WIPED_IN_DIGESTS] = b""
+    wiped: bytes = b""
 
 
 class RepairTimelines(Message):
@@ -168,13 +155,8 @@ class RepairTimelines(Message):
     source: int
 
 
-REPAIRS_IN_CACHES = Gate(5)
-
-
 class BarTimelines(Message):
     """Request to a cache node to drop the pages of timelines that are being repaired. Response: `Pong`."""
-
-    gate: ClassVar[Gate] = REPAIRS_IN_CACHES
 
     timelines: list[bytes]
 

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
 import msgspec
 
-from ..gates import Gate
 from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Life, Message
 from .peers import CopiedReceipts
 
-DAMAGED_BLOCKS = Gate(5)
-ACCEPTED_LOSSES = Gate(6)
-ABOVE_ALL: Annotated[bytes, DAMAGED_BLOCKS] = b"\xff"  # timeline keys
+ABOVE_ALL = b"\xff"  # timeline keys
 
 # Actions of `AskLosses`.
-COUNT_ITEMS: Annotated[int, ACCEPTED_LOSSES] = 1
-ACCEPT_LOSS: Annotated[int, ACCEPTED_LOSSES] = 2
+COUNT_ITEMS = 1
+ACCEPT_LOSS = 2
 
 
 class Lost(msgspec.Struct, array_like=True, frozen=True):
@@ -26,8 +21,6 @@ class Lost(msgspec.Struct, array_like=True, frozen=True):
     `items`: it may lack items or receipts of these timelines, and so neither votes on them nor gives them to anybody.
     `votes`: it also can't tell what it has promised and accepted. `names`: it doesn't even know which there are.
     """
-
-    gate: ClassVar[Gate] = DAMAGED_BLOCKS
 
     items: list[tuple[bytes, bytes]] = []
     votes: list[tuple[bytes, bytes]] = []
@@ -40,13 +33,11 @@ class Lost(msgspec.Struct, array_like=True, frozen=True):
 class AskLosses(Message):
     """Request for the timelines that a replica has lost, and can't copy from its peers.
 
-    `action`: what it is to do with them first. `accept_below`: by this, release 0.7 has them accepted; that is refused.
+    `action`: what it is to do with them first. `accept_below`: unused; it holds a position.
     """
 
-    gate: ClassVar[Gate] = DAMAGED_BLOCKS
-
     accept_below: bytes = b""
-    action: Annotated[int, ACCEPTED_LOSSES] = 0
+    action: int = 0
 
 
 class ItemCounts(msgspec.Struct, array_like=True):
@@ -55,8 +46,6 @@ class ItemCounts(msgspec.Struct, array_like=True):
     `going`: those that a log still names, and no replica has. Logs are short, so more may go.
     `emptied`: timelines in which no item stays.
     """
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     staying: int = 0
     going: int = 0
@@ -78,22 +67,18 @@ class LossList(Message):
     timelines that no replica of a lower number has lost. `progress`: it changes while a busy replica gets on.
     """
 
-    gate: ClassVar[Gate] = DAMAGED_BLOCKS
-
     is_busy: bool = False
     timelines: list[bytes] = []
     count: int = 0
     buckets: list[int] = []
     absent: str = ""
-    beyond_help: Annotated[list[bytes], ACCEPTED_LOSSES] = []
-    items: Annotated[ItemCounts | None, ACCEPTED_LOSSES] = None
-    progress: Annotated[int, ACCEPTED_LOSSES] = 0
+    beyond_help: list[bytes] = []
+    items: ItemCounts | None = None
+    progress: int = 0
 
 
 class AskUnmended(Message):
     """Request for the timelines, from `cursor` on, whose loss was accepted and whose dependents are not yet mended."""
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     cursor: bytes = b""
 
@@ -101,16 +86,12 @@ class AskUnmended(Message):
 class Unmended(Message):
     """Response to `AskUnmended`. `cursor`: where the list goes on, b"" at its end."""
 
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
-
     timelines: list[bytes]
     cursor: bytes
 
 
 class MarkMended(Message):
     """Request to take timelines off that list. The response is a `Pong`."""
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     timelines: list[bytes]
 
@@ -120,8 +101,6 @@ class AskRemains(Message):
 
     `fence`: if the replica has lost the timeline, it is to take it back only at this version or above; 0 to just look.
     """
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     life: Life
     timeline: bytes
@@ -133,8 +112,6 @@ class OpenEntry(msgspec.Struct, array_like=True):
 
     `receipt`, `popped`: the rows that it has then, as in `CopiedReceipts`; b"" if none of its requests has a key.
     """
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     ballot: Ballot
     request_ids: list[bytes]
@@ -150,8 +127,6 @@ class Remains(Message):
     `request_ids`, `written`: of its last entries, by entry. `missing`: item key and version of rows that its log names,
     and that it lacks.
     """
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     is_whole: bool
     knows_log: bool
@@ -170,8 +145,6 @@ class AskRemainingRows(Message):
     `receipts_after`: the version after which receipts are wanted too; None for none.
     """
 
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
-
     life: Life
     timeline: bytes
     above: int
@@ -185,8 +158,6 @@ class RemainingRows(Message):
 
     `version`: as in `Remains`. `needs_system`, `row_keys`, `rows`, `receipts`: as in `State`.
     """
-
-    gate: ClassVar[Gate] = ACCEPTED_LOSSES
 
     version: int
     needs_system: int

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from .base import Message
-from .damage import ACCEPTED_LOSSES
 
 
 class Purge(Message):
@@ -25,14 +22,14 @@ class Purged(Message):
     request with this ticket. Otherwise `waits_for` says what it waits for, as text for users, and `lacks_bytes` how
     much more free space it needs to go on. `has_losses`: it has lost timelines in a damaged block, and can't purge
     before they are back. `kept_files`: the paths of damaged files that it keeps for the operator, to which `done` does
-    not apply. An earlier release ignores both.
+    not apply.
     """
 
     done: bool
     waits_for: str = ""
     lacks_bytes: int = 0
-    has_losses: Annotated[bool, ACCEPTED_LOSSES] = False
-    kept_files: Annotated[list[str], ACCEPTED_LOSSES] = []
+    has_losses: bool = False
+    kept_files: list[str] = []
 
 
 class PurgeRows(Message):

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.packed_items import Item
 from .base import Message
 from .clients import Damage
 
-BATCHED_SPANS = Gate(5)  # the spans and counts of several callers share a message
-FEED_BUDGETS = Gate(6)  # the nodes of a feed share a budget of bytes
-ITEM_BYTES: Annotated[int, FEED_BUDGETS] = 300  # memory and JSON of an item, apart from its id and value
+ITEM_BYTES = 300  # memory and JSON of an item, apart from its id and value
 
 
 class ReadFeed(Message):
@@ -34,7 +29,7 @@ class ReadFeed(Message):
     timeout_ms: int
     after: bytes = b""
     after_name: bytes = b""
-    max_bytes: Annotated[int, FEED_BUDGETS] = 0
+    max_bytes: int = 0
 
 
 class ReadSpan(Message):
@@ -74,8 +69,6 @@ class SpanPart(Message):
 class ReadSpans(Message):
     """Request for the spans of several callers: the columns of their `ReadSpan`. The flags have one byte each."""
 
-    gate: ClassVar[Gate] = BATCHED_SPANS
-
     epoch: int
     timelines: list[bytes]
     after: list[bytes]
@@ -91,8 +84,6 @@ class SpanParts(Message):
 
     A span that would hold up the others, or take more than its share of the response, is DEFERRED: ask by `ReadSpan`.
     """
-
-    gate: ClassVar[Gate] = BATCHED_SPANS
 
     parts: list[SpanPart]
 
@@ -113,4 +104,4 @@ class FeedPart(Message):
     failed: bytes = b""
     outcomes: bytes = b""
     damages: list[Damage] = []
-    is_cut: Annotated[bool, FEED_BUDGETS] = False
+    is_cut: bool = False

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
 
-from ..gates import Gate
 from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Life, Message, Part, SplitCall
 
@@ -183,7 +180,6 @@ SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | 
 PeerMessage = SingleMessage | Accepts | AcceptedAll | ChosenAll | Unheard
 
 
-FLUSH_MARKS = Gate(5)
 FlushMark = tuple[int, int, int]
 """(incarnation, boot, number): in that life, a replica's database had flushed its writes up to that number."""
 NO_MARK: FlushMark = (0, 0, 0)
@@ -203,5 +199,5 @@ class PeerBatch(Message):
     clock_us: int = 0  # the clock of the sender's machine, and the time that it expects (`storage/group_clock.py`)
     expected_us: int = 0  # negative if the sender is not sure of it; earlier releases take that for a time long past
     critical: bool = False  # the sender's disk has no space even for deletions
-    flushed: Annotated[int, FLUSH_MARKS] = 0  # the sender's last durable write; see `storage/flush_marks.py`
-    flushed_seen: Annotated[FlushMark, FLUSH_MARKS] = NO_MARK  # the receiver's, as far as the sender has heard
+    flushed: int = 0  # the sender's last durable write; see `storage/flush_marks.py`
+    flushed_seen: FlushMark = NO_MARK  # the receiver's, as far as the sender has heard

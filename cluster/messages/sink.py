@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.deleted_spans import DeletedSpans
 from .base import Erased, Message, Part
-
-MERGED_WINDOWS = Gate(5)  # also for windows in several files
 
 
 class Scan(Message):
@@ -36,7 +31,7 @@ class Scan(Message):
     expire_step: int = 1
     all_links: bool = True
     with_links: bool = True
-    every_timeline: Annotated[bool, MERGED_WINDOWS] = False
+    every_timeline: bool = False
 
 
 class Scanned(Message):

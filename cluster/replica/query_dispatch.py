@@ -311,8 +311,6 @@ def _chunks(replica: Replica, message: AskChunks) -> Slices[Answer]:
 
 
 def _dump_survivor(replica: Replica, message: DumpSurvivor) -> Slices[Answer]:
-    if not message.skips_damage:
-        _require_all_rows(replica.core, message)
     return replica.dumps.slices(message.dump, range(replica.core.buckets), is_alone=True)
 
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ..blocks.erasure_rounds import SINK_SHARES
 from ..client.chunk_notes import ANNOUNCED, flag_timeline, note_key, notes_timeline
 from ..client.large.upload import Upload, large_in
 from ..client.spans import TimelineSpan, read_span
@@ -72,9 +71,8 @@ def _migrate_noted(run: SinkRun, purge: bool) -> Script[None]:
         if run.epoch.record.without_chunks and not (yield from current_versions(view, [flag], run.settings))[flag]:
             return
         raise Unavailable(run.absent[view.routing.storage_group_of(bucket_of(notes))])
-    is_flagged = SINK_SHARES.is_open(view.routing.topology.cluster_version)  # any note that comes after this look
     if not (yield from current_versions(view, [notes], run.settings))[notes]:
-        run.has_no_chunks = is_flagged
+        run.has_no_chunks = True  # any note that comes after this look is flagged
         return
     span = whole = TimelineSpan(notes, b"", b"", oldest=True)
     failures, has_deleted = 0, False

@@ -45,7 +45,7 @@ from typing import Any
 import msgspec
 
 from ..admin.lasting_losses import lasting_loss
-from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, SINK_SHARES, ErasureRound, ErasureRounds
+from ..blocks.erasure_rounds import BLOCKS, ENDED, FILES, REMOVAL, ErasureRound, ErasureRounds
 from ..blocks.link import Link
 from ..blocks.rows import Rows
 from ..datasets.overlays import HiddenRows, OverlaySettings, read_overlays
@@ -200,7 +200,7 @@ class ColdErasure:
 
     def _note_missed(self, names: Iterable[str]) -> None:
         missed = sorted({*(self._round.missed or ()), *names})
-        if missed and SINK_SHARES.is_open(self._run.view.routing.topology.cluster_version):
+        if missed:
             self._advance(missed=missed)
 
     def _is_left_out(self, buckets: Collection[int], cold_groups: Iterable[int]) -> bool:
@@ -330,7 +330,7 @@ class ColdErasure:
             pending.changes.append(LinkChange([old]))
             return
         windows = [WindowPlan(old.window_start, old.window_end, old)]
-        if suspect.has_expired_rows and run.may_rearrange and not is_parts_table(task.table):
+        if suspect.has_expired_rows and not is_parts_table(task.table):
             windows = split_at_horizon(old, task.policy, run.settings, facts.horizon)
         parts = [rows] if len(windows) == 1 else [_within(rows, window) for window in windows]
         new = [writer.encode(task, group, old.bucket, *pair, read) for pair in zip(windows, parts, strict=True)]

@@ -37,15 +37,14 @@ class NewFile:
 class FileBatch:
     """Files of one table and one cold group that are filled, and then written, together.
 
-    `may_split`: else all blocks go into one file. `size`: of all files so far.
+    `size`: of all files so far.
     """
 
-    def __init__(self, settings: SinkSettings, new_builder: Callable[[], FileBuilder], *, may_split: bool) -> None:
+    def __init__(self, settings: SinkSettings, new_builder: Callable[[], FileBuilder]) -> None:
         self.files: dict[str, NewFile] = {}
         self.size = 0
         self._settings = settings
         self._new_builder = new_builder
-        self._may_split = may_split
         self._shared: NewFile | None = None
 
     def fullness(self, file: NewFile) -> float:
@@ -57,7 +56,7 @@ class FileBatch:
         by_size = size / settings.file_bytes
         by_owners = owners * settings.owner_bytes / settings.file_bytes
         least = max(_LEAST_BYTES, settings.file_bytes // _LEAST_SHARE)
-        return max(by_size, min(by_owners, size / least)) if self._may_split else by_size
+        return max(by_size, min(by_owners, size / least))
 
     def place(self, link: Link, data: Sequence[bytes | None], merged: Sequence[Link] = ()) -> Link:
         """Put the blocks of a link into files, and return the link that names them there.
@@ -100,7 +99,7 @@ class FileBatch:
     def _pieces(self, blocks: list[EncodedBlock], owners_a_block: float) -> list[list[EncodedBlock]]:
         """Cut blocks into pieces of about one file each. The blocks of an owner stay together."""
         size = sum(block.length for block, _ in blocks)
-        count = max(1, round(self._fullness(size, len(blocks) * owners_a_block))) if self._may_split else 1
+        count = max(1, round(self._fullness(size, len(blocks) * owners_a_block)))
         numbers: list[int] = []
         before = 0
         for span in owner_groups([block for block, _ in blocks]):
@@ -111,9 +110,9 @@ class FileBatch:
         return [[block for _, block in piece] for _, piece in pieces]
 
     def _file_for(self, size: int, owners: float) -> NewFile:
-        if self._may_split and self._fullness(size, owners) >= 0.5:
+        if self._fullness(size, owners) >= 0.5:
             return self._new_file()
-        if self._shared is None or (self._may_split and self.fullness(self._shared) >= 1):
+        if self._shared is None or self.fullness(self._shared) >= 1:
             self._shared = self._new_file()
         return self._shared
 

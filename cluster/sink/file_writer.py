@@ -231,7 +231,7 @@ class FileWriter:
         if cold_group not in self._open:
             self._run.require_own([cold_group])
             new_builder = partial(self._new_builder, task, cold_group)
-            batch = FileBatch(self._run.settings, new_builder, may_split=self._run.may_rearrange)
+            batch = FileBatch(self._run.settings, new_builder)
             self._open[cold_group] = _OpenBatch(batch)
         return self._open[cold_group]
 

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..blocks.erasure_rounds import SINK_SHARES
 from ..errors import Unavailable
 from ..messages import Ping, Pong
 from ..placement.bucket_set import BucketSet
@@ -121,7 +120,7 @@ def _groups_with_shares(topology: Topology) -> list[int]:
     """Return the cold groups, or none if a run is not divided."""
     is_moving = topology.cold_growth is not None and topology.cold_growth.is_under_way
     groups = topology.used_cold_groups
-    return groups if SINK_SHARES.is_open(topology.cluster_version) and len(groups) > 1 and not is_moving else []
+    return groups if len(groups) > 1 and not is_moving else []
 
 
 def _prepare(run: SinkRun, groups: Sequence[int], work: SinkWork) -> Script[_Order]:

@@ -10,7 +10,7 @@ from typing import TypeVar
 from ..blocks.link import Link
 from ..errors import TimeTierError, Unavailable
 from ..keys import bucket_of
-from ..messages import MERGED_WINDOWS, Message
+from ..messages import Message
 from ..placement.bucket_set import BucketSet
 from ..placement.topology import TablePolicy
 from ..scripting.effects import Script
@@ -155,11 +155,6 @@ class SinkRun:
         """Raise Fenced if a share is about to touch the files of another: their sections would not know of it."""
         if self.cold_group is not None and any(group != self.cold_group for group in cold_groups):
             raise Fenced("blocks have begun to move between cold groups")
-
-    @property
-    def may_rearrange(self) -> bool:
-        """Whether the cluster version allows windows to be merged, and to lie in several files."""
-        return MERGED_WINDOWS.is_open(self.view.routing.topology.cluster_version)
 
     def time_us(self) -> int:
         """Return microseconds since 1970."""

@@ -35,19 +35,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, ClassVar
+from typing import Any
 
 import msgspec
 
-from ..blocks.erasure_rounds import RECORD_KEY, SINK_SHARES, ErasureRounds
+from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds
 from ..blocks.erasure_rounds import run_timeline as run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..client.transport.single_calls import read_version, write_one
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
-from ..gates import Gate
 from ..keys import item_key
-from ..messages import DELETE, MERGED_WINDOWS, PUT
+from ..messages import DELETE, PUT
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from .settings import SinkSettings
@@ -114,7 +113,6 @@ class Leaks(msgspec.Struct, frozen=True):
 class MergeSearch(msgspec.Struct, frozen=True):
     """The buckets `low` .. `high` - 1 are yet to be searched. `began_us`: when the last search of all buckets began."""
 
-    gate: ClassVar[Gate] = MERGED_WINDOWS
     began_us: int = 0
     low: int = 0
     high: int = 0
@@ -156,11 +154,11 @@ class RunRecord(msgspec.Struct, frozen=True):
     chunk_search: int = 0
     leaks: Leaks | msgspec.UnsetType = msgspec.UNSET
     turns: dict[int, list[int]] | msgspec.UnsetType = msgspec.UNSET
-    merges: Annotated[MergeSearch | msgspec.UnsetType, MERGED_WINDOWS] = msgspec.UNSET
-    without_chunks: Annotated[bool | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
-    sections: Annotated[list[int] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
+    merges: MergeSearch | msgspec.UnsetType = msgspec.UNSET
+    without_chunks: bool | msgspec.UnsetType = msgspec.UNSET
+    sections: list[int] | msgspec.UnsetType = msgspec.UNSET
     # Of a section: the epoch of the run, and the attempt at its share, that have taken it last.
-    taken_by: Annotated[tuple[int, int] | msgspec.UnsetType, SINK_SHARES] = msgspec.UNSET
+    taken_by: tuple[int, int] | msgspec.UnsetType = msgspec.UNSET
 
     def following(self, run: str, prefix: str, now_us: int) -> RunRecord:
         """Return the record of the next run, at its start."""

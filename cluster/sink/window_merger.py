@@ -45,7 +45,7 @@ class WindowMerger:
 
     @property
     def _is_on(self) -> bool:
-        return bool(self._run.settings.merge_windows) and self._run.may_rearrange
+        return bool(self._run.settings.merge_windows)
 
     def note(self, task: TableSink, link: Link) -> None:
         """Record that a window gets its first link."""

@@ -66,12 +66,6 @@ class Capacity:
 
     def _cache_shortages(self, replica: Replica) -> Iterator[str]:
         config, versions = self._node.config, replica.core.versions
-        links_mb = math.ceil(replica.links.needed_bytes() / (1 << 20))
-        if links_mb > config.link_cache_mb and not replica.links.has_directories:
-            yield (
-                f"its links to cold blocks take at least {links_mb:,} MiB: raise storage.link_cache_mb from "
-                f"{config.link_cache_mb} to {_rounded_up(1.25 * links_mb)}"
-            )
         before = self._look_ups if versions.asked >= self._look_ups[0] else (0, 0)  # each life counts anew
         asked, hits = versions.asked - before[0], versions.known - before[1]
         self._look_ups = versions.asked, versions.known

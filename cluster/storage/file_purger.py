@@ -19,7 +19,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from ..errors import InvalidRequest, TimeTierError, Unavailable
-from ..messages import ACCEPTED_LOSSES, AskCompactionTurn, Message, Purge, Purged, PurgeRows
+from ..messages import AskCompactionTurn, Message, Purge, Purged, PurgeRows
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
 from ..scripting.drive import drive
@@ -104,7 +104,7 @@ class FilePurger:
             purged.lacks_bytes = self._disk.lacks_bytes(to_compact=self._compactions.shortages > self._shortages)
         if isinstance(message, Purge) and purged.done:
             purged.kept_files = self._kept_files()
-        elif ACCEPTED_LOSSES.is_open(self._node.topology.cluster_version) and self._life.replica is not None:
+        elif self._life.replica is not None:
             purged.has_losses = bool(self._life.replica.core.quarantine.lost)
         return purged
 

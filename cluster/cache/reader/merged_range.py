@@ -135,7 +135,7 @@ class MergedRange:
     def ahead(self) -> list[LinkRef]:
         """Return the unread blocks that it will take to meet the limit, by the rows that their links expect.
 
-        Before cluster version 5 they expect none. Then a block counts for as many as the last one had.
+        A link of an earlier release expects none. Then its block counts for as many as the last one had.
         """
         missing = self._limit - self._held
         found = []

@@ -10,7 +10,7 @@ Restores consult the records too (`backup/erased_since.py`).
 
 A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
 
-All records are in one timeline, which backups and the workers of release 0.7 read. Each has a copy in its owner's
+All records are in one timeline, which backups read. Each has a copy in its owner's
 bucket, so that an owner's work needs no other storage group. Workers rely on the copies of a bucket once it is marked
 as having all (`erasure_copies.py`).
 """
@@ -18,12 +18,10 @@ as having all (`erasure_copies.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated
 
 import msgspec
 
 from ...errors import TimeTierError
-from ...gates import Gate
 from ...keys import bucket_of, item_key, timeline_key
 from ...messages import PUT
 from ...placement.bucket_timelines import timeline_in_bucket
@@ -38,8 +36,7 @@ from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 
 _OWNER = b"erased"
-ERASURE_COPIES = Gate(6)  # of the marks: until then a command of the earlier release may write a record without a copy
-HAS_ALL_KEY: Annotated[bytes, ERASURE_COPIES] = item_key(1)
+HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
 
 
@@ -97,7 +94,7 @@ def without_erased(view: View, table: str, group: str, portions: list[OwnerChang
 
 def _find_records(view: View, table: str, owners: list[bytes]) -> Script[Mapping[bytes, ErasedOwner | TimeTierError]]:
     """Return the records of those owners that have one, and an error for each of whom that is unknown."""
-    if not (owners and view.has_several_groups and ERASURE_COPIES.is_open(view.routing.topology.cluster_version)):
+    if not (owners and view.has_several_groups):
         return (yield from _read_records(view, table, owners))
     timelines = [_copies_of(view, table, owner) for owner in owners]
     marks = {timeline: len(owners) + at for at, timeline in enumerate(dict.fromkeys(timelines))}

@@ -1,7 +1,8 @@
 """Gives the records of erased owners their copies in the owners' buckets (`erased_owners.py`). *Pure* (scripts).
 
-Release 0.7 and backups have only the records. These name an owner by a digest, so its bucket is found by listing the
-timelines of its table. A bucket is marked once it has all its copies, and from then on each erasure writes its own.
+Backups, and data from before release 0.8, have only the records. These name an owner by a digest, so its bucket is
+found by listing the timelines of its table. A bucket is marked once it has all its copies, and from then on each
+erasure writes its own.
 
 Without the mark workers read the records themselves. So they hide erased owners at any stage, and each step here may be
 interrupted, repeated, or taken by several at once. A cluster with one storage group needs none of it.
@@ -22,7 +23,7 @@ from ..spans import TimelineSpan, read_span
 from ..transport.reads_and_writes import write
 from ..transport.single_calls import read_stored
 from ..transport.write_requests import WriteRequest
-from .erased_owners import ERASURE_COPIES, HAS_ALL_KEY, copies_timeline, erased_timeline, record_key
+from .erased_owners import HAS_ALL_KEY, copies_timeline, erased_timeline, record_key
 
 _PAGE = 1_000  # timelines in one call
 _BUCKETS_AT_ONCE = 16  # whose work an interruption loses
@@ -50,16 +51,14 @@ def mark_if_none_erased(view: View) -> Script[None]:
 
 def distrust_copies(view: View) -> Script[None]:
     """Remove all marks, after records were added or copies lost. Raises the store's errors."""
-    if ERASURE_COPIES.is_open(view.routing.topology.cluster_version):
-        yield from _change_marks(view, DELETE, (yield from _buckets(view, marked=True)))
+    yield from _change_marks(view, DELETE, (yield from _buckets(view, marked=True)))
 
 
 def _is_due(view: View) -> Script[bool]:
     """The mark of the last bucket is written last, and removed last."""
-    topology = view.routing.topology
-    if not (view.has_several_groups and ERASURE_COPIES.is_open(topology.cluster_version)):
+    if not view.has_several_groups:
         return False
-    last = copies_timeline(view, topology.buckets - 1)
+    last = copies_timeline(view, view.routing.topology.buckets - 1)
     return (yield from read_stored(view, [last], [HAS_ALL_KEY], view.settings.timeout_s)).items[0] is None
 
 

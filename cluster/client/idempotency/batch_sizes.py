@@ -7,15 +7,11 @@ A proposal appends an item whose timestamp is the size, and deletes it in the sa
 proposals with that timestamp, and expires with the key. Nothing else is left.
 
 The proposal goes to the bucket of the batch's first owner, so that a write needs no other group than its owners'.
-Release 0.7 knows only one timeline for all. As far as that can be reached, it is asked first, and its answer proposed.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from ...errors import OutcomeUnknown, TimeTierError, Unavailable
-from ...gates import Gate
+from ...errors import TimeTierError
 from ...keys import bucket_of, timeline_key, timestamp_floor
 from ...messages import APPEND, WIPE
 from ...placement.bucket_timelines import timeline_in_bucket
@@ -23,8 +19,6 @@ from ...placement.topology import Topology
 from ..arguments import appended_items
 from ..keyed_writes import IdempotencyKey, WriteOne
 from ..transport.write_requests import WriteRequest
-
-SIZES_IN_BUCKETS = Gate(6)
 
 
 async def agree_on_size(
@@ -34,16 +28,10 @@ async def agree_on_size(
 
     `timeline`: of that row; b"" if the caller does not say.
     """
-    shared = timeline_key(b"_timetier", b"batches", topology.buckets)
-    if not (timeline and SIZES_IN_BUCKETS.is_open(topology.cluster_version)):
-        return await _propose(write, shared, table, key, first, rows)
-    with suppress(Unavailable, OutcomeUnknown):
-        rows = await _propose(write, shared, table, key, first, rows)
-    own = timeline_in_bucket(b"batches", bucket_of(timeline), topology.buckets)
-    return await _propose(write, own, table, key, first, rows)
-
-
-async def _propose(write: WriteOne, record: bytes, table: bytes, key: IdempotencyKey, first: int, rows: int) -> int:
+    if timeline:
+        record = timeline_in_bucket(b"batches", bucket_of(timeline), topology.buckets)
+    else:
+        record = timeline_key(b"_timetier", b"batches", topology.buckets)
     request = WriteRequest(
         record,
         bytes((APPEND, WIPE)),

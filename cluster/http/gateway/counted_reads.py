@@ -20,7 +20,6 @@ from ...client.table import AsyncTable
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Item, Page
 from ...keys import MAX_VALUE_BYTES
-from ...messages import FEED_BUDGETS
 from ...messages import ITEM_BYTES as ITEM_BYTES
 from .limits import Call
 from .requests import Request
@@ -105,7 +104,7 @@ class _CountedStore:
         routing = self._store.view.routing
         nodes = routing.by_first_cache_node if routing.topology.cache_nodes else routing.first_storage_nodes
         pages = len(set(nodes(query.timelines)))
-        if pages > _FEED_PAGES and FEED_BUDGETS.is_open(routing.topology.cluster_version):
+        if pages > _FEED_PAGES:
             pages, query = _FEED_PAGES, query._replace(max_bytes=page_bytes(query.limit))
         async with scan_slot(self._call, pages * page_bytes(query.limit)):
             feed = await self._store.read_feed(query, heads=True)

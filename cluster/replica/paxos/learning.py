@@ -25,7 +25,7 @@ from itertools import islice
 
 import msgspec
 
-from ...errors import ProtocolError, Unavailable
+from ...errors import ProtocolError
 from ...keys import bucket_of, bucket_prefix
 from ...messages import (
     ABOVE_ALL,
@@ -92,8 +92,6 @@ class Learning:
     def accepted_list(self, message: AskAccepted, owned: Set[int]) -> tuple[AcceptedList, int]:
         """Return the response, and the engine batch that must be durable before it is sent."""
         quarantine, unknown = self.core.quarantine, list[bytes]()
-        if quarantine.lost and not message.knows_losses:
-            raise Unavailable(f"replica {self.core.replica} has lost timelines in a damaged block")
         self.core.save_all_meta()
         answer = AcceptedList([], b"", [], [], [], DONE, b"", self.core.life)
         chosen: list[int] = []

@@ -64,7 +64,6 @@ class DigestIndex:
     def __init__(self, core: Core, links: LinkIndex) -> None:
         self.core = core
         self.links = links
-        self.tells_wiped = False  # set by its node, from cluster version 5 on
 
     def slices(self, message: AskDigests, owned: Set[int]) -> Slices[tuple[Digests, int]]:
         """Return the answer, and the engine batch that must be durable before it is sent. Sliced, as rows are many."""
@@ -100,8 +99,7 @@ class DigestIndex:
         if rest:
             answer.next_bucket, answer.next_cursor = bucket_of(rest), rest
         answer.versions, answer.systems, answer.digests = pack_i64(versions), pack_i64(systems), bytes(digests)
-        if self.tells_wiped:
-            answer.wiped = pack_i64(wiped)
+        answer.wiped = pack_i64(wiped)
         self.core.counters.add("digests", len(versions))
         return answer, after
 

@@ -12,17 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from typing import Annotated
 
-from ...messages import ACCEPTED_LOSSES, Unmended
+from ...messages import Unmended
 from ...support.key_ranges import KeyRange
 from .core import Core
 from .engine import NAME, Engine
 from .row_kinds import ACCEPTED_LOSS, FACT, META, end_of
 from .rows import VERSION_BYTES, chosen_in
 
-UNMENDED_KEY: Annotated[bytes, ACCEPTED_LOSSES] = FACT + b"unmended"
-UNSAVED_KEY: Annotated[bytes, ACCEPTED_LOSSES] = FACT + b"unsaved"
+UNMENDED_KEY = FACT + b"unmended"
+UNSAVED_KEY = FACT + b"unsaved"
 LEAST_FENCE = 10**15  # writes alone take no timeline that far, so a version shows whether it has jumped
 NO_FENCE = b""
 TIMELINES_PER_LIST = 1_000

@@ -20,19 +20,17 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from functools import cached_property
-from typing import Annotated, ClassVar
 
 import msgspec
 
 from ...blocks.link import Block, Carried, Link
 from ...errors import Unavailable
-from ...gates import Gate
 from ...keys import owner_in, split_timeline, timeline_hash, timestamp_floor
 from .replica_state import ReplicaState
-from .row_kinds import DIRECTORY, LINK_DIRECTORY
+from .row_kinds import DIRECTORY
 from .sink_bounds import table_prefix_of
 
-ENTRY: Annotated[struct.Struct, LINK_DIRECTORY] = struct.Struct("<qqBB")
+ENTRY = struct.Struct("<qqBB")
 """What a link says of an owner: the start of its window, a version, what that version is of, and the owner's rows.
 
 A shard has the hashes of the owners (uint64), then an entry for each hash, sorted by hash, window and kind of version.
@@ -49,7 +47,6 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     `bucket_bytes`: the memory that all links of the bucket would take.
     """
 
-    gate: ClassVar[Gate] = LINK_DIRECTORY
     version: int
     entries_hash: int
     shard_bits: int
@@ -61,7 +58,6 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
 class WindowRow(msgspec.Struct, array_like=True, frozen=True):
     """`further`: the first and the last owner of each further row of blocks."""
 
-    gate: ClassVar[Gate] = LINK_DIRECTORY
     link: Link
     further: list[tuple[bytes, bytes]]
 

@@ -137,21 +137,12 @@ NO_LINKS = TableLinks()
 
 
 class LinkIndex:
-    """Parsed links by bucket. `nbytes`: their memory, at most `link_cache_bytes` or that of one bucket.
-
-    `has_directories`: whether the cluster version allows them.
-    """
+    """Parsed links by bucket. `nbytes`: their memory, at most `link_cache_bytes` or that of one bucket."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.nbytes = 0
-        self.has_directories = False
         self._buckets: OrderedDict[int, BucketLinks] = OrderedDict()
-        self._sizes: dict[int, int] = {}  # of the buckets with links, when each was last in memory
-
-    def needed_bytes(self) -> int:
-        """Return the memory for the links of all served buckets that were read since the start."""
-        return sum(size for bucket, size in self._sizes.items() if bucket in self.core.owned)
 
     def of_bucket(self, bucket: int) -> BucketLinks:
         """Return all links of a bucket, as of what this replica has applied."""
@@ -174,9 +165,6 @@ class LinkIndex:
 
     def _keep(self, bucket: int, links: BucketLinks) -> None:
         self._forget(bucket)
-        self._sizes.pop(bucket, None)
-        if any(table.links for table in links.tables.values()):
-            self._sizes[bucket] = links.nbytes
         self.nbytes += links.nbytes
         while self._buckets and self.nbytes > self.core.settings.link_cache_bytes:
             self._forget(next(iter(self._buckets)))
@@ -205,7 +193,7 @@ class LinkIndex:
 
     def _head(self, bucket: int, place: bytes) -> Head | None:
         """Return the head of a table's directory; None if the caller is to use the bucket's links instead."""
-        if not self.has_directories or bucket in self._buckets or bucket not in self.core.owned:
+        if bucket in self._buckets or bucket not in self.core.owned:
             return None
         system = self.core.timeline(system_timeline(bucket))
         head = decode_head(self.core.engine.get(head_key(place)))

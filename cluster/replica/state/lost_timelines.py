@@ -7,17 +7,16 @@ only when it is whole again (`paxos/relearning.py`). A life abstains for all tha
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated
 
 import msgspec
 
-from ...messages import DAMAGED_BLOCKS, Lost
+from ...messages import Lost
 from ...support.key_ranges import KeyRange, union, within, without
 from .engine import NAME, Engine
 from .row_kinds import FACT, end_of
 from .rows import prefix_end
 
-LOST_KEY: Annotated[bytes, DAMAGED_BLOCKS] = FACT + b"lost"
+LOST_KEY = FACT + b"lost"
 _BUCKET_BYTES = 4
 
 

@@ -22,11 +22,10 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import Annotated
 
 import msgspec
 
-from ...messages import DAMAGED_BLOCKS, DELETE, PUT
+from ...messages import DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import is_keyed, keyed_id_of
 from .engine import Engine
@@ -38,7 +37,7 @@ from .timeline import PlainEntry, Timeline
 # What an entry did, as far as its answer depends on it.
 WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
 
-KEYED_KEY: Annotated[bytes, DAMAGED_BLOCKS] = FACT + b"keyed"  # need not wait: earlier releases ignore it
+KEYED_KEY = FACT + b"keyed"
 
 _TIME = struct.Struct("<q")
 _APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `paxos/appends.py` has made

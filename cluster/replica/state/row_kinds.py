@@ -11,12 +11,6 @@ The column path and its C code assemble `L`, `R` and `M` rows themselves: see do
 from __future__ import annotations
 
 import enum
-from typing import Annotated
-
-from ...gates import Gate
-
-LINK_DIRECTORY = Gate(5)
-LOSS_RECORDS = Gate(6)
 
 
 class Trait(enum.Flag):
@@ -67,7 +61,7 @@ SINK_BOUNDS = _kind(b"Q", Trait.OF_BUCKET, Damage.DROPS_DERIVED)
 # `B bucket`: a summary of the bucket's links, see `bucket_summaries.py`.
 SUMMARY = _kind(b"B", Trait.OF_BUCKET, Damage.REPEATS_TASKS)
 # `D bucket table ...`: the table's links, arranged for look-ups of one owner, see `link_directory.py`.
-DIRECTORY: Annotated[bytes, LINK_DIRECTORY] = _kind(b"D", Trait.OF_BUCKET | Trait.HOLDS_ITEMS, Damage.DROPS_DERIVED)
+DIRECTORY = _kind(b"D", Trait.OF_BUCKET | Trait.HOLDS_ITEMS, Damage.DROPS_DERIVED)
 # `V timeline`: it was wiped once. `W timeline`: and blocks still hold its items. See `wipes.py`.
 WIPED = _kind(b"V", Trait.OF_BUCKET | Trait.COUNTED, Damage.REPEATS_TASKS)
 HELD = _kind(b"W", Trait.OF_BUCKET, Damage.REPEATS_TASKS)
@@ -89,7 +83,7 @@ JOURNAL = _kind(b"J", Trait.OF_REPLICA, Damage.OWN_RULE)
 # `T boot number`: timelines to visit when their changes are old, see `trim_queue.py`.
 TRIM_QUEUE = _kind(b"T", Trait.OF_REPLICA, Damage.OWN_RULE)
 # `Y timeline`: an operator has accepted its loss, and not all that follows is done, see `accepted_losses.py`.
-ACCEPTED_LOSS: Annotated[bytes, LOSS_RECORDS] = _kind(b"Y", Trait.OF_REPLICA, Damage.OWN_RULE)
+ACCEPTED_LOSS = _kind(b"Y", Trait.OF_REPLICA, Damage.OWN_RULE)
 # `N name`: facts of the replica itself, such as its identity, and the greatest life seen of each peer.
 FACT = _kind(b"N", Trait.OF_REPLICA, Damage.OWN_RULE)
 

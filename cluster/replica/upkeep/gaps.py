@@ -22,12 +22,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Annotated
 
 import msgspec
 
 from ...keys import is_system
-from ...messages import ABOVE_ALL, DAMAGED_BLOCKS, ERASE, WIPE
+from ...messages import ABOVE_ALL, ERASE, WIPE
 from ...support.key_ranges import KeyRange, covers, only, union, within
 from ..state import row_kinds as kinds
 from ..state.accepted_losses import UNMENDED_KEY, record_again
@@ -42,7 +41,7 @@ from ..state.timeline import Timeline
 from ..state.trim_queue import SWEPT_KEY
 from .adoption import CopiedEngine, core_between_lives
 
-GAPS_KEY: Annotated[bytes, DAMAGED_BLOCKS] = kinds.FACT + b"gaps"
+GAPS_KEY = kinds.FACT + b"gaps"
 ROWS_AT_ONCE = 1_000
 OWN_RULES = [kinds.JOURNAL, kinds.TRIM_QUEUE, kinds.ACCEPTED_LOSS, kinds.FACT]
 assert kinds.with_damage(Damage.OWN_RULE) == OWN_RULES, "damage to a kind of row would be ignored"

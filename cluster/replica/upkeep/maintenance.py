@@ -228,7 +228,7 @@ class Maintenance:
                 yield from self._check_wipes(bucket)
                 self.links.refresh(bucket)
                 self.core.summaries.settled(bucket)
-            if self.links.has_directories and entry in (NO_ENTRY, self.core.timeline(key).chosen):
+            if entry in (NO_ENTRY, self.core.timeline(key).chosen):
                 yield from update_directories(self.core, self.links, bucket)
         elif key in self.core.held_versions:
             yield False

@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable
 
 from ...errors import Corrupt, TimeTierError, Unavailable
-from ...messages import DAMAGED_BLOCKS
 from ...replica.state.accepted_losses import forget_unsaved_rows, has_unsaved_rows
 from ...replica.state.engine import EngineDamaged, EngineFailed
 from ...replica.state.lost_timelines import read_lost
@@ -38,11 +37,9 @@ class BadBlocks:
     def table_to_cut(self, error: Exception | None) -> str:
         """Return the table that an error shows to be damaged; "" if there is none, or it can't be cut out.
 
-        A learner and a restore can begin anew, and an earlier release would not abstain for what is lost.
+        A learner and a restore can begin anew.
         """
-        topology = self._node.topology
-        may_cut = DAMAGED_BLOCKS.is_open(topology.cluster_version) and topology.restoring is None
-        if self._cut is None or not may_cut or self._node.identity.learning:
+        if self._cut is None or self._node.topology.restoring is not None or self._node.identity.learning:
             return ""
         return damaged_table(str(error)) if isinstance(error, Corrupt | EngineDamaged) else ""
 

@@ -16,7 +16,6 @@ from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_prefix
 from ...messages import (
     ACCEPT_LOSS,
-    ACCEPTED_LOSSES,
     COUNT_ITEMS,
     AcceptedList,
     AskAccepted,
@@ -84,24 +83,19 @@ class Relearner:
 
     def answer(self, replica: Replica, message: AskLosses) -> LossList:
         """Return what is left, after beginning a pass if the message has an action. Raises InvalidRequest."""
-        if message.accept_below:
-            raise InvalidRequest("this `timetier` is too old to accept a loss safely: use the release of the cluster")
         if message.action not in (NO_ACTION, COUNT_ITEMS, ACCEPT_LOSS):
             raise InvalidRequest(f"malformed AskLosses: there is no action {message.action}")
         if not replica.core.quarantine.lost:
             return LossList()
-        has_gate = ACCEPTED_LOSSES.is_open(self._node.topology.cluster_version)
         if message.action:
-            if not has_gate:
-                raise Unavailable(f"{self._node.name} has not heard that the upgrade of the cluster is finished")
             if message.action == ACCEPT_LOSS:
                 logger.warning("%s: an operator accepts what is left of its lost timelines", self._node.name)
             self._action = message.action
             self.resume()
         left = self._left
         if left is None or not (left.count or left.buckets):  # the pass had to leave out buckets that move
-            return LossList(is_busy=True, progress=self._progress(replica) if has_gate else 0)
-        return replace(left, items=self._items) if has_gate else replace(left, beyond_help=[])
+            return LossList(is_busy=True, progress=self._progress(replica))
+        return replace(left, items=self._items)
 
     def _progress(self, replica: Replica) -> int:
         return self._batches + self._rebuilder.rounds + _work_done(replica)

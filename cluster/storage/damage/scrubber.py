@@ -24,7 +24,6 @@ from typing import TypeVar
 
 from ...errors import Unavailable
 from ...identity.folder_identity import IDENTITY_FILE
-from ...messages import DAMAGED_BLOCKS
 from ...replica.paxos.member import VOTING
 from ...replica.state.engine import EngineDamaged
 from ...status.storage import StorageScrubStatus
@@ -128,9 +127,8 @@ class Scrubber:
 
     def _may_scrub(self) -> bool:
         """Return whether damage could be cut out. Else to find it would cost the replica all its data."""
-        topology = self._node.topology
         is_voting = self._life.replica is not None and self._life.replica.state == VOTING
-        return is_voting and DAMAGED_BLOCKS.is_open(topology.cluster_version) and topology.restoring is None
+        return is_voting and self._node.topology.restoring is None
 
     # ------------------------------------------------------------ a round
 

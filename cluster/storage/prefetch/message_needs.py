@@ -28,7 +28,7 @@ from ...messages import (
     unpack_u32,
 )
 from ...replica.replica import Replica
-from ...replica.state.needs import BUCKET_LINKS, Need, Part
+from ...replica.state.needs import Need, Part
 from ...replica.state.rows import TimelineMeta
 from ...replica.state.sink_bounds import table_prefix_of
 from ...timelines.request_stamps import any_keyed, is_keyed
@@ -65,11 +65,8 @@ def _check(replica: Replica, message: Check) -> Iterator[Need]:
 def _links(replica: Replica, timelines: list[bytes]) -> Iterator[Need]:
     timelines = [key for key in timelines if not replica.links.holds(bucket_of(key))]
     systems = dict.fromkeys([system_timeline(bucket_of(key)) for key in timelines])
-    if replica.links.has_directories:
-        yield from _absent(replica, systems)
-        yield from (Need(key, Part.LINKS, count=_WINDOWS) for key in timelines)
-    else:
-        yield from (Need(system, Part.OLDEST, count=BUCKET_LINKS, meta=_meta(replica, system)) for system in systems)
+    yield from _absent(replica, systems)
+    yield from (Need(key, Part.LINKS, count=_WINDOWS) for key in timelines)
 
 
 def _versions(replica: Replica, message: AskVersions) -> Iterator[Need]:

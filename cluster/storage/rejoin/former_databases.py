@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 
-from ...messages import JOURNAL_POSITIONS
 from ...scripting.drive import drive
 from ..context import NodeContext
 from ..data_folder import DataFolder
@@ -74,8 +73,7 @@ class FormerDatabases:
         )
 
     def _can_make_room(self, incarnation: int) -> bool:
-        is_allowed = JOURNAL_POSITIONS.is_open(self._node.topology.cluster_version) and not self.has_failed
-        return is_allowed and self._data_folder.has_engines_before(incarnation)
+        return not self.has_failed and self._data_folder.has_engines_before(incarnation)
 
     async def _remove_before(self, first_kept: int) -> None:
         has_failed = False

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from ...messages import DAMAGED_BLOCKS, Lives
+from ...messages import Lives
 from ...placement.rebalancing import Rebalancing
 from ...replica.replica import Replica
 from ...scripting.drive import drive
@@ -117,16 +117,13 @@ class Rejoiner:
         lives = await drive(ask_lives(peers, progress), self._node.carrier)
         step(lambda r: r.note_lives([life for answer in lives for life in (answer.life, *answer.noted)]))
         is_busy = self._file_copy is not None and self._file_copy.is_donor_busy
-        rejoin = Rejoin(step, self._node.now, peers, rate, progress, is_busy=is_busy, knows_losses=self._knows_losses)
+        rejoin = Rejoin(step, self._node.now, peers, rate, progress, is_busy=is_busy)
         await drive(rejoin.fence(), self._node.carrier)
         if not await drive(rejoin.agree(self._apply_rebalancing), self._node.carrier):
             return False
         await drive(rejoin.script(), self._node.carrier)
         step(lambda r: r.learning.forget_positions())
         return True
-
-    def _knows_losses(self) -> bool:
-        return DAMAGED_BLOCKS.is_open(self._node.topology.cluster_version)
 
     def note_end(self, learner: Replica) -> None:
         """Record that the rejoin is complete and durable."""

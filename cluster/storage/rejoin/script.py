@@ -142,8 +142,7 @@ def _ask_once(nodes: dict[int, str]) -> Script[tuple[list[Lives], str]]:
 class Rejoin:
     """One rejoin. `nodes`: peers by replica number. `bytes_per_s`: maximum rate of copying, 0 for none.
 
-    `is_busy`: the peers have clients, and there is little to fetch between two of their lists. `knows_losses`: tells
-    whether the cluster version allows for `AskAccepted.knows_losses`.
+    `is_busy`: the peers have clients, and there is little to fetch between two of their lists.
     """
 
     def __init__(
@@ -155,9 +154,7 @@ class Rejoin:
         progress: RejoinProgress,
         *,
         is_busy: bool = False,
-        knows_losses: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._knows_losses = knows_losses
         self._pause_s = BUSY_PAUSE_S if is_busy else 0.0
         self._step = step
         self._clock = clock
@@ -223,9 +220,7 @@ class Rejoin:
         self.progress.begin("copying", peer)
         while position.bucket != DONE:
             self._note_bucket(position.bucket)
-            answer = yield from self._ask(
-                peer, AskAccepted(life, position.bucket, position.cursor, self._knows_losses())
-            )
+            answer = yield from self._ask(peer, AskAccepted(life, position.bucket, position.cursor, knows_losses=True))
             if not isinstance(answer, AcceptedList) or not self._is_of_its_life(peer, answer):
                 yield Sleep(RETRY_S)
                 continue
@@ -260,7 +255,7 @@ class Rejoin:
                 # A peer answers fetches at once, but this query only after the pause that is due for them.
                 yielded_at = received
                 life = self._step(lambda replica: replica.core.life)
-                yield from self._ask(peer, AskAccepted(life, 0, _BEHIND_ALL, self._knows_losses()))
+                yield from self._ask(peer, AskAccepted(life, 0, _BEHIND_ALL, knows_losses=True))
         return True
 
     def _is_of_its_life(self, peer: int, answer: AcceptedList | Digests) -> bool:

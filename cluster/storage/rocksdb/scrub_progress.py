@@ -8,14 +8,10 @@ from __future__ import annotations
 import contextlib
 import re
 from pathlib import Path
-from typing import ClassVar
 
 import msgspec
 
-from ...gates import Gate
-
 PROGRESS_FILE = "CONDITION"
-SCRUB_PROGRESS = Gate(5)  # the file need not wait for it: an earlier release ignores it
 
 # Release 0.7 has a key as its cursor. No key begins with a digit, and all are above one: each release begins the
 # other's round anew.
@@ -27,8 +23,6 @@ class ScrubProgress(msgspec.Struct):
 
     `cursor`: where the present round goes on, None between two. `bytes_read`: of table files, by that round.
     """
-
-    gate: ClassVar[Gate] = SCRUB_PROGRESS
 
     began_us: int = 0
     ended_us: int = 0

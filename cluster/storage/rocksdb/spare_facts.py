@@ -13,11 +13,9 @@ import zlib
 from collections.abc import Iterable
 from pathlib import Path
 from struct import Struct
-from typing import Annotated
 
 import msgspec
 
-from ...messages import DAMAGED_BLOCKS
 from ...replica.state.copy_record import COPY_KEY
 from ...replica.state.journal import JOURNAL_KEY, compared_key
 from ...replica.state.lost_timelines import LOST_KEY, also_lost, decode_lost
@@ -32,8 +30,8 @@ SPARE_KINDS = (FACT, REDIRECT)
 # These change all the time. The first are not needed, and of the others any earlier value will do.
 _LEFT_OUT = (JOURNAL_KEY, compared_key(0)[:-1], SWEPT_KEY, LEARNING_KEY)
 _FIRST_VALUE = (COPY_KEY, REDIRECT)
-# Length and checksum of what follows. The file need not wait for the gate: an earlier release ignores it.
-_HEAD: Annotated[Struct, DAMAGED_BLOCKS] = Struct("<II")
+# Length and checksum of what follows.
+_HEAD = Struct("<II")
 
 
 class SpareFacts:
