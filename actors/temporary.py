@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from ..cluster.client.sync_store import Store
 from ..cluster.client.types import GatewayAccess
 from ..cluster.errors import Unavailable
+from ..cluster.status.actors import SERVING
 from .runtime.interrupts import signals_deferred
 from .runtime.local_ray import apply_settings, start_local_ray, stop_local_ray
-from .runtime.names import SERVING
 from .runtime.ray_guest import preserve_process_state
 from .runtime.ray_session import connect_ray, is_connected
 

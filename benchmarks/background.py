@@ -29,10 +29,11 @@ from pathlib import Path
 from typing import Any
 
 import click
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.connection.cluster_store import ClusterStore
 
 from .harness import hot_mix
 from .harness.command import Output, Report, output_options, progress

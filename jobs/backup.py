@@ -12,18 +12,20 @@ from contextlib import suppress
 import click
 
 from ..actors.client.backup_reports import BackupReports
-from ..actors.client.connection import ClusterStore, connect_async
+from ..actors.client.connection import connect_async
 from ..cluster.backup.check import check_in_shares
 from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, record_backup
 from ..cluster.backup.held_up import require_groups, require_no_loss, unless_held_up
+from ..cluster.backup.order import BackupSettings
 from ..cluster.backup.prune import prune_backups
 from ..cluster.backup.reader import complete_backups, read_manifest
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.survivors import with_survivors_hint
-from ..cluster.backup.take import BackupProgress, BackupReport, BackupSettings, backup_name, take_backup
+from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, take_backup
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder, is_claimed_by_another
 from ..cluster.carriers.reserved_places import use_reserved_places
+from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
 from ..cluster.sink.settings import SinkSettings

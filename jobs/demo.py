@@ -443,7 +443,7 @@ def _kill_and_continue(
 
 def _wait_until_all_serve(since: float) -> float:
     """Wait until every node serves again, and return the seconds since `since`. Raises Unavailable on time-out."""
-    from ..actors.runtime.names import SERVING_STATES
+    from ..cluster.status.actors import SERVING_STATES
 
     while time.perf_counter() - since < RECOVERY_S:
         states = {node["node"]: node["state"] for node in _nodes()}

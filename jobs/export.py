@@ -26,11 +26,11 @@ import pyarrow.parquet
 
 from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
-from ..cluster.client.types import Item
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.object_stores.files import BucketFiles
 from ..cluster.support.durable_file import sync_folder
 from ..cluster.timelines import chunks
+from ..cluster.timelines.packed_items import Item
 from .loading.item_fields import BASE64_SUFFIX
 from .parquet_joining import MAGIC, JoinedParquet
 

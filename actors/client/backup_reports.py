@@ -10,10 +10,11 @@ from typing import Any
 
 from ...cluster.backup.take import BackupProgress, BackupReport
 from ...cluster.errors import TimeTierError
+from ...cluster.node_names import ROUTER
 from ...cluster.status.backups import REPORT_PERIOD_S, BackupUpdate
 from ...cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ..runtime.blocking_calls import in_thread, ray_future
-from ..runtime.names import DASHBOARD, ROUTER
+from ..runtime.names import DASHBOARD
 from ..runtime.ray_session import get_actor, is_ray_client
 
 _TIMEOUT_S = 5.0

@@ -20,7 +20,7 @@ from ...cluster.client import pickling
 from ...cluster.client.sync_store import Store
 from ...cluster.config.model import Config
 from ...cluster.config.tls import client_tls
-from ...cluster.connection.cluster_store import ClusterStore as ClusterStore
+from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.connection.following import FollowingClient
 from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
@@ -28,8 +28,8 @@ from ...cluster.placement.topology import Topology
 from ...cluster.scripting.shares import Connection, Runner
 from ...cluster.support import formatting
 from ...cluster.support.per_process import PerProcess
-from ...cluster.version import __version__
-from ..router.stub import RouterStub, check_version
+from ...cluster.version import __version__, check_version
+from ..router.stub import RouterStub
 from ..runtime.blocking_calls import in_thread
 from ..runtime.forks import inherits_ray
 from ..runtime.names import CHANGE_LOCK

@@ -20,11 +20,11 @@ from ...cluster.client.store_interface import TableStore, check_loop
 from ...cluster.client.sync_store import Store, Table, Watch, _connecting, _Connection
 from ...cluster.client.table import AsyncTable
 from ...cluster.client.typed.codec import Codec, codec_of
-from ...cluster.client.types import Item
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.connection.following import FollowingClient
 from ...cluster.errors import InvalidRequest, Unavailable
 from ...cluster.keys import Identifier
+from ...cluster.timelines.packed_items import Item
 from ..runtime.store_choice import local_store_for
 from .connection import connect_application
 from .redirection import Destination, StoreOfTest, defers_connections, state

@@ -14,7 +14,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace, selector
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import SERVING, ActorStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import ActorChanges
@@ -31,7 +31,7 @@ from ..lifecycle.actor_calls import (
 from ..monitoring.status import gateway_statuses
 from ..runtime.actor_classes import remote_class
 from ..runtime.environments import pin_options
-from ..runtime.names import AWAY, FINAL_STATES, SERVING, STARTING, gateway_name, is_gateway, place_of_gateway
+from ..runtime.names import AWAY, FINAL_STATES, STARTING, gateway_name, is_gateway, place_of_gateway
 from ..runtime.ray_nodes import ON_THE_HEAD
 from ..web.gateway_actor import GatewayActor, gateway_fingerprint
 

@@ -18,9 +18,11 @@ from ...cluster.config.connections import MOST_CONNECTIONS
 from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.node_names import ROUTER
+from ...cluster.status.actors import SERVING_STATES
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.router import RouterGreeting
-from ...cluster.version import describe_forced_upgrade
+from ...cluster.version import check_version, describe_forced_upgrade
 from ..lifecycle.actor_calls import (
     CALL_S,
     STOP_S,
@@ -42,11 +44,10 @@ from ..router.copies import Copies
 from ..router.sink_jobs import stop_sink_jobs
 from ..router.startup import RETRY_S
 from ..router.storage_access import StorageAccess
-from ..router.stub import check_version
 from ..runtime import ray_internals
 from ..runtime.actor_classes import CONCURRENT_CALLS
 from ..runtime.environments import last_pinned_python, own_environment, pin_options, read_record
-from ..runtime.names import AWAY, FINAL_STATES, ROUTER, SERVING_STATES
+from ..runtime.names import AWAY, FINAL_STATES
 from ..runtime.ray_nodes import ON_THE_HEAD, alive_machines, nodes_away
 from ..runtime.ray_session import connect_ray
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler

@@ -21,7 +21,7 @@ from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
 from ...cluster.router.state.changes import successor
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import SERVING_STATES, ActorStatus
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import AutoscalerStatus
@@ -31,7 +31,7 @@ from ..lifecycle.node_lifecycle import REPORT_EVERY_S, node_spec, start_node, st
 from ..lifecycle.node_machines import NodeMachines
 from ..monitoring.availability import absent_status
 from ..monitoring.status import actor_statuses, gateway_statuses, node_statuses
-from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, SERVING_STATES, STOPPED
+from ..runtime.names import AUTOSCALER, AWAY, DASHBOARD, FINAL_STATES, STOPPED
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 from ...cluster.node_names import NodeName, group_of, is_node, tier_of
 from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus
 from ...cluster.status.nodes import NodeStatus, is_node_status
 from ..monitoring.slow_nodes import why_slower
-from ..runtime.names import AWAY, SERVING, SERVING_STATES
+from ..runtime.names import AWAY
 
 _TIERS = ("cache", "cold", "storage")  # a configuration that fails does least harm in the first
 

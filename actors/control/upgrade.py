@@ -17,7 +17,8 @@ from typing import Any, TypedDict
 import ray
 
 from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.status.actors import ActorProcess, ActorStatus
+from ...cluster.node_names import ROUTER
+from ...cluster.status.actors import SERVING, ActorProcess, ActorStatus
 from ...cluster.status.job_states import ENDED
 from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.support.formatting import count
@@ -33,7 +34,7 @@ from ..lifecycle.actor_calls import (
 )
 from ..monitoring.status import STATUS_S, actor_statuses, gateway_statuses
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, Environment, own_environment
-from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, ROUTER, SERVING, is_gateway
+from ..runtime.names import AUTOSCALER, BLOCK_MOVER, DASHBOARD, MOVER, is_gateway
 from ..runtime.ray_nodes import live_machines
 from ..scaling.autoscaler import start_autoscaler
 from ..scaling.block_mover import start_block_mover

@@ -13,14 +13,15 @@ import ray
 from ray.util import list_named_actors
 
 from ...cluster.errors import TimeTierError, Unavailable
+from ...cluster.node_names import ROUTER
 from ...cluster.placement.topology import Topology
 from ...cluster.placement.topology_codec import decode_topology
 from ...cluster.status.router import RouterGreeting
-from ...cluster.support.error_reasons import root_cause as root_cause
-from ..router.stub import check_version
+from ...cluster.support.error_reasons import root_cause
+from ...cluster.version import check_version
 from ..runtime.actor_classes import LASTING, remote_class
 from ..runtime.environments import pin_options
-from ..runtime.names import ACTOR_NAMES, CHANGE_LOCK, ROUTER
+from ..runtime.names import ACTOR_NAMES, CHANGE_LOCK
 from ..runtime.ray_session import connect_ray
 
 CALL_S = 60.0

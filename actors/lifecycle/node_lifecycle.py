@@ -17,21 +17,21 @@ import ray
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
-from ...cluster.node_names import NodeName, in_tiers, is_node, tier_of
+from ...cluster.node_names import ROUTER, NodeName, in_tiers, is_node, tier_of
 from ...cluster.placement.topology import Topology
+from ...cluster.status.actors import SERVING_STATES
 from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.scaling import ActorChanges
+from ...cluster.support.error_reasons import root_cause
+from ...cluster.version import check_version
 from ..nodes.node_actor import NodeSpec
-from ..router.stub import check_version
 from ..runtime.actor_classes import CONCURRENT_CALLS
-from ..runtime.names import ROUTER, SERVING_STATES
 from ..runtime.ray_nodes import alive_machines, nodes_away
 from .actor_calls import (
     CALL_S,
     call_actor,
     current_topology,
     find_actor,
-    root_cause,
     running_actors,
     running_router,
     start_actor,

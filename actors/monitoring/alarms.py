@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ...cluster.node_names import group_of
 from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import ActorStatus, NamedProcess
+from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus, NamedProcess
 from ...cluster.status.cluster import Alarm
 from ...cluster.status.cold import DiskStatus
 from ...cluster.status.consumers import LAG_ALARM_S
@@ -27,7 +27,7 @@ from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.storage import STALLED
 from ...cluster.support.formatting import count, duration
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
-from ..runtime.names import SERVING, SERVING_STATES, STARTING
+from ..runtime.names import STARTING
 from .advice import FOR_HUNG_DISK, actor_advice, cold_advice, store_advice
 from .availability import (
     COLD_ROOM_BYTES,

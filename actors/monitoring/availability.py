@@ -26,11 +26,10 @@ from ...cluster.node_names import group_of
 from ...cluster.placement.rebalancing import moving_buckets
 from ...cluster.placement.routing import Routing
 from ...cluster.placement.topology import Topology
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus
 from ...cluster.status.cluster import Outage
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
-from ..runtime.names import SERVING, SERVING_STATES
 
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
 FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `Outage`

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...cluster.admin.tiers import Survey, TableTiers
 from ...cluster.node_names import tier_of
-from ...cluster.status.actors import ActorStatus
+from ...cluster.status.actors import SERVING_STATES, ActorStatus
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.nodes import disk_latencies
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
@@ -12,7 +12,6 @@ from ...cluster.status.storage import STALLED
 from ...cluster.support.disk_probes import why_hung
 from ...cluster.timelines.ages import AGES_S
 from ..runtime.metrics import TaggedGauges
-from ..runtime.names import SERVING_STATES
 from .alarms import count_by_kind
 from .availability import FAILURES
 

@@ -18,7 +18,7 @@ from ...cluster.cold_placement import name_of
 from ...cluster.config.model import Config, ZonesConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError
-from ...cluster.node_names import is_node, tier_of
+from ...cluster.node_names import ROUTER, is_node, tier_of
 from ...cluster.placement.cold_rebalancing import describe_cold
 from ...cluster.placement.rebalancing import describe, moving_buckets
 from ...cluster.placement.routing import Routing
@@ -34,17 +34,7 @@ from ...cluster.status.storage import STALLED
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.version import check_version, needs_outage
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
-from ..runtime.names import (
-    AUTOSCALER,
-    AWAY,
-    BLOCK_MOVER,
-    CHANGE_LOCK,
-    DASHBOARD,
-    MOVER,
-    ROUTER,
-    is_gateway,
-    place_of_gateway,
-)
+from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, CHANGE_LOCK, DASHBOARD, MOVER, is_gateway, place_of_gateway
 from ..runtime.ray_nodes import nodes_away
 from ..runtime.ray_session import connect_ray
 from .alarms import alarms_of, state_of

@@ -20,10 +20,10 @@ import ray
 from ...cluster.identity.folder_identity import IDENTITY_FILE
 from ...cluster.identity.homes import MARKS, Folders, Home
 from ...cluster.logs.writer import flush_log
+from ...cluster.node_names import ROUTER
 from ..runtime.actor_classes import CONCURRENT_CALLS, LASTING, remote_class
 from ..runtime.environments import pin_options, pinned_python
 from ..runtime.folder_search import FolderSearch, own_disk
-from ..runtime.names import ROUTER
 from ..runtime.ray_nodes import own_machine, preferring
 
 PAUSE_S = 2.0

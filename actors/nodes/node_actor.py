@@ -62,6 +62,7 @@ from ...cluster.placement.address import Address
 from ...cluster.placement.topology import Topology
 from ...cluster.placement.topology_codec import decode_topology, decode_topology_file, encode_topology_file
 from ...cluster.service import Service, answer_ping
+from ...cluster.status.actors import SERVING, SERVING_STATES
 from ...cluster.status.nodes import NodeStatus, StartOutcome
 from ...cluster.status.storage import STALLED
 from ...cluster.support.counters import Counters
@@ -81,7 +82,7 @@ from ..runtime.actor_classes import plain_class
 from ..runtime.actor_log import start_actor_log
 from ..runtime.blocking_calls import in_thread
 from ..runtime.metrics import CountersExporter, Exporter, LatencyExporter, export_metrics
-from ..runtime.names import AWAY, FINAL_STATES, REFUSED, SERVING, SERVING_STATES, STARTING, STOPPED
+from ..runtime.names import AWAY, FINAL_STATES, REFUSED, STARTING, STOPPED
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import own_host, own_machine, ray_session, was_restarted

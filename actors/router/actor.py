@@ -27,6 +27,7 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.logs.writer import flush_log
+from ...cluster.node_names import ROUTER
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.router.base import BaseRouter
 from ...cluster.router.state.router_state import RouterState
@@ -37,7 +38,6 @@ from ...cluster.support.disk_probes import DiskProbes
 from ...cluster.version import release_facts
 from ..runtime.actor_log import start_actor_log
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY, lost_environment, pinned_python
-from ..runtime.names import ROUTER
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from .removals import Removals

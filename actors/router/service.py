@@ -19,6 +19,7 @@ import msgspec
 
 from ...cluster.carriers.reserved_places import OTHER_FILES
 from ...cluster.errors import InvalidRequest
+from ...cluster.node_names import ROUTER
 from ...cluster.placement.address import Address
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.router.long_polls import LongPolls
@@ -31,7 +32,6 @@ from ...cluster.support.open_files import allowed_connections
 from ...cluster.support.task_runner import TaskRunner
 from ..runtime.environments import Environment, EnvironmentRecord, note_environment
 from ..runtime.metrics import CountersExporter, export_metrics
-from ..runtime.names import ROUTER
 from .backup_runs import BackupRuns
 from .sink_jobs import find_job, start_sink
 

@@ -20,11 +20,11 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
+from ...cluster.node_names import ROUTER
 from ...cluster.router.state.router_state import RouterState
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.version import describe_forced_upgrade
-from ..runtime.names import ROUTER
 from ..runtime.ray_nodes import ray_session
 from .service import RouterService
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import re
 
-from ...cluster.node_names import ROUTER as ROUTER
-from ...cluster.status.actors import SERVING as SERVING
-from ...cluster.status.actors import SERVING_STATES as SERVING_STATES
+from ...cluster.node_names import ROUTER
+from ...cluster.status.actors import SERVING_STATES
 
 MOVER = "mover"  # exists only while buckets move between storage groups
 BLOCK_MOVER = "block-mover"  # exists only while blocks move between cold groups

@@ -20,8 +20,10 @@ import ray
 
 from ...cluster.config.model import CacheRange, Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.node_names import ROUTER
 from ...cluster.placement.topology import Topology
 from ...cluster.scaling.cache_load import LoadMonitor, LoopUsage, ScalingRules
+from ...cluster.status.actors import SERVING, SERVING_STATES
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.scaling import ActorChanges, AutoscalerStatus, ScalingEvent
 from ...cluster.support.backoff import Backoff
@@ -30,7 +32,7 @@ from ...cluster.support.task_runner import TaskRunner
 from ..lifecycle.actor_calls import CALL_S, call_actor, current_topology, find_actor, start_actor, wait_until_gone
 from ..lifecycle.node_lifecycle import set_cache_nodes, stop_unpublished
 from ..runtime.actor_log import start_actor_log
-from ..runtime.names import AUTOSCALER, ROUTER, SERVING, SERVING_STATES
+from ..runtime.names import AUTOSCALER
 from ..runtime.process_facts import with_process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ON_THE_HEAD

@@ -16,6 +16,7 @@ from typing import Any
 
 import ray
 
+from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.errors import TimeTierError
 from ...cluster.logs.writer import flush_log
 from ...cluster.placement.cold_rebalancing import ColdRebalancing, describe_cold
@@ -30,7 +31,7 @@ from ...cluster.support.backoff import Backoff, doubled_s
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.formatting import size
 from ...cluster.support.task_runner import TaskRunner
-from ..client.connection import ClusterStore, connect_async
+from ..client.connection import connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.node_lifecycle import remove_surplus
 from ..runtime.actor_log import start_actor_log

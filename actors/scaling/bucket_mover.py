@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 import ray
 
+from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.logs.writer import flush_log
 from ...cluster.placement.rebalancing import Rebalancing, describe, moving_buckets
@@ -30,7 +31,7 @@ from ...cluster.support.backoff import Backoff
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.formatting import count
 from ...cluster.support.task_runner import TaskRunner
-from ..client.connection import ClusterStore, connect_async
+from ..client.connection import connect_async
 from ..lifecycle.actor_calls import start_actor
 from ..lifecycle.idle_exit import IdleExit
 from ..lifecycle.node_lifecycle import remove_surplus

@@ -28,6 +28,7 @@ from ...cluster.client.large.explanation import explain_with_parts
 from ...cluster.client.transport.read_requests import ReadQueries
 from ...cluster.client.transport.reads_and_writes import read_pages
 from ...cluster.config.model import Config
+from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.dashboard import pages
 from ...cluster.dashboard.activity import activity
 from ...cluster.dashboard.backups import BackupLog
@@ -42,6 +43,7 @@ from ...cluster.keys import timeline_key
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
+from ...cluster.node_names import ROUTER
 from ...cluster.scripting.drive import drive
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
@@ -52,7 +54,7 @@ from ...cluster.support.durable_file import write_durably
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
-from ..client.connection import ClusterStore, connect_async
+from ..client.connection import connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics
 from ..monitoring.logs import last_events
@@ -61,7 +63,7 @@ from ..router.sink_jobs import dashboard_url
 from ..router.stub import jittered_backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import export_metrics
-from ..runtime.names import DASHBOARD, ROUTER, STARTING
+from ..runtime.names import DASHBOARD, STARTING
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ON_THE_HEAD
 from .dashboard_access import Access, load_token, replace_token

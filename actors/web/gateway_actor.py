@@ -27,6 +27,7 @@ from ...cluster.config.model import Config, GatewayConfig
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, TimeTierError
 from ...cluster.logs.writer import flush_log
+from ...cluster.status.actors import SERVING
 from ...cluster.status.gateways import GatewayStatus
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 from ...cluster.support.error_reasons import root_cause
@@ -36,7 +37,7 @@ from ...cluster.support.process_usage import resident_mb
 from ..router.stub import RouterStub, jittered_backoff
 from ..runtime.actor_log import start_actor_log
 from ..runtime.metrics import TaggedGauges, export_metrics
-from ..runtime.names import GATEWAY, REFUSED, SERVING, STARTING, STOPPED, place_of_gateway
+from ..runtime.names import GATEWAY, REFUSED, STARTING, STOPPED, place_of_gateway
 from ..runtime.process_facts import process_facts
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import was_restarted

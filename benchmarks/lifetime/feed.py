@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.temporary import running_cluster
 from timetier.cluster.config.model import Config
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import PUT, Ages, AskAges, pack_u32

@@ -19,7 +19,8 @@ import pyarrow as pa
 from msgspec import structs
 from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import RestoreSettings, restore_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.store import AsyncStore

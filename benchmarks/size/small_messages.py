@@ -6,7 +6,8 @@ from dataclasses import replace
 from functools import cache, partial
 
 from timetier.cluster.backup import restore
-from timetier.cluster.backup.take import BackupSettings
+from timetier.cluster.backup.order import BackupSettings
+from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.datasets import whole_table
 from timetier.jobs import backup
 
@@ -16,7 +17,7 @@ def divide_messages(divisor: int) -> None:
     """Divide the sizes of the messages of backups, restores and exports in this process."""
     if divisor == 1:
         return
-    usual, calls = restore.RestoreSettings(), BackupSettings().calls
+    usual, calls = RestoreSettings(), BackupSettings().calls
     vars(restore)["RestoreSettings"] = partial(
         type(usual), message_bytes=usual.message_bytes // divisor, waiting_bytes=usual.waiting_bytes // divisor
     )

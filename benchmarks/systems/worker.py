@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.ray_session import connect_ray
 from timetier.cluster.config.model import load_config
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.jobs.bench.data import Dataset
 from timetier.jobs.bench.report import merging, storage_counters
 from timetier.jobs.bench.run import TimeTierSubject

@@ -58,8 +58,7 @@ from .format import (
 from .group_dump import GroupsWriter
 from .held_up import unless_groups_are_absent
 from .leases import BACKUP, Lease, is_being_pruned, is_lease, try_writing
-from .order import BackupOrder
-from .order import BackupSettings as BackupSettings
+from .order import BackupOrder, BackupSettings
 from .part_index import PartIndex, index_parts
 from .reader import complete_backups, read_cold_files
 from .salvage import Salvage, describe_losses

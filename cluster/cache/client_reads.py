@@ -12,8 +12,9 @@ from itertools import compress
 from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
 from ..messages import DEFERRED, INVALID, FoundItems, Message, Pages, ReadItems, ReadPages, unpack_u32
-from .lookups import MAX_ANSWER_BYTES, MAX_KEY_BYTES, ItemLookup, Lookup, PageLookup, is_page_read
+from .lookups import MAX_ANSWER_BYTES, ItemLookup, Lookup, PageLookup, is_page_read
 from .pages.page_cache import PageCache
+from .pages.page_columns import MAX_KEY_BYTES
 from .read_stats import ReadStats
 from .reader.requests import Read
 

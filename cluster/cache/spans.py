@@ -9,9 +9,10 @@ from ..keys import MAX_BATCH_ITEMS
 from ..messages import DEFERRED, INVALID, OK, ReadSpan, ReadSpans, SpanPart, SpanParts, unpack_u32
 from ..timelines.packed_items import array_head
 from .client_reads import ClientRead, checked_count, share_of_answer
-from .lookups import MAX_ANSWER_BYTES, NO_PAGE, FeedLookup, damages_of, is_page_read, outcome_of, raw
+from .lookups import MAX_ANSWER_BYTES, FeedLookup, damages_of, is_page_read, outcome_of, raw
 from .pages.page import CachedPage
 from .pages.page_cache import PageCache
+from .pages.page_columns import NO_PAGE
 from .read_stats import ReadStats
 from .reader.requests import PartAnswer, Read
 

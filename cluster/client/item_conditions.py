@@ -20,12 +20,12 @@ from msgspec.structs import replace
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import split_item_key
 from ..timelines.heads import is_head
+from ..timelines.packed_items import Item
 from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
 from .large.whole_values import WholeValues
 from .store_interface import TableStore
 from .transport.batch import describe_timeline
 from .transport.write_requests import UnsureConflict, WriteRequest
-from .types import Item
 
 ReadStored = Callable[[bytes, bytes], Awaitable[tuple[Item[Any] | None, int]]]
 """`read_with_version`, with the head in place of a large value."""

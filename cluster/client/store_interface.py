@@ -18,6 +18,7 @@ from ..carriers.base import Carrier
 from ..errors import InvalidRequest, TimeTierError
 from ..keys import Identifier
 from ..scripting.view import View
+from ..timelines.packed_items import Item
 from . import feeds, spans
 from .bounds import Place
 from .catalog.owner_pages import OwnersPage
@@ -30,7 +31,7 @@ from .keyed_writes import IdempotencyKey
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
-from .types import IssuedLink, IssuedToken, Item, Page
+from .types import IssuedLink, IssuedToken, Page
 from .watch_marks import WatchMark
 
 if TYPE_CHECKING:

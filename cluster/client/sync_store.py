@@ -27,7 +27,7 @@ from ..scripting.view import View
 from ..support.finalizers import finalize
 from ..support.monkey_patches import has_green_threads
 from ..support.per_process import PerProcess, this_process
-from ..timelines.packed_items import V
+from ..timelines.packed_items import Item, V
 from . import pickling
 from .batches import Applied, Batch
 from .bounds import Bound, Place
@@ -43,7 +43,7 @@ from .loop_thread import LoopThread
 from .store_interface import TableStore
 from .table import AsyncTable, access_to, dataset_of_table
 from .times import Time
-from .types import AddressLike, Appended, AppendLike, IssuedLink, IssuedToken, Item, Page, PutLike
+from .types import AddressLike, Appended, AppendLike, IssuedLink, IssuedToken, Page, PutLike
 from .watch_marks import After
 
 if TYPE_CHECKING:

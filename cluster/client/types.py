@@ -7,8 +7,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from ..keys import Identifier, encode_token, item_key
-from ..timelines.packed_items import Item as Item
-from ..timelines.packed_items import V
+from ..timelines.packed_items import Item, V
 from .bounds import Place
 from .columns import page_tokens
 from .times import Time

@@ -16,12 +16,10 @@ from pydantic import (
 )
 
 from ..cold_placement import ObjectPrefix, checked_endpoint, checked_region, prefix_at
-from ..gates import Gate
 from . import defaults
-from .fields import Duration, FullPath, Replicas, Seconds, Section, gated_key, is_stored
+from .fields import Duration, FullPath, Replicas, Seconds, Section, added_key, is_stored
 from .scheduled import ScheduledSection
 
-_MERGE_KEY = Gate(5)
 _FOR_DISKS = ("disks", "disk_dirs", "disk_timeout_s", "rebuild_mb_per_s", "rejoin", "read_threads", "scrub_every")
 
 
@@ -192,8 +190,8 @@ class SinkConfig(ScheduledSection):
         le=1_000,
         description="number of small files of similar size that are merged, per table and cold group",
     )
-    merge_windows: StrictBool = gated_key(
-        _MERGE_KEY, default=True, description="merge old windows into ones that are 3, 12 and 48 times as long"
+    merge_windows: StrictBool = added_key(
+        default=True, description="merge old windows into ones that are 3, 12 and 48 times as long"
     )
     storage_mb_per_s: StrictInt | None = Field(
         default=None,

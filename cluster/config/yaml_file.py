@@ -29,7 +29,9 @@ MAX_VALUE_CHARS = 80
 TAG = "\0"
 """Begins the name of each alternative form of a field. Places of errors contain these names; YAML can't."""
 
-_MAY_BE_SECRET = re.compile(r"cold\.\w*(ur[il]|endpoint|region|key|secret|token|password|credential).*", re.IGNORECASE)
+_MAY_BE_SECRET = re.compile(
+    r"backup\.uri|cold\.\w*(ur[il]|endpoint|region|key|secret|token|password|credential).*", re.IGNORECASE
+)
 _WITH_STORE = ("cold", "backup")
 
 FieldPath = tuple[str | int, ...]

@@ -22,13 +22,13 @@ from ..client.transport.batch import describe_timeline
 from ..client.transport.reads_and_writes import write
 from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest, wipe_of
-from ..client.types import Item
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import bucket_of, decode_token, item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.chunks import Chunks, Place, chunks_around, chunks_of, escaped, is_reserved
+from ..timelines.packed_items import Item
 from .chunk_search import BucketsMoving, search_chunks
 from .run import SinkRun
 from .storage_calls import current_versions

@@ -39,8 +39,7 @@ from typing import Any
 
 import msgspec
 
-from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds
-from ..blocks.erasure_rounds import run_timeline as run_timeline
+from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..client.transport.single_calls import read_version, write_one

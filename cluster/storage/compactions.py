@@ -17,13 +17,13 @@ from dataclasses import dataclass
 
 from ..errors import TimeTierError, Unavailable
 from ..messages import AskCompactionTurn, CompactionTurn
+from ..replica.state.engine import EngineDamaged
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script
 from ..support.backoff import Backoff
 from .context import NodeContext
 from .disk_space import DiskSpace
 from .life_cycle import LifeCycle
-from .rocksdb.engine import EngineDamaged
 from .rocksdb.engine_space import FEW_TABLES, EngineSpace
 from .rocksdb.garbage import KeyRange, SstLayout
 

@@ -15,10 +15,11 @@ from pathlib import Path
 from ..errors import Corrupt
 from ..identity.folder_identity import Identity, Refused, how_to_mend
 from ..identity.folder_stamp import birth_ns
+from ..replica.state.engine import EngineFailed
 from ..replica.state.rows import IDENTITY_KEY
 from ..support.durable_file import sync_folder
 from ..support.own_folder import FolderLost
-from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine, EngineFailed
+from .rocksdb.engine import DAMAGED_FOLDER, DurableEngine
 
 ENGINE_FOLDER = "engine"
 CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `rejoin/engine_files.py`

@@ -23,7 +23,7 @@ from typing import Protocol
 from ..errors import Corrupt
 from ..replica.paxos.member import FENCED
 from ..replica.replica import Replica
-from ..replica.state.engine import RowsUnreadable
+from ..replica.state.engine import EngineDamaged, EngineFailed, RowsUnreadable
 from ..scripting.drive import drive
 from ..support.own_folder import FolderLost
 from .context import NodeContext
@@ -32,7 +32,7 @@ from .life_states import LifeState
 from .rejoin import former_databases
 from .rejoin.rejoiner import Rejoiner
 from .rejoin.script import RejoinProgress, ReplicaStep, find_missing
-from .rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed, RocksEngine
+from .rocksdb.engine import DurableEngine, RocksEngine
 
 Rows = tuple[bytes, bytes]
 """A range of rows: (lowest key, key above the highest one)."""

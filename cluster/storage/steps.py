@@ -17,10 +17,11 @@ from ..messages import PeerBatch
 from ..replica.paxos.item_counts import PartRead
 from ..replica.paxos.shortening import PendingCount
 from ..replica.replica import Replica
+from ..replica.state.engine import EngineFailed
 from .context import NodeContext
 from .life_cycle import LifeCycle
 from .rejoin.script import ReplicaStep
-from .rocksdb.engine import DurableEngine, EngineFailed
+from .rocksdb.engine import DurableEngine
 from .shared_flush import SharedFlush
 
 T = TypeVar("T")

@@ -27,7 +27,8 @@ from .common import (
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
-    from ...cluster.client.types import Item, Page
+    from ...cluster.client.types import Page
+    from ...cluster.timelines.packed_items import Item
 
 id_option = click.option(
     "--id", "item_id", default="", help="Id that distinguishes items with the same timestamp.  [default: empty]"

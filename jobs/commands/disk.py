@@ -17,7 +17,7 @@ from ...cluster.status.nodes import NodeStatus
 from .common import ClusterOptions, cluster_options, note, one_line, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
-    from ...actors.client.connection import ClusterStore
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.messages import Message
 
 

@@ -108,8 +108,8 @@ def _source(cluster: ClusterOptions, merger: Merger) -> tuple[Path, _Read]:
 def _through_ray(namespace: str, folder: Path, merger: Merger) -> tuple[Path, _Read]:
     from ...actors.lifecycle.actor_calls import call_actor, find_actor
     from ...actors.monitoring.logs import ClusterLogs
-    from ...actors.runtime.names import ROUTER
     from ...cluster.config.model import Config
+    from ...cluster.node_names import ROUTER
     from ...cluster.version import check_version
 
     try:

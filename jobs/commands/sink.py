@@ -128,9 +128,10 @@ async def follow_sink(
     `options`: None to follow the current run instead. Raises Unavailable when another run is active, or there is none
     to follow.
     """
-    from ...actors.router.stub import RouterStub, check_version
+    from ...actors.router.stub import RouterStub
     from ...cluster.connection.sink_following import follow_run
     from ...cluster.connection.socket_calls import SocketStub
+    from ...cluster.version import check_version
 
     local = await await_local_store(None, namespace)
     router = RouterStub(namespace) if local is None else SocketStub(local.socket, local.folder)

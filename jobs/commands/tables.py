@@ -14,9 +14,9 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, note, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
-    from ...actors.client.connection import ClusterStore
     from ...cluster.client.catalog.table_drop import DroppedTable
     from ...cluster.client.catalog.table_listing import TableFacts, TableSize
+    from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
 

@@ -21,11 +21,11 @@ from timetier import Store, Table, connect
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
-from timetier.actors.runtime.names import SERVING_STATES
 from timetier.actors.web.dashboard import start_dashboard
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.config.model import Config, NetworkConfig, load_config
 from timetier.cluster.router.scheduler import JobHandle
+from timetier.cluster.status.actors import SERVING_STATES
 from timetier.cluster.status.job_states import ENDED, SUCCEEDED
 from timetier.cluster.status.nodes import NodeStatus
 from timetier.cluster.status.sink_runs import SinkResult

@@ -18,8 +18,9 @@ from random import Random
 from typing import IO, Any
 
 import msgspec
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.runtime.blocking_calls import in_thread
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import Unavailable
 
 from ..simulation.histories.history import Recorder

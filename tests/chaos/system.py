@@ -125,7 +125,7 @@ class System:
 
     def troubles(self) -> dict[str, str]:
         """Nodes that do not serve, each with its state and reason."""
-        from timetier.actors.runtime.names import SERVING_STATES
+        from timetier.cluster.status.actors import SERVING_STATES
 
         return {
             name: f"{state['state']}: {state.get('reason', '')}"

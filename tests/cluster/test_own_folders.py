@@ -20,7 +20,8 @@ from timetier.cluster.cold.own_files import OwnFiles
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.identity.folder_identity import FolderLocked, is_in_use, open_identity
 from timetier.cluster.keys import item_key, timeline_key
-from timetier.cluster.storage.rocksdb.engine import EngineFailed, RocksEngine
+from timetier.cluster.replica.state.engine import EngineFailed
+from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
 from timetier.cluster.storage.service import StorageService
 from timetier.cluster.support import own_folder

@@ -16,7 +16,8 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from timetier.cluster.backup.restore import RestoreSettings, restore_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.keys import is_system, item_key, split_item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, Message, Restore, TimelineState
 from timetier.cluster.placement.topology import BEGINNING, Restoring, Topology

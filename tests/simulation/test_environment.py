@@ -17,7 +17,7 @@ from timetier.cluster.cold.repair import Repair
 from timetier.cluster.cold.repair_log import OpenRepair, RepairLog, added, done
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.messages import Message, Ping, Pong
-from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed
+from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
 
 from .environment.cold_files import ColdFolder, SimFiles
 from .environment.disk import SimDisk, SimEngine, open_sim_identity

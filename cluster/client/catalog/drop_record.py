@@ -23,11 +23,11 @@ from ...messages import DELETE, ONLY_REPLAY, PUT
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
+from ...timelines.packed_items import Item
 from ..keyed_writes import IdempotencyKey
 from ..spans import TimelineSpan, read_span
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.single_calls import read_stored, write_one
-from ..types import Item
 
 _CHECKED_ITEMS = 8  # by each drop, which adds one
 

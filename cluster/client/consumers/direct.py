@@ -11,13 +11,13 @@ from ...errors import Corrupt, TooLarge, Unavailable
 from ...keys import timeline_key
 from ...scripting.effects import Script
 from ...timelines.heads import is_head
+from ...timelines.packed_items import Item
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
 from ..columns import has_head
 from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
-from ..types import Item
 from ..watch_marks import WatchMark
 from .erased_owners import without_erased
 from .groups import Group

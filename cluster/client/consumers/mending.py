@@ -23,12 +23,12 @@ from ...keys import bucket_prefix, decode_token, item_key, owner_in, split_timel
 from ...messages import DELETE
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
+from ...timelines.packed_items import Item
 from ..catalog.timeline_listing import list_timelines
 from ..group_calls import Progress
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
-from ..types import Item
 from .erased_owners import decode_record, erased_timeline, record_id
 from .former_leases import LeaseRecorder
 from .group_erasure import await_recalls, recall_work

@@ -38,6 +38,7 @@ from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
 from ...timelines.heads import length_of
+from ...timelines.packed_items import Item
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
@@ -46,7 +47,6 @@ from ..columns import has_head
 from ..group_calls import OwnerChanges
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
-from ..types import Item
 from ..watches.watch import changes_of
 from .positions import Place
 

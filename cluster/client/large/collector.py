@@ -42,12 +42,12 @@ from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
 from ...timelines.heads import MANIFEST_TIMESTAMP, head_of
+from ...timelines.packed_items import Item
 from ..catalog.horizon_reset import fence_reset
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
-from ..types import Item
 from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest, note_of_pop
 
 ABANDONED_S = 3_600.0

@@ -26,10 +26,10 @@ from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
 from ...timelines.heads import MANIFEST_TIMESTAMP, UPLOAD_ID_BYTES, Head, head_of
+from ...timelines.packed_items import Item
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
-from ..types import Item
 from .manifests import UNKNOWN_PLACE, Manifest, Stage, UploadedValue, decode_manifest
 
 _PAGE_ITEMS = 1_000

@@ -16,13 +16,14 @@ from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, pa
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.heads import head_of, length_of
+from ...timelines.packed_items import Item
 from ..chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from ..columns import has_head
 from ..feeds import FeedQuery, MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.single_calls import write_one
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
-from ..types import Item, Page
+from ..types import Page
 from .manifests import note_of_pop
 from .reading import read_value, read_values, require_changed
 from .upload import Upload, large_in, timestamp_for_parts, write_large

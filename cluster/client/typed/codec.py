@@ -12,9 +12,10 @@ from uuid import UUID
 
 from ...errors import BadValue, Corrupt, InvalidRequest, Unavailable, with_results
 from ...keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES
+from ...timelines.packed_items import Item
 from ..batches import Batch
 from ..keyed_writes import IdempotencyKey
-from ..types import Item, Page, in_put_order
+from ..types import Page, in_put_order
 from .encodings import Encoding, bad_value, encoding_of
 
 T = TypeVar("T")

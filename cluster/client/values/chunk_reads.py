@@ -13,10 +13,11 @@ from typing import Any
 from ...errors import BadValue
 from ...keys import MAX_BATCH_ITEMS, Identifier, encode_token, item_key
 from ...timelines.chunks import MAX_ID_BYTES, REFERENCE, Place, chunks_around, chunks_of, is_reserved, unescaped
+from ...timelines.packed_items import Item
 from ..bounds import Bound, after_key, before_key
 from ..table import AsyncTable
 from ..typed.encodings import bad_value
-from ..types import Item, Page
+from ..types import Page
 
 Span = tuple[Bound | None, Bound | None]  # after and before
 

@@ -10,7 +10,7 @@ from uuid import UUID
 from ...errors import BadValue, InvalidRequest
 from ...keys import Identifier, check_id
 from ...timelines.chunks import chunks_at, escaped, span_above
-from ...timelines.packed_items import V
+from ...timelines.packed_items import Item, V
 from ..batches import Applied, Batch, Operation, batch_request
 from ..bounds import Bound, Place, after_key, refuse_digits, time_and_id
 from ..idempotency.call_digests import batch_rows, with_digest
@@ -18,7 +18,7 @@ from ..keyed_writes import IdempotencyKey
 from ..sync_store import Table
 from ..table import AsyncTable
 from ..times import Time
-from ..types import Appended, Item, Page
+from ..types import Appended, Page
 from ..watch_marks import condition_of
 from .chunk_reads import PageReader, read_item, without
 

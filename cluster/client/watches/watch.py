@@ -34,18 +34,13 @@ from ...scripting.view import View
 from ...timelines.deleted_spans import bound_position, span_of
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.heads import is_head
-from ..changes import BaseWatch
-from ..changes import Change as Change
-from ..changes import Kind as Kind
-from ..changes import OwnersLike as OwnersLike
-from ..changes import checked_timeout as checked_timeout
-from ..changes import watched_timelines as watched_timelines
+from ...timelines.packed_items import Item
+from ..changes import BaseWatch, Change, Kind
 from ..current_versions import CurrentVersions, current_versions
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore, check_loop
 from ..transport.batch import WORK_TIMEOUT_FACTOR
 from ..transport.read_requests import PageResults, ReadQueries
-from ..types import Item
 from ..watch_marks import WatchMark
 from .restore_record import marked_by_this_cluster
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of

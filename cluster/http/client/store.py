@@ -34,7 +34,7 @@ from ...client.timestamp_units import Warned, other_unit, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
 from ...client.typed.codec import codec_of
-from ...client.types import IssuedLink, IssuedToken, Item, Page
+from ...client.types import IssuedLink, IssuedToken, Page
 from ...client.watch_marks import WatchMark
 from ...errors import (
     Forbidden,
@@ -60,6 +60,7 @@ from ...keys import (
 from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
+from ...timelines.packed_items import Item
 from ..schema import types
 from ..schema.errors import NoItem, NoRoute
 from ..schema.large_json import Deferred

@@ -15,10 +15,11 @@ from ...client.consumers.portions import PORTION_BYTES
 from ...client.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChanges
 from ...client.large.whole_values import memory_from
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
+from ...messages import ITEM_BYTES
 from ...timelines.partitions import ALL_PARTITIONS, set_of
 from ..schema import consumers, types
 from ..schema.names import split
-from .counted_reads import ITEM_BYTES, scan_slot
+from .counted_reads import scan_slot
 from .limits import QUEUE_TIMEOUT_S
 from .requests import Request
 

@@ -18,9 +18,10 @@ from ...client.large.whole_values import PAGE_BYTES, memory_from
 from ...client.spans import TimelineSpan
 from ...client.table import AsyncTable
 from ...client.transport.write_requests import WriteRequest
-from ...client.types import Item, Page
+from ...client.types import Page
 from ...keys import MAX_VALUE_BYTES
-from ...messages import ITEM_BYTES as ITEM_BYTES
+from ...messages import ITEM_BYTES
+from ...timelines.packed_items import Item
 from .limits import Call
 from .requests import Request
 

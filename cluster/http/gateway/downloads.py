@@ -11,10 +11,10 @@ from aiohttp import web
 
 from ...client.arguments import item_address
 from ...client.table import AsyncTable
-from ...client.types import Item
 from ...errors import Corrupt, Unavailable
 from ...keys import MAX_VALUE_BYTES
 from ...timelines.heads import PART_BYTES, Head, head_of, length_of
+from ...timelines.packed_items import Item
 from ..schema import types
 from ..schema.errors import BadRange, NoItem
 from .counted_reads import ReadReservation

@@ -20,12 +20,12 @@ from msgspec import UNSET, UnsetType
 from ...client.arguments import timeline_of
 from ...client.changes import Change, watched_timelines
 from ...client.large.whole_values import PAGE_BYTES
-from ...client.types import Item
 from ...client.watch_marks import NO_CLUSTER, starts_of
 from ...client.watches.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
 from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ...keys import owner_bytes
 from ...timelines.heads import is_head, length_of
+from ...timelines.packed_items import Item
 from ..schema import events
 from ..schema.errors import problem_of
 from ..schema.names import joined, split

@@ -21,7 +21,7 @@ from ...client.large.whole_values import joined_bytes
 from ...client.spans import TimelineSpan, version_if_short
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.write_requests import WriteRequest
-from ...client.types import Item, Page, to_pages
+from ...client.types import Page, to_pages
 from ...errors import (
     Corrupt,
     Forbidden,
@@ -33,14 +33,15 @@ from ...errors import (
     with_results,
 )
 from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
-from ...messages import DELETE, PUT
+from ...messages import DELETE, ITEM_BYTES, PUT
 from ...scripting.drive import drive
 from ...timelines.heads import length_of
+from ...timelines.packed_items import Item
 from ..schema import json_values, results, types
 from ..schema.names import joined, split, time_of
 from . import scoped
 from .bodies import write_value
-from .counted_reads import ITEM_BYTES, ReadReservation, bytes_of, counted_table, page_bytes, scan_slot
+from .counted_reads import ReadReservation, bytes_of, counted_table, page_bytes, scan_slot
 from .downloads import item_response
 from .requests import Request
 from .responses import not_modified

@@ -29,7 +29,7 @@ from ..schema.types import MAX_TOKEN_LIFE_S
 if TYPE_CHECKING:
     from ...client.keyed_writes import IdempotencyKey
     from ...client.store import AsyncStore
-    from ...client.types import Item
+    from ...timelines.packed_items import Item
 
 MAX_ROWS = 100_000  # each gateway that serves the parent's users keeps all rows in memory
 RETENTION_S = MAX_TOKEN_LIFE_S + 3_600

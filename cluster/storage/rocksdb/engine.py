@@ -32,9 +32,7 @@ from rocksdict import (
 from ...config.budget import open_tables
 from ...errors import Corrupt
 from ...identity.folder_identity import Refused
-from ...replica.state.engine import NAME, Engine, RowsUnreadable, Seek, TableFile
-from ...replica.state.engine import EngineDamaged as EngineDamaged
-from ...replica.state.engine import EngineFailed as EngineFailed
+from ...replica.state.engine import NAME, Engine, EngineDamaged, EngineFailed, RowsUnreadable, Seek, TableFile
 from ...replica.state.rows import prefix_end
 from ...replica.state.settings import ReplicaSettings
 from ...replica.state.slice_budget import take_slice

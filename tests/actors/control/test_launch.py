@@ -19,7 +19,7 @@ import pytest
 import ray
 from click.testing import CliRunner
 from timetier import InvalidRequest, Unavailable
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.control import rebuild
 from timetier.actors.control.change_lock import change_lock
 from timetier.actors.control.launch import start_cluster, stop_cluster
@@ -30,10 +30,11 @@ from timetier.actors.monitoring.status import cluster_status
 from timetier.actors.router.sink_jobs import SinkOptions, start_sink
 from timetier.actors.router.sink_jobs import _Task as as_task
 from timetier.actors.runtime.local_ray import LocalRay
-from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.cluster.router.sink_runs import run_name
 from timetier.cluster.router.state.router_state import RouterState
+from timetier.cluster.status.actors import SERVING_STATES
 from timetier.cluster.status.job_states import ENDED, FAILED, SUCCEEDED
 from timetier.cluster.status.nodes import NodeStatus, StartOutcome
 from timetier.cluster.status.sink_runs import SinkRun

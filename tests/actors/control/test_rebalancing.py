@@ -13,17 +13,19 @@ import pytest
 import ray
 from support import waiting
 from support.logs import last_events_in
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.control.scale import order_bucket_mover, scale_storage
 from timetier.actors.control.scale_cold import order_block_mover, scale_cold
 from timetier.actors.lifecycle.actor_calls import call_actor, find_actor, running_actors
 from timetier.actors.monitoring.status import cluster_status, cold_rebalancing_status, rebalancing_status
-from timetier.actors.runtime.names import MOVER, ROUTER
+from timetier.actors.runtime.names import MOVER
 from timetier.cluster.config.model import Config, load_config
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.cluster.connection.sink_run import run_sink, tables_to_sink
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.cluster.node_names import ROUTER
 from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import change, resumed
 from timetier.cluster.scripting.drive import drive

@@ -20,7 +20,6 @@ from support.waiting import until
 from timetier.actors.control.gateways import create_gateways, wait_for_gateways
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.monitoring.status import cluster_status
-from timetier.actors.runtime.names import SERVING_STATES
 from timetier.cluster.config.model import (
     CacheConfig,
     Config,
@@ -32,6 +31,7 @@ from timetier.cluster.config.model import (
 )
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity.folder_identity import Refused
+from timetier.cluster.status.actors import SERVING_STATES
 from timetier.cluster.status.cluster import ClusterStatus
 from timetier.jobs.commands.status import status_text
 

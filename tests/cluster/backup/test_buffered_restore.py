@@ -13,18 +13,19 @@ from unittest import mock
 
 import pytest
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskRestored, Restore
+from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.replica.state.row_kinds import ITEM, LOG, META
 from timetier.cluster.replica.state.rows import TimelineMeta, prefix_end
 from timetier.cluster.replica.upkeep import bulk_install
 from timetier.cluster.storage import service
-from timetier.cluster.storage.rocksdb.engine import EngineFailed
 from timetier.cluster.storage.rocksdb.table_file import UNFINISHED_FILE, RocksTableFile
 
 pytestmark = pytest.mark.long

@@ -14,7 +14,8 @@ import pytest
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
 from support import fast_forward
 from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import RestoreSettings, restore_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt

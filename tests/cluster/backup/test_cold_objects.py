@@ -14,11 +14,12 @@ from clusters.scripted_cluster import QUICK, Pages
 from support import fast_forward
 from support.backup_checks import check_backup
 from timetier.cluster.backup.format import RENUMBERED
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key

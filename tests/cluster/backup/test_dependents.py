@@ -21,6 +21,7 @@ from support import fast_forward
 from timetier.cluster.backup.dependents import OWN_TIMELINES, LostItem, Mending, mend_dependents
 from timetier.cluster.backup.destinations import LastBackup, last_backup_in, record_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.consumers.erased_owners import erased_timeline
 from timetier.cluster.client.consumers.group_erasure import recall_work
@@ -43,7 +44,7 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.chunk_search import BLOCKS, never_had_chunks
 from timetier.cluster.sink.ownership import folders_token
-from timetier.cluster.sink.run_record import Epoch, LostFile, read_record, run_timeline
+from timetier.cluster.sink.run_record import Epoch, LostFile, read_record
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 from timetier.cluster.version import CLUSTER_VERSION

@@ -21,11 +21,12 @@ from fakes.memory_network import MemoryCarrier
 from support import fast_forward
 from support.backup_checks import check_backup
 from timetier.cluster.backup import format as backup_format
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.large.upload import write_large

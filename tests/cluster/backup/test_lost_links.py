@@ -12,9 +12,10 @@ from clusters.lost_links import link_rows, lose_links, owners_of_bucket
 from clusters.scripted_cluster import QUICK
 from clusters.storage_cluster import DAY_US
 from support.backup_checks import check_backup
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 from timetier.cluster.version import CLUSTER_VERSION

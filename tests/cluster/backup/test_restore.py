@@ -12,9 +12,10 @@ import pytest
 from clusters.scripted_cluster import QUICK, SINK, Pages, ScriptedCluster
 from support.backup_checks import check_backup
 from support.waiting import wait_for
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import VersionConflict
 from timetier.cluster.keys import item_key

@@ -15,10 +15,13 @@ from support import fast_forward
 from support.backup_checks import check_backup
 from support.waiting import wait_for
 from timetier.cluster.backup.format import MANIFEST
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup, read_cold_files
-from timetier.cluster.backup.restore import RestoreReport, RestoreSettings, abandon_restore, restore_backup
-from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.restore import RestoreReport, abandon_restore, restore_backup
+from timetier.cluster.backup.restore_calls import RestoreSettings
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import (
@@ -43,7 +46,6 @@ from timetier.cluster.messages import (
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.topology import BEGINNING, COPYING, TablePolicy
 from timetier.cluster.replica.state.rows import encode_row
-from timetier.cluster.sink.run_record import run_timeline
 from timetier.cluster.sink.settings import SinkSettings
 
 pytestmark = pytest.mark.long

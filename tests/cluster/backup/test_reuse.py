@@ -12,9 +12,10 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from support.backup_checks import check_backup
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup, read_part
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.messages import Dump, Message, TimelineState
 from timetier.cluster.sink.settings import SinkSettings

@@ -21,9 +21,10 @@ from timetier.cluster.backup import leases
 from timetier.cluster.backup.check import check_in_shares
 from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.held_up import require_groups
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import complete_backups, find_backup
 from timetier.cluster.backup.restore import RestoreReport, restore_backup
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.messages import Dump, FileRead, FileWrite, Message, Restore

@@ -22,10 +22,11 @@ from support.page_samples import assert_sample
 from support.waiting import wait_for
 from timetier.cluster.backup import unlinked_files
 from timetier.cluster.backup.contents import list_backups
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.reader import find_backup, read_part
 from timetier.cluster.backup.restore import restore_backup
-from timetier.cluster.backup.take import BackupReport, BackupSettings, take_backup
+from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.block import read_index
 from timetier.cluster.client.consumers.group_erasure import recall_work

@@ -13,9 +13,10 @@ import pytest
 from clusters.scripted_cluster import KEPT, POLICY, TABLES, ScriptedCluster
 from timetier.cluster.backup import table_items, table_restore
 from timetier.cluster.backup.format import MANIFEST, encode_manifest
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
-from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key

@@ -19,7 +19,7 @@ from support.waiting import wait_for
 from timetier.cluster.client import types
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
-from timetier.cluster.client.types import Item, ItemAddress, Put
+from timetier.cluster.client.types import ItemAddress, Put
 from timetier.cluster.errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -33,6 +33,7 @@ from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Failure, Message, Pong, ReadItems, ReadPages, Status, Write
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.scripting.view import ClientSettings
+from timetier.cluster.timelines.packed_items import Item
 
 FAST = ClientSettings(timeout_s=5.0, attempt_timeout_s=0.2, back_off_s=0.001, back_off_max_s=0.01)
 HASTY = ClientSettings(timeout_s=0.3, attempt_timeout_s=0.1, back_off_s=0.001, back_off_max_s=0.01)

@@ -11,12 +11,12 @@ import pytest
 from clusters.old_and_new_items import CUT_OFF, OLD, run
 from clusters.three_tiers import NOW_US, ThreeTiers
 from support.waiting import wait_for
-from timetier.cluster.client.types import Item
 from timetier.cluster.errors import InvalidRequest, TooLarge, VersionConflict
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.replica.paxos import entry_values
 from timetier.cluster.replica.state.core import Core
 from timetier.cluster.timelines.deleted_spans import MAX_DELETED_SPANS
+from timetier.cluster.timelines.packed_items import Item
 
 
 def cores_of(tiers: ThreeTiers) -> list[Core]:

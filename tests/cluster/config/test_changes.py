@@ -72,8 +72,8 @@ def test_nodes_of_the_previous_release_have_the_same_fingerprint() -> None:
         ({"sink": {"rest": 2.0, "file_mb": 8}}, {"sink": {"file_mb": 8}}, "sink.rest"),
         ({"backup": {"uri": "gs://b/p?project_id=a"}}, {"backup": {"uri": "gs://b/p"}}, "project_id"),
         (
-            {"backup": {"uri": "s3://b?allow_bucket_creation=true&region=r"}},
-            {"backup": {"uri": "s3://b?region=r"}},
+            {"backup": {"uri": "s3://K:hush@b?allow_bucket_creation=true&region=r"}},
+            {"backup": {"uri": "s3://K:hush@b?region=r"}},
             "allow_bucket_creation",
         ),
     ],
@@ -83,5 +83,6 @@ def test_what_was_ignored_is_dropped_from_a_stored_configuration_and_refused_in_
     for read in (Config.from_json, Config.of_running_cluster):
         assert read(stored) == Config.model_validate(present | {"data_dir": "/data"})
     (file := tmp_path / "cluster.yaml").write_text(json.dumps(former))
-    with pytest.raises(ConfigError, match=name):
+    with pytest.raises(ConfigError, match=name) as refused:
         load_config(file)
+    assert "hush" not in refused.value.message

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from fakes.cold_model import BUCKETS, TABLE, cold_file, view_of
 from fakes.sink_world import SETTINGS, SinkWorld, Stepper, is_link_write, with_world
+from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.blocks.link import FENCE_KEY, Link
 from timetier.cluster.errors import ProtocolError
 from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, timeline_hash, timeline_key
@@ -17,16 +18,7 @@ from timetier.cluster.sink import file_writer as writer
 from timetier.cluster.sink import run_record
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.report import SinkReport
-from timetier.cluster.sink.run_record import (
-    CLEAN,
-    MAX_LOST,
-    MAX_UNCLEAN,
-    RUNNING,
-    LostFile,
-    RunRecord,
-    decode_record,
-    run_timeline,
-)
+from timetier.cluster.sink.run_record import CLEAN, MAX_LOST, MAX_UNCLEAN, RUNNING, LostFile, RunRecord, decode_record
 
 HOUR_US = 3_600_000_000
 GRACE = replace(SETTINGS, orphan_grace_s=600.0, min_live_share=0.0)

@@ -14,14 +14,8 @@ import pytest
 from fakes.small_disk import small_disk
 from timetier.cluster.errors import Corrupt, TimeTierError
 from timetier.cluster.identity.folder_identity import Refused
-from timetier.cluster.storage.rocksdb.engine import (
-    VERSION_FILE,
-    EngineDamaged,
-    EngineFailed,
-    RocksEngine,
-    indicates_damage,
-    record_version,
-)
+from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
+from timetier.cluster.storage.rocksdb.engine import VERSION_FILE, RocksEngine, indicates_damage, record_version
 
 DAMAGE = [
     "Corruption: checksum mismatch",

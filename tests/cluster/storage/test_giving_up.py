@@ -16,13 +16,14 @@ from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Corrupt, TimeTierError
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK
+from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
 from timetier.cluster.storage import anti_entropy, life_cycle
 from timetier.cluster.storage.catch_up import catch_up
 from timetier.cluster.storage.engine_backend import EngineBackend, rocks_opener
 from timetier.cluster.storage.life_cycle import DAMAGED_FOR_S
 from timetier.cluster.storage.rejoin import rejoiner
 from timetier.cluster.storage.rejoin.script import Rejoin
-from timetier.cluster.storage.rocksdb.engine import DurableEngine, EngineDamaged, EngineFailed
+from timetier.cluster.storage.rocksdb.engine import DurableEngine
 
 ALICE = timeline_key(b"t", b"alice", BUCKETS)
 CONFIG = StorageConfig(engine_cache_mb=8, engine_write_buffer_mb=4, catch_up_interval_s=0.5)

@@ -64,6 +64,7 @@ from timetier.cluster.replica.queries import (
     watchers,
 )
 from timetier.cluster.replica.queries.reads import Reads
+from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.replica.state.expiry import Expiry
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.replica.state.link_index import LinkIndex
@@ -75,7 +76,6 @@ from timetier.cluster.replica.upkeep import restores
 from timetier.cluster.replica.upkeep.handover import Handover
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.replica.upkeep.plain_evictions import PlainEvictions
-from timetier.cluster.storage.rocksdb.engine import EngineFailed
 
 pytestmark = pytest.mark.long
 

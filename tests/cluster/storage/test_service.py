@@ -41,7 +41,8 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.storage.rocksdb.engine import EngineFailed, RocksEngine
+from timetier.cluster.replica.state.engine import EngineFailed
+from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
 ALICE = timeline_key(b"t", b"alice", BUCKETS)
 FIRST, SECOND, THIRD = priority(ALICE, 3)

@@ -13,9 +13,10 @@ import pytest
 from clusters.erasing_group import ErasingGroup, hurry, owner
 from support.markers import files_with, marker
 from support.waiting import wait_for
+from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
 from timetier.cluster.storage import compactions
 from timetier.cluster.storage import compactions as turns
-from timetier.cluster.storage.rocksdb.engine import EngineDamaged, EngineFailed, RocksEngine
+from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.storage.rocksdb.engine_space import LEDGER_FILE, EngineSpace
 from timetier.cluster.storage.rocksdb.garbage import END, KeyRange
 

@@ -12,7 +12,7 @@ from typing import Self
 from support.client_settings import client_settings
 from support.read_answers import keys_of
 from timetier.cluster.admin.verify import VerifyReport, verify_replicas
-from timetier.cluster.backup.restore import RestoreSettings
+from timetier.cluster.backup.restore_calls import RestoreSettings
 from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.client.transport.reads_and_writes import WriteRequest, read_pages, write
 from timetier.cluster.client.types import to_pages

@@ -14,9 +14,10 @@ import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
 from timetier.cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
-from timetier.cluster.client.types import AddressLike, Item, Page, PutLike
+from timetier.cluster.client.types import AddressLike, Page, PutLike
 from timetier.cluster.keys import owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.timelines.packed_items import Item
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.rows import Columns
 

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from timetier.cluster.cold.file_system import SystemFiles
-from timetier.cluster.storage.rocksdb.engine import DurableEngine, EngineFailed, RocksEngine
+from timetier.cluster.replica.state.engine import EngineFailed
+from timetier.cluster.storage.rocksdb.engine import DurableEngine, RocksEngine
 
 BALLAST = "ballast"
 NO_SPACE = "No space left on device"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
+from timetier.cluster.connection.cluster_store import ClusterStore
 
 from .background_load import BackgroundLoad
 

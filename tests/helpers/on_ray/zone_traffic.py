@@ -8,7 +8,8 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-from timetier.actors.client.connection import ClusterStore, connect_async
+from timetier.actors.client.connection import connect_async
+from timetier.cluster.connection.cluster_store import ClusterStore
 from timetier.cluster.errors import TimeTierError
 
 _WORKERS = 8

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock, checksum, decode_block
+from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.blocks.link import Block, Link, decode_link
 from timetier.cluster.cache.pages.page import CachedPage
 from timetier.cluster.errors import TimeTierError
@@ -51,7 +52,6 @@ from timetier.cluster.replica.state.rows import (
     version_of,
 )
 from timetier.cluster.replica.state.timeline import Timeline
-from timetier.cluster.sink.run_record import run_timeline
 from timetier.cluster.timelines.packed_items import unpack_items
 
 from ...helpers.fakes.memory_engine import Batch

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.client.catalog.drop_links import notes_timeline
 from timetier.cluster.client.consumers.positions import STATE_TABLE
 from timetier.cluster.client.watches.restore_record import restore_record_timeline
@@ -14,7 +15,6 @@ from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key,
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
-from timetier.cluster.sink.run_record import run_timeline
 from timetier.cluster.timelines.partitions import PARTITIONS
 
 from ..environment.disk import SimDisk, SimEngine

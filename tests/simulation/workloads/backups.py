@@ -12,9 +12,10 @@ import msgspec
 import pyarrow.fs
 from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.held_up import unless_held_up
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import ColdSource, find_backup
 from timetier.cluster.backup.table_items import TableItems
-from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import Then
 from timetier.cluster.errors import Unavailable

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 from support import fast_forward
 from support.backup_checks import check_backup
 from timetier import Appended, Batch, Unavailable
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
-from timetier.cluster.backup.take import BackupSettings, take_backup
+from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.link import FENCE_KEY, hold_key, horizon_key
 from timetier.cluster.carriers.base import CallError
