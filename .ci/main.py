@@ -40,7 +40,9 @@ def _run(plan: Plan, work: Path, *, keep_going: bool = False) -> int:
 def _kept_folder() -> Path:
     """Return the environment for single steps. It is installed anew if that would give another result."""
     work = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "timetier-ci"
-    sources = [ROOT / "pyproject.toml", ROOT / ".ci/steps.sh", *sorted(ROOT.glob("cluster/**/*.[ch]"))]
+    sources = [ROOT / "pyproject.toml", ROOT / "setup.py", ROOT / ".ci/steps.sh"]
+    for types in sorted(ROOT.glob("cluster/**/*.pxd")):  # of the compiled modules
+        sources += types, types.with_suffix(".py")
     setting = f"{ROOT} {sys.version} {os.environ.get('KEEP_PYTHON')}".encode()
     stamp = work / hashlib.sha256(b"".join([setting, *map(Path.read_bytes, sources)])).hexdigest()
     print(f"== the environment is kept in {work}", flush=True)

@@ -81,7 +81,7 @@ def test_keep_going_skips_only_what_needs_a_failed_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["run", "full", "soak"])
-@pytest.mark.parametrize("failing", ["", "simulated", "chaos manual lint without-c", "environment"])
+@pytest.mark.parametrize("failing", ["", "simulated", "chaos manual lint uncompiled", "environment"])
 def test_in_the_real_plans_only_a_failed_installation_costs_other_steps(script: str, failing: str) -> None:
     program = f"""
 import main

@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 import timetier
 from support.waiting import TIMEOUT_S
+from timetier.cluster.support.compiled_sources import COMPILED
 
 ROOT = Path(__file__).parent.parent
 
 
 @pytest.mark.native
-def test_its_steps_install_the_modules_in_c_and_its_command_serves(tmp_path: Path) -> None:
+def test_its_steps_install_the_compiled_modules_and_its_command_serves(tmp_path: Path) -> None:
     recipe = (ROOT / "Dockerfile").read_text()
     assert f"timetier:{timetier.__version__}" in recipe
     (target,) = re.findall(r"^COPY \S+ \. (\S+)$", recipe, re.MULTILINE)
@@ -32,7 +33,8 @@ def test_its_steps_install_the_modules_in_c_and_its_command_serves(tmp_path: Pat
     (packages / "base.pth").write_text(sysconfig.get_path("purelib"))
     (install,) = re.findall(r"^RUN (pip .*)", recipe, re.MULTILINE)
     subprocess.run([home / "bin" / "python", "-m", *install.split()], check=True, timeout=900, cwd=tmp_path)
-    assert len(list(packages.glob("timetier/**/*.so"))) == (ROOT / "pyproject.toml").read_text().count("ext-modules]]")
+    assert len(list(packages.glob("timetier/**/*.so"))) == len(COMPILED)
+    assert not list(packages.glob("timetier/**/*.[ch]"))
 
     program, *arguments = json.loads(re.findall(r"^CMD (.*)", recipe, re.MULTILINE)[0])
     command = ["env", f"TIMETIER_DATA={tmp_path}/default", home / "bin" / program, *arguments, "--port=0", "--json"]

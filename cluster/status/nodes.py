@@ -36,7 +36,7 @@ class ServiceStatus(TypedDict, total=False):
     alarms: list[str]  # problems that need attention, even if the node serves
     disk_delays: list[DiskDelay]  # since 0.5
     tasks: list[TaskStatus]  # an actor adds its own
-    native: bool  # the modules in C are in use
+    native: bool  # the innermost loops run compiled
     name: str  # an actor reports this as `node` instead
     counters: dict[str, float]  # an actor reports these in `figures` instead
 

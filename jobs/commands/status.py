@@ -104,7 +104,7 @@ def headline_and_alarms(found: ClusterStatus) -> list[str]:
         lines += [f"      {text}" for text, its in last.items() if text and its is alarm]
     if slow := [node["node"] for node in found["nodes"] if node.get("native") is False]:
         who = "all nodes" if len(slow) == len(found["nodes"]) else ", ".join(slow)
-        lines.append(f"note: without the modules in C, large calls are slower on {who}; installing needs a C compiler")
+        lines.append(f"note: TimeTier runs uncompiled on {who}: large calls are slower. Install it with a C compiler")
     return lines + [note_line(note) for note in found.get("notes", ())]
 
 
@@ -220,9 +220,9 @@ def _figures(nodes: list[NodeStatus], gateways: list[GatewayStatus]) -> list[str
         if value
     ]
     lines = ["", table_of(["figure", "actor", "value"], sorted(rows))] if rows else []
-    in_python = [actor["node"] for actor in nodes if actor.get("native") is False]
+    uncompiled = [actor["node"] for actor in nodes if actor.get("native") is False]
     if any("native" in actor for actor in nodes):
-        loops = f"in Python: {', '.join(in_python)}" if in_python else "in C"
+        loops = f"uncompiled on {', '.join(uncompiled)}" if uncompiled else "compiled"
         lines += ["", f"innermost loops: {loops}"]
     return lines
 

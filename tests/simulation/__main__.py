@@ -271,7 +271,10 @@ def _write_log(outcome: Outcome, log: Path | None) -> None:
 
 
 if __name__ == "__main__":
-    if os.environ.get("PYTHONHASHSEED") != "0":  # otherwise the order of sets of bytes would differ between processes
-        os.environ["PYTHONHASHSEED"] = "0"
+    needed = {"PYTHONHASHSEED": "0"}  # otherwise the order of sets of bytes would differ between processes
+    if "--planted" in sys.argv:
+        needed["TIMETIER_NATIVE"] = "0"  # a bug is planted as bytecode, which a compiled function does not have
+    if not needed.items() <= os.environ.items():
+        os.environ.update(needed)
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])
     sys.exit(main(sys.argv[1:]))

@@ -5,7 +5,7 @@ and its `Damage` what a replica does when a bad block has taken such rows.
 A kind of which a replica keeps a copy in memory also needs a case in `MovedCleanup._forget`. A new kind is a new
 format: see docs/internals/changing-formats.md. One that is `OF_REPLICA` needs a line in `upkeep/adoption.py`.
 
-The column path and its C code assemble `L`, `R` and `M` rows themselves: see docs/internals/safety-rules.md.
+The column path assembles `L`, `R` and `M` rows itself: see docs/internals/safety-rules.md.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ def earlier_release(commit: str, folder: Path, data: Path, proxy_url: str) -> In
 
 
 def install_commit(commit: str, folder: Path) -> Path:
-    """Install a commit, without its modules in C, beside the tests' other packages. Return its Python."""
+    """Install a commit, uncompiled, beside the tests' other packages. Return its Python."""
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "shared.pth").write_text("\n".join(site.getsitepackages()))

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from fakes.client_model import open_store
-from support.statuses import alarm_about, status_with
+from support.statuses import actor_status, alarm_about, status_with
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.support import formatting
 from timetier.jobs.command_line import commands
@@ -185,6 +185,16 @@ def test_tables_and_alarms_keep_their_lines_and_columns(monkeypatch: pytest.Monk
     seen = on_a_terminal(monkeypatch, lambda: note(status_text(found)))
     assert not HARMFUL & set(seen)
     assert seen.count(SHOWN) == 3
+
+
+def test_the_status_names_the_nodes_that_run_uncompiled() -> None:
+    def text(*compiled: bool) -> str:
+        nodes = [actor_status(f"cache-0-{number}", native=native) for number, native in enumerate(compiled)]
+        return status_text(status_with(nodes=nodes))
+
+    assert "uncompiled" not in text(True, True)
+    assert "runs uncompiled on cache-0-1:" in text(True, False)
+    assert "runs uncompiled on all nodes:" in text(False, False)
 
 
 def table(rows: list[list[str]]) -> str:
