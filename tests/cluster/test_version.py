@@ -34,8 +34,7 @@ class NextConfig(Config):
     [
         (None, None, ""),
         (OWN - 2, OWN - 2, ""),
-        (OWN - 1, OWN - 3, ""),
-        (OWN - 1, OWN - 2, "client command"),
+        (OWN - 1, OWN - 2, ""),
         (OWN - 1, OWN - 1, "client command"),
         (OWN, None, "client command"),
         (NEXT, OWN, "client command"),
@@ -53,13 +52,18 @@ def test_only_neighbours_work_together(newest, in_force, admitted, who):
             check_version(hello, is_client=who == "client")
 
 
-def test_a_release_runs_three_cluster_versions_and_has_no_gate_up_to_the_oldest():
+def test_the_previous_release_is_told_to_finish_its_last_upgrade():
+    with pytest.raises(ConfigError, match=r"run `timetier upgrade --finish` with timetier 9\.9 first"):
+        check_version({"version": "9.9", "newest_cluster_version": OWN - 1, "cluster_version": OWN - 2})
+
+
+def test_a_release_runs_two_cluster_versions_and_has_no_gate_up_to_the_oldest():
     sources = "".join(path.read_text() for path in Path(__file__).parents[2].joinpath("cluster").rglob("*.py"))
-    assert OLDEST_CLUSTER_VERSION == OWN - 2
-    assert set(re.findall(r"\bGate\((\d+)\)", sources)) <= {str(OWN - 1), str(OWN)}
+    assert OLDEST_CLUSTER_VERSION == OWN - 1
+    assert set(re.findall(r"\bGate\((\d+)\)", sources)) <= {str(OWN)}
 
 
-@pytest.mark.parametrize("stored", [1, 3, OLDEST_CLUSTER_VERSION, OWN])
+@pytest.mark.parametrize("stored", [1, 4, 5, OLDEST_CLUSTER_VERSION, OWN])
 def test_only_a_version_below_the_oldest_is_raised_at_a_start(tmp_path, stored):
     state = RouterState.open(tmp_path, "timetier", Config(data_dir=tmp_path))
     state.store.data.cluster_version = stored

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from programs import sends_tables
-from programs.releases import COMMAND_S, ROOT, unpack
+from programs.releases import COMMAND_S, PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT, unpack
 from timetier import __version__
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay
@@ -23,7 +23,6 @@ from timetier.cluster.config.model import load_config
 pytestmark = pytest.mark.full
 
 NAMESPACE = "test-other-releases"
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "08676320", "0.7.0"
 MOVED = ("connection", "pickled_tables", "ray_session", "sync_store", "topology", "typed_table")
 TABLES = {"store": 1, "bytes": "b'1'", "typed": "[2]", "async bytes": "b'3'", "async typed": "[4]", "returned": "[2]"}
 

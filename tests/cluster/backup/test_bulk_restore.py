@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import hashlib
 import struct
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+import xxhash
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
 from support import fast_forward
 from timetier.cluster.backup.reader import find_backup
@@ -23,6 +23,8 @@ from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import OK, PUT, AskRestored, AskVersions, Write, pack_i64, pack_u32, unpack_i64
 from timetier.cluster.replica.state.row_kinds import ITEM, LOG, META, TASK
 from timetier.cluster.replica.state.rows import TimelineMeta, prefix_end, row_key
+from timetier.cluster.replica.upkeep import restores
+from timetier.cluster.replica.upkeep.bulk_install import Route
 from timetier.cluster.replica.upkeep.restores import ROWS_PER_SLICE, BucketDigest
 from timetier.cluster.timelines.request_stamps import stamp_at
 
@@ -83,8 +85,10 @@ def rows_of(cluster: ScriptedCluster, kind: bytes) -> dict[bytes, bytes]:
     return {name: row for name, row in rows if name[1:].startswith(tuple(KEYS))}
 
 
-def test_a_replica_gets_the_same_rows_as_before_the_upgrade_is_finished(backup: Any, tmp_path: Path) -> None:
-    async def restored(cluster_version: int) -> tuple[Any, ...]:
+def test_a_replica_gets_the_same_rows_as_from_single_states(
+    backup: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def restored(singly: bool) -> tuple[Any, ...]:
         found: list[Any] = []
 
         def look(what: str, done: int, total: int) -> None:
@@ -93,19 +97,17 @@ def test_a_replica_gets_the_same_rows_as_before_the_upgrade_is_finished(backup: 
                 for meta in metas.values():
                     meta.written = 0
                 found.extend([rows_of(new, ITEM), metas, list(rows_of(new, LOG)), list(rows_of(new, TASK))])
-                assert core_of(new).holds(PLAIN) == (cluster_version == 4)
+                assert core_of(new).holds(PLAIN) == singly
 
-        async with ScriptedCluster(tmp_path / str(cluster_version), name="b") as new:
-            new.change_topology(cluster_version=cluster_version)
-            new.view.update(new.topology)
-            # Before the finish, old ids are kept like young ones.
-            await restore(new, backup[0], ALL_OLD if cluster_version == 4 else QUICK, progress=look)
+        async with ScriptedCluster(tmp_path / str(singly), name="b") as new:
+            await restore(new, backup[0], QUICK, progress=look)
             assert await new.pages(KEYS, limit=1_000) == backup[1]
         return tuple(found)
 
-    before = asyncio.run(restored(4))
-    assert all(before), "it has rows of each kind, also of the log"
-    assert asyncio.run(restored(5)) == before
+    in_bulk = asyncio.run(restored(singly=False))
+    assert all(in_bulk), "it has rows of each kind, also of the log"
+    monkeypatch.setattr(restores, "route", lambda *_, **__: Route.SINGLY)
+    assert asyncio.run(restored(singly=True)) == in_bulk
 
 
 def test_old_ids_cost_no_rows_and_no_retry_is_applied_twice(backup: Any, tmp_path: Path) -> None:
@@ -182,11 +184,11 @@ def test_a_large_bucket_may_take_longer_to_read_back_than_other_calls(backup: An
 
 def test_the_digest_is_that_of_earlier_releases() -> None:
     """The command of one release may restore to the nodes of another."""
-    digest = BucketDigest(by_xxh3=False)
+    digest = BucketDigest()
     digest.begin(b"key", 7, 2, (), [(7, [b"id"])])
     digest.add([b"a"], [b"row"])
     digest.add([], [])
     digest.add([b"bb", b"c"], [b"", b"x"])
     heads = b"\3\0\0\0key" + struct.pack("<qqIqqI", 7, 2, 1, 7, 1, 0) + b"id"
     rows = b"\1\0\0\0a\3\0\0\0row" + b"\2\0\0\0bb\0\0\0\0" + b"\1\0\0\0c\1\0\0\0x"
-    assert digest.digest() == hashlib.blake2b(heads + rows, digest_size=16).digest()
+    assert digest.digest() == xxhash.xxh3_128(heads + rows).digest()

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from clusters.sync_tiers import OpenTiers, open_tiers
-from msgspec import structs
 from support.read_answers import travelled
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import INVALID, OK, Message, ReadSpan, ReadSpans, SpanParts, pack_u32
@@ -81,17 +80,5 @@ def test_a_malformed_span_does_not_fail_the_others(tmp_path: Path) -> None:
             assert isinstance(answer, SpanParts)
             parts = travelled(answer).parts
             assert [(part.outcome, len(part.items)) for part in parts] == [(INVALID, 0), (INVALID, 0), (OK, 1)]
-
-    asyncio.run(main())
-
-
-def test_until_an_upgrade_is_finished_each_span_has_its_own_message(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_tiers(tmp_path) as tiers:
-            view = tiers.client.view
-            view.update(structs.replace(view.routing.topology, cluster_version=4))
-            sent = count_messages(tiers)
-            assert await asyncio.gather(*map(tiers.client.table("t").count, OWNERS)) == [0] * len(OWNERS)
-            assert (sent[ReadSpan], sent[ReadSpans]) == (len(OWNERS), 0)
 
     asyncio.run(main())

@@ -68,10 +68,7 @@ def test_any_budget_gives_the_same_feed_within_bounds(tmp_path: Path, monkeypatc
     play(tmp_path, steps, cache_nodes=3)
 
 
-@pytest.mark.parametrize(("version", "pages"), [(5, 12), (6, 3)])
-def test_a_gateway_reserves_three_pages_for_a_feed_of_any_number_of_nodes(
-    tmp_path: Path, version: int, pages: int
-) -> None:
+def test_a_gateway_reserves_three_pages_for_a_feed_of_any_number_of_nodes(tmp_path: Path) -> None:
     async def steps(cluster: ManyGroups) -> None:
         owners = [f"o{number}" for number in range(200)]
         await cluster.table.append_many([(owner, b"x") for owner in owners])
@@ -86,7 +83,7 @@ def test_a_gateway_reserves_three_pages_for_a_feed_of_any_number_of_nodes(
             cluster.seen = note
             assert len((await store.table("t").feed(owners)).items) == 20
         page_bytes = (4 << 20) + 20 * ITEM_BYTES
-        assert reserved == {pages * page_bytes} and len(shares) == 12
-        assert 0.99 * page_bytes < sum(shares) <= page_bytes if version == 6 else not any(shares)
+        assert reserved == {3 * page_bytes} and len(shares) == 12
+        assert 0.99 * page_bytes < sum(shares) <= page_bytes
 
-    play(tmp_path, steps, cache_nodes=3, cluster_version=version)
+    play(tmp_path, steps, cache_nodes=3)

@@ -31,13 +31,12 @@ SMALL = replace(SETTINGS, block_rows=8, file_bytes=8 << 20)  # files of 16 owner
 OWNERS = 96
 
 
-def placed(windows: int, owners: int, bytes_each: int, *, may_split: bool = True) -> FileBatch:
+def placed(windows: int, owners: int, bytes_each: int) -> FileBatch:
     """Return a batch with default settings and so many windows, whose values can't be compressed."""
     names, settings = iter(range(10_000)), SinkSettings()
     batch = FileBatch(
         settings,
         lambda: FileBuilder(f"{next(names)}", table=b"t", per_second=1, cold_group=0, run="r"),
-        may_split=may_split,
     )
     rows = Rows()
     for owner in range(owners):
@@ -65,7 +64,6 @@ def test_a_file_is_full_by_its_owners(windows: int, owners: int, bytes_each: int
     batch = placed(windows, owners, bytes_each)
     assert files <= len(batch.files) <= files + (files > 1)
     assert {entry.generation for file in batch.files.values() for entry in file.builder.entries} == {generation}
-    assert len(placed(windows, owners, bytes_each, may_split=False).files) == 1
 
 
 def all_rows(folder: Path) -> pa.Table:
@@ -111,11 +109,9 @@ class Crowded(MarkedCluster):
             answers = yield effect
 
 
-def crowded(folder: Path, test: Callable[[Crowded], Awaitable[None]], cluster_version: int = 5) -> None:
+def crowded(folder: Path, test: Callable[[Crowded], Awaitable[None]]) -> None:
     async def body() -> None:
         async with Crowded(folder, buckets=16) as cluster:
-            cluster.change_topology(cluster_version=cluster_version)
-            cluster.view.update(cluster.topology)
             await cluster.crowd()
             await test(cluster)
 
@@ -183,7 +179,8 @@ def test_files_of_an_earlier_release_are_read_by_one_round_only(
         assert cluster.reads == [] and cluster.cold_files() == {file}
 
     monkeypatch.setattr(Link, "with_file_sizes", lambda link, _: link)
-    crowded(tmp_path, test, cluster_version=4)
+    monkeypatch.setattr(FileBatch, "_fullness", lambda *_: 0.0)  # one file for all
+    crowded(tmp_path, test)
 
 
 @pytest.mark.full

@@ -161,18 +161,6 @@ def test_a_new_window_among_old_ones_is_merged_by_the_next_run(tmp_path: Path) -
 
 
 @pytest.mark.long
-def test_nothing_is_merged_before_the_upgrade_is_finished(tmp_path: Path) -> None:
-    async def test(cluster: Aged) -> None:
-        for version, windows in ((4, APART), (5, MERGED)):
-            cluster.change_topology(cluster_version=version)
-            cluster.view.update(cluster.topology)
-            await cluster.merge()
-            assert await cluster.windows() == windows
-
-    aged(tmp_path, test)
-
-
-@pytest.mark.long
 def test_no_link_goes_if_a_full_disk_refuses_the_merged_window(tmp_path: Path) -> None:
     def full(*_: Any, **__: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -321,15 +309,13 @@ def test_backups_from_before_and_after_a_merge_are_restored_and_go_on(tmp_path: 
 
 
 @pytest.mark.long
-def test_a_replica_tells_the_rows_in_each_block_once_the_upgrade_is_finished(tmp_path: Path) -> None:
+def test_a_replica_tells_the_rows_in_each_block(tmp_path: Path) -> None:
     async def test(cluster: Aged) -> None:
         await cluster.put(cluster.timelines[0], {item_key(at): b"late" for at in (111, 112)})
         await cluster.sink_all(("t",), 2, settings=UNMERGED)
         await cluster.quiesce()
         check = Check([cluster.timelines[0]], pack_i64([-1]), bytes((RANGE,)), [b""], pack_u32([20]))
-        for version, rows in ((4, [0, 0, 0]), (5, [1, 3, 1])):
-            cluster.change_topology(cluster_version=version)
-            answer = await cluster.client.call("storage-0-0", check, 5)
-            assert isinstance(answer, Checked) and [ref.rows for ref in answer.links[0].refs] == rows
+        answer = await cluster.client.call("storage-0-0", check, 5)
+        assert isinstance(answer, Checked) and [ref.rows for ref in answer.links[0].refs] == [1, 3, 1]
 
     aged(tmp_path, test)

@@ -6,9 +6,11 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -24,6 +26,7 @@ from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import FileRemove, FileWrite, Message, Write
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.scripting.rate_limits import RateLimits
+from timetier.cluster.sink import in_shares
 from timetier.cluster.sink.in_shares import SinkWork, find_absent, sink_in_shares
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.report import SinkReport
@@ -204,18 +207,16 @@ def test_a_round_counts_without_the_notes_of_chunks_only_if_there_never_was_one(
     play(tmp_path, steps, **FIVE_GROUPS)
 
 
-@pytest.mark.parametrize("why", ["blocks move", "the upgrade is not finished"])
-def test_a_run_that_is_not_divided_erases_the_other_cold_groups(tmp_path: Path, why: str) -> None:
+def test_a_run_that_is_not_divided_erases_the_other_cold_groups(tmp_path: Path) -> None:
     async def steps(cluster: ManyGroups) -> None:
         runs = Runs(cluster)
         before = await runs.fill()
-        if why == "blocks move":
-            cluster.change_topology(cold_growth=ColdRebalancing(1, 3, 3, 2, paused=True))
+        cluster.change_topology(cold_growth=ColdRebalancing(1, 3, 3, 2, paused=True))
         others = cluster.split(OWNERS, "cold group 1")[0]
-        if why == "blocks move":  # nor those whose blocks are still there, or are to leave their group
-            routing = cluster.store.view.routing
-            buckets = {one: int.from_bytes(timeline_key(b"t", one.encode(), 256)[:4], "big") for one in others}
-            others = [one for one in others if routing.cold_group_with(buckets[one], -1) == 0]
+        # nor those whose blocks are still there, or are to leave their group
+        routing = cluster.store.view.routing
+        buckets = {one: int.from_bytes(timeline_key(b"t", one.encode(), 256)[:4], "big") for one in others}
+        others = [one for one in others if routing.cold_group_with(buckets[one], -1) == 0]
         await cluster.table.delete_many([(one, 1) for one in others])
         runs.skipped_s, runs.sinks = WITHIN_S, False
         with cluster.down("cold group 1", "gone"):
@@ -223,7 +224,7 @@ def test_a_run_that_is_not_divided_erases_the_other_cold_groups(tmp_path: Path, 
         assert others and not runs.kept(others) and report.erased_before == before.erased_before
         assert not (await cluster.run(read_record(cluster.store.view, SINK)))[0].sections
 
-    play(tmp_path, steps, storage_groups=1, cold_groups=3, cluster_version=6 if why == "blocks move" else 5)
+    play(tmp_path, steps, storage_groups=1, cold_groups=3)
 
 
 def test_the_record_is_joined_and_split_again_with_all_that_it_knows(tmp_path: Path) -> None:
@@ -232,10 +233,8 @@ def test_the_record_is_joined_and_split_again_with_all_that_it_knows(tmp_path: P
         await runs.fill()
         for first, then in ((runs.run, cluster.sink), (None, runs.run)):
             await cluster.table.put_many([(one, 3, b"replaces the blocks") for one in OWNERS])
-            if first is None:
-                cluster.change_topology(cluster_version=5)
-            report = await runs.run(settings=patient)
-            cluster.change_topology(cluster_version=6)
+            with nullcontext() if first else mock.patch.object(in_shares, "_groups_with_shares", return_value=[]):
+                report = await runs.run(settings=patient)
             assert report.waiting_files and await runs.garbage()
             assert bool(report.erased_by_cold_group) == bool(first)
             await then()

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from clusters.bad_blocks import alarm_of, key_of, lose, lose_rows, losses, owners_in, rows_of
+from clusters.bad_blocks import alarm_of, key_of, lose, lose_rows, losses, rows_of
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
 from timetier import OutcomeUnknown, VersionConflict
@@ -15,11 +15,8 @@ from timetier.cluster.admin.losses import find_losses, mark_mended
 from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, item_key, system_timeline
 from timetier.cluster.messages import (
-    ABOVE_ALL,
     PUT,
-    AskLosses,
     AskRemains,
-    Failure,
     ItemCounts,
     Remains,
     Value,
@@ -30,7 +27,6 @@ from timetier.cluster.replica.state import row_kinds as kinds
 from timetier.cluster.replica.state.accepted_losses import LEAST_FENCE
 from timetier.cluster.replica.state.rows import log_key, prefix_end, rows_prefix
 from timetier.cluster.support.key_ranges import KeyRange
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.long
 
@@ -68,9 +64,8 @@ def set_aside(cluster: ClockedCluster, node: str) -> Path:
     return file
 
 
-async def begin(cluster: ClockedCluster, *owners: str, version: int = CLUSTER_VERSION) -> None:
+async def begin(cluster: ClockedCluster, *owners: str) -> None:
     """Give each owner the item 1 on all replicas."""
-    cluster.change_topology(cluster_version=version)
     await cluster.table.put_many([(owner, 1, b"1") for owner in owners])
     await asyncio.sleep(2)
 
@@ -358,25 +353,6 @@ def test_a_single_replica_that_has_lost_meta_rows_is_refused(tmp_path: Path) -> 
         await lose_rows(cluster, A, (name, name + b"\0"))
         await start_all(cluster)
         assert "meta rows" in (await losses(cluster, accepts=True)).refusal
-
-    play(tmp_path, steps, replicas=1)
-
-
-def test_nothing_is_accepted_before_the_upgrade_is_finished_nor_for_the_earlier_command(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        await begin(cluster, "o", version=5)
-        await lose_rows(cluster, A, items(cluster, "o", 0, 1))
-        await start_all(cluster)
-        for version in (5, CLUSTER_VERSION):
-            cluster.change_topology(cluster_version=version)
-            answer = await cluster.client.call(A, AskLosses(ABOVE_ALL), 5.0)
-            assert isinstance(answer, Failure)
-            assert "too old" in answer.message
-            report = await losses(cluster, accepts=version == 5)
-            assert owners_in(report.lost[A].timelines) == {"o"}
-            assert ("timetier upgrade --finish" in report.refusal) == (version == 5)
-        await accept(cluster)
-        assert await cluster.values("o") == [b"1"]
 
     play(tmp_path, steps, replicas=1)
 

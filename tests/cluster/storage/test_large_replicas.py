@@ -165,11 +165,8 @@ def test_a_node_estimates_its_owners_and_raises_alarms_while_its_caches_are_too_
             with monkeypatch.context() as patch:
                 patch.setattr(capacity, "COUNTED_FROM_BYTES", 0)
                 patch.setattr(capacity, "_BYTES_PER_CACHE_MB", 1)
-                patch.setattr(replica.links, "needed_bytes", lambda: 2 << 20)
                 versions.others(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
                 assert await advised() == ["engine_cache_mb"], "an empty cache misses, too"
-                replica.links.has_directories = False  # as before cluster version 5
-                assert await advised() == ["engine_cache_mb", "link_cache_mb"]
             assert service.status()["capacity"]["timelines"] == pytest.approx(20_000, rel=0.03)
             versions.cache.note(choose.randbytes(16 * 70_000), bytes(8 * 70_000))
             versions.others(choose.randbytes(16 * 70_000), bytes(8 * 70_000))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from clusters import in_process
-from clusters.bad_blocks import Truth, cuts_of, damage_value, fill, flip, readable, tables_of
+from clusters.bad_blocks import Truth, cuts_of, fill, flip, readable, tables_of
 from clusters.clocked_cluster import ClockedCluster, play
 from timetier.cluster.storage.rocksdb import file_checks
 from timetier.cluster.storage.rocksdb.scrub_progress import ScrubProgress, write_progress
@@ -135,21 +135,6 @@ def test_a_rewrite_waits_for_room_and_says_so(tmp_path: Path, monkeypatch: pytes
         await whole_round(cluster)
         assert found(cluster) == 1
         await nothing_is_lost(cluster, truth)
-
-    play(tmp_path, steps, replicas=1)
-
-
-def test_nothing_is_scrubbed_before_damage_can_be_cut_out(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        truth = await fill(cluster)
-        cluster.change_topology(cluster_version=4)
-        await asyncio.sleep(1)
-        damage_value(cluster, NODE, truth["o005"][2])
-        await asyncio.sleep(3 * EVERY_S)
-        assert "lives_ended_by_errors" not in cluster.storage[NODE].counters.totals
-        cluster.change_topology(cluster_version=5)
-        await asyncio.sleep(4 * EVERY_S)
-        assert cuts_of(cluster, NODE) == 1
 
     play(tmp_path, steps, replicas=1)
 

@@ -21,7 +21,6 @@ from timetier.cluster.cache.reader.strong_reader import StrongReader
 from timetier.cluster.errors import Corrupt, TimeTierError
 from timetier.cluster.keys import bucket_of, item_key, split_timeline, timeline_hash
 from timetier.cluster.messages import (
-    BATCHED_ROWS,
     DELETE,
     BlockBytes,
     BlockRead,
@@ -132,8 +131,7 @@ class ScriptedReader(ManualScriptRunner):
 
     def __init__(self, replicas: int, say: Callable[[str], None]) -> None:
         super().__init__("reader", say)
-        version = BATCHED_ROWS.since - 1  # scripts answer the read of each block
-        shape = Topology("c", "n", 1, BUCKETS, 1, replicas, 1, 3, 1, 1, {}, None, {}, "00", cluster_version=version)
+        shape = Topology("c", "n", 1, BUCKETS, 1, replicas, 1, 3, 1, 1, {}, None, {}, "00")
         self._time_s = 0.0
         self._reader = StrongReader(
             Routing(shape),
@@ -142,6 +140,7 @@ class ScriptedReader(ManualScriptRunner):
             clock=lambda: self._time_s,
             random=random.Random(1),
         )
+        self._reader._block_reader.node_for_batch = lambda *_: ""  # type: ignore  # scripts answer each block's read
         self._jobs: deque[Script[StepResult]] = deque()
 
     def get(self, timeline: bytes, limit: int) -> None:

@@ -152,6 +152,26 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
 
 
 @pytest.mark.full
+def test_an_unfinished_upgrade_to_the_previous_release_must_be_finished_first(tmp_path: Path) -> None:
+    old, new = both_releases(tmp_path)
+    creation = old.packages / "timetier/cluster/router/state/router_state.py"
+    creation.write_text(
+        creation.read_text().replace("= ray_session, CLUSTER_VERSION", "= ray_session, CLUSTER_VERSION - 1")
+    )
+    config = tmp_path / "config.yaml"
+    config.write_text("{buckets: 64, storage: {replicas: 1}, cold: {replicas: 1}}")
+    try:
+        old.run("up", "--config", str(config))
+        for command in (["upgrade"], ["upgrade", "--finish"], ["up"]):
+            assert f"run `timetier upgrade --finish` with timetier {old.version} first" in new.refusal(*command)
+        assert {node["version"] for node in old.run("status")["nodes"]} == {old.version}
+        old.run("upgrade", "--finish")
+        assert new.run("status")["versions"]["cluster_version"] == CLUSTER_VERSION - 1
+    finally:
+        stop_local_ray(new.data, kill=True)
+
+
+@pytest.mark.full
 def test_a_deleted_environment_is_named_and_no_command_hangs(tmp_path: Path) -> None:
     new = Release(tmp_path / "new", __version__, tmp_path / "data")
     new.install(ROOT)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from inspect import signature
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -20,7 +19,6 @@ from timetier.cluster.carriers.base import Then, begin_task
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.messages import Message
 from timetier.cluster.placement.topology import Topology
-from timetier.cluster.storage.engine_backend import EngineBackend
 
 from .network import SimCarrier
 
@@ -56,12 +54,6 @@ def _is_batch(kind: type) -> bool:
     return (kind.__module__.replace(_NAME, "timetier"), kind.__name__) == (Batch.__module__, Batch.__name__)
 
 
-def _engine_arguments(backend: EngineBackend) -> dict[str, Any]:
-    """Return a backend as releases up to 0.7 take it."""
-    arguments = {"open_engine": backend.open, "remove_engine": backend.remove, "cut_out": backend.cut_out}
-    return {name: value for name, value in arguments.items() if value is not None}
-
-
 class EarlierRelease:
     """Makes the processes of the earlier release for one run. `on_loss`: is told what that release can't read."""
 
@@ -79,8 +71,6 @@ class EarlierRelease:
         class Translated(base):  # type: ignore[misc, valid-type]
             def __init__(self, *arguments: Any, **named: Any) -> None:
                 named = {name: release.read(value) for name, value in named.items()}
-                if "backend" in named and "backend" not in signature(base).parameters:
-                    named |= _engine_arguments(named.pop("backend"))
                 super().__init__(*map(release.read, arguments), **named)
 
             async def handle(self, message: Any) -> Any:

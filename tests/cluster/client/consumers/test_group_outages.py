@@ -196,17 +196,6 @@ def test_copying_goes_on_where_it_was_interrupted_and_begins_anew_when_distruste
     play(tmp_path, steps, storage_groups=2)
 
 
-def test_no_bucket_is_marked_before_the_upgrade_is_finished(tmp_path: Path) -> None:
-    """A command of the earlier release could still erase, and would write no copy."""
-
-    async def steps(cluster: ManyGroups) -> None:
-        await create(cluster, "g")
-        await cluster.run(erasure_copies.copy_records(cluster.store.view))
-        assert await cluster.run(erasure_copies._buckets(cluster.store.view, marked=True)) == []
-
-    play(tmp_path, steps, storage_groups=2, cluster_version=5)
-
-
 def test_no_group_is_created_without_the_list(tmp_path: Path) -> None:
     """Erasure and backups would miss it."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
 from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, THIRD, ScriptedGroup
 from timetier.cluster.messages import OK, STALE, BeginRestore, Restore, TimelineState, Written
@@ -73,13 +72,12 @@ def test_a_state_has_the_stamps_of_the_ids_that_it_leaves_out() -> None:
     assert [put(group, THIRD, number) for number in (17, 18, 21)] == [(STALE, 20), (OK, 18), (OK, 21)]
 
 
-@pytest.mark.parametrize("in_bulk", [False, True])
-def test_a_restored_timeline_refuses_what_its_backup_may_have_left_out(in_bulk: bool) -> None:
+def test_a_restored_timeline_refuses_what_its_backup_may_have_left_out() -> None:
     group = ScriptedGroup(1, SETTINGS)
     ids = [(entry, [stamp_at(entry) + bytes(10)]) for entry in (18, 19, 20)]
     state = TimelineState(ALICE, 20, 0, ids, 0, False, [], [])
     for number in range(3):
         group.replica(number).begin_restore(group.now, 0, BeginRestore("r"), 1, True)
-        group.replica(number).restore(group.now, 0, Restore("r", [state]), in_bulk)
+        group.replica(number).restore(group.now, 0, Restore("r", [state]))
     restart_with_a_wider_window(group, FIRST)
     assert [put(group, FIRST, number) for number in (17, 18)] == [(STALE, 20), (OK, 18)]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -25,6 +27,7 @@ from timetier.cluster.replica.state.link_directory import DirectoryLinks, shard_
 from timetier.cluster.replica.state.link_index import LinkIndex
 from timetier.cluster.replica.state.row_kinds import DIRECTORY, end_of
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
+from timetier.cluster.replica.upkeep import maintenance
 from timetier.cluster.scripting.drive import drive
 
 PLACE = table_prefix_of(ALICE)
@@ -38,7 +41,6 @@ class Linked:
     def __init__(self) -> None:
         self.group = ReplicaGroup(1)
         self.replica = self.group.replica(FIRST)
-        self.replica.links.has_directories = True
 
     def write(self, items: dict[bytes, bytes | None]) -> None:
         message = write_message(SYSTEM, rid(next(_ids)), [], seen=self.replica.core.timeline(SYSTEM).chosen)
@@ -54,9 +56,7 @@ class Linked:
 
     def restarted(self) -> LinkIndex:
         """Return an index with nothing in memory."""
-        index = LinkIndex(self.replica.core)
-        index.has_directories = True
-        return index
+        return LinkIndex(self.replica.core)
 
     def rows(self) -> list[bytes]:
         return [name for name, _ in self.replica.core.engine.scan(DIRECTORY, end_of(DIRECTORY))]
@@ -119,13 +119,16 @@ def test_a_directory_says_of_each_owner_what_the_links_say_and_goes_with_them(se
     assert linked.rows() == []
 
 
+def without_directories() -> AbstractContextManager[object]:
+    return mock.patch.object(maintenance, "update_directories", lambda *_: ())
+
+
 def test_a_directory_is_not_used_once_its_links_have_changed() -> None:
     linked = Linked()
     linked.write({link_of(1).key: encode_link(link_of(1))})
     linked.work()
-    linked.replica.links.has_directories = False  # as if the task of the next entry had not got so far
-    linked.write({link_of(2).key: encode_link(link_of(2))})
-    linked.replica.links.has_directories = True
+    with without_directories():  # as if the task of the next entry had not got so far
+        linked.write({link_of(2).key: encode_link(link_of(2))})
     assert linked.restarted().of_owner(ALICE).needed_version(ALICE) == 2
     linked.write({FENCE_KEY: b"run"})
     linked.work()
@@ -135,11 +138,10 @@ def test_a_directory_is_not_used_once_its_links_have_changed() -> None:
 
 def test_a_directory_that_is_missing_or_lacks_a_row_is_written_after_a_read() -> None:
     linked = Linked()
-    linked.replica.links.has_directories = False
-    linked.write({link_of(1).key: encode_link(link_of(1))})
-    linked.work()
-    assert linked.rows() == [], "an earlier release would never remove them"
-    linked.replica.links.has_directories = True
+    with without_directories():  # as in the data of an earlier release
+        linked.write({link_of(1).key: encode_link(link_of(1))})
+        linked.work()
+    assert linked.rows() == []
     for _ in range(2):
         assert linked.restarted().of_owner(ALICE).needed_version(ALICE) == 1
         linked.work()

@@ -94,7 +94,6 @@ def test_links_in_memory_are_bounded_in_bytes_but_one_bucket_always_fits() -> No
         before = parsed(group)
         assert index.of_table(bucket, b"t").links == [link]
         assert parsed(group) == before
-    assert 16 * 21_000 < index.needed_bytes() < 3 * 16 * 21_000, "also those that were displaced"
 
 
 def test_needed_versions_are_the_greatest_of_all_links_before_and_after_merging() -> None:

@@ -465,13 +465,12 @@ def test_a_retry_is_refused_by_a_replica_that_got_a_state() -> None:
     assert group.put(THIRD, ALICE, stamped(101), [(1, b"", b"x")]) == (OK, 3)
 
 
-@pytest.mark.parametrize("in_bulk", [False, True])
-def test_a_retry_is_refused_after_a_restore(in_bulk: bool) -> None:
+def test_a_retry_is_refused_after_a_restore() -> None:
     group = ScriptedGroup(1, SETTINGS)
     state = TimelineState(ALICE, 2, 1, [], 0, False, [], [])
     for number in ALL:
         group.replica(number).begin_restore(group.now, 0, BeginRestore("r"), 1, True)
-        group.replica(number).restore(group.now, 0, Restore("r", [state]), in_bulk)
+        group.replica(number).restore(group.now, 0, Restore("r", [state]))
     assert group.put(FIRST, ALICE, stamped(100), [(1, b"", b"x")]) == (STALE, 2)
     assert group.put(FIRST, ALICE, stamped(100), [(1, b"", b"x")], seen=2) == (OK, 3)
 
