@@ -86,7 +86,7 @@ class PolicyPlan:
         applied = {table: policy.model_dump() for table, policy in self.policies.items()}
         for table, policy in applied.items():
             assert self.set_policy is not None, "else none is planned"
-            await self.set_policy(table, policy)
+            await self.set_policy(table, {"timestamps": "times"} | policy)  # a dump omits that default
         self.policies = {}
         return applied
 
@@ -117,7 +117,7 @@ class PolicyPlan:
 
 def describe_policy(policy: dict[str, Any]) -> str:
     """Describe a policy with the keys of the configuration, without the limits that it lacks."""
-    return ", ".join(f"{key} = {_text(key, value)}" for key, value in policy.items() if value is not None)
+    return ", ".join(f"{key} = {_text(key, value)}" for key, value in policy.items() if value not in (None, "times"))
 
 
 def _has_only_a_unit(topology: Topology, table: str) -> bool:

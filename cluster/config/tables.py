@@ -18,9 +18,9 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_validator
 
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
-from ..placement.topology import TablePolicy
+from ..placement.topology import CHECKED_UNITS, TablePolicy
 from ..support.formatting import duration
-from .fields import Duration, Section
+from .fields import Duration, Section, gated_key
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 UNIT_NAMES = {count: name for name, count in _UNITS_PER_SECOND.items()}
@@ -43,6 +43,11 @@ class TableConfig(Section):
     """Policy of one table."""
 
     timestamp_unit: Literal["s", "ms", "us", "ns"] = Field(default="us", description="unit of the table's timestamps")
+    timestamps: Literal["times", "numbers"] = gated_key(
+        CHECKED_UNITS,
+        default="times",
+        description="numbers = they are no times, but such as sequence numbers or Snowflake ids, and none is refused",
+    )
     cold_after: Duration = Field(
         default=30 * 86_400.0,
         description="age at which items sink, counted from event time or write time, whichever is later",
@@ -88,6 +93,15 @@ class TableConfig(Section):
                 )
         return self
 
+    @model_validator(mode="after")
+    def _check_numbers(self) -> TableConfig:
+        for name in ("retention", "max_ahead", "max_behind") if self.timestamps == "numbers" else ():
+            if getattr(self, name) is not None:
+                raise ValueError(
+                    f"{name} would take timestamps for times, but timestamps = numbers: remove one of them"
+                )
+        return self
+
     @classmethod
     def of(cls, policy: TablePolicy) -> TableConfig:
         """Return the section that gives a policy; a window that is too short for one is raised. Raises ValueError."""
@@ -104,7 +118,8 @@ class TableConfig(Section):
         retention = 0 if self.retention is None else max(1, units(self.retention))
         limits = retention, self.keep_last or 0, units(self.idle_after or 0)
         bounds = units(self.max_ahead or 0), units(self.max_behind or 0)
-        return TablePolicy(per_second, units(self.cold_after), units(self.window), *limits, *bounds)
+        ages = units(self.cold_after), units(self.window)
+        return TablePolicy(per_second, *ages, *limits, *bounds, has_times=self.timestamps == "times")
 
 
 def policy_fields(policy: TablePolicy) -> dict[str, Any]:
@@ -112,6 +127,7 @@ def policy_fields(policy: TablePolicy) -> dict[str, Any]:
     each = policy.per_second
     return {
         "timestamp_unit": UNIT_NAMES[each],
+        "timestamps": "times" if policy.has_times else "numbers",
         "cold_after": policy.cold_after / each,
         "window": policy.window / each,
         "retention": policy.retention / each if policy.retention else None,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
+from ..gates import Gate
 from ..keys import digest_seed, is_internal, is_parts_table, main_table
 from ..node_names import node_name
 from ..version import FIRST_CLUSTER_VERSION
@@ -17,6 +20,7 @@ FORMAT = 3  # of this document and of the data folders; a node rejects a greater
 SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are on disks, and numbered from 0
 FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
 
+CHECKED_UNITS = Gate(7)  # tables can declare that they have no times, and the others refuse numbers in another unit
 
 BEGINNING, COPYING = "beginning", "copying"
 
@@ -40,6 +44,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
     - `keep_last`: how many items each timeline keeps, or 0 for no limit.
     - `idle_after`: a timeline is deleted after this long without a write, or never if 0.
     - `max_ahead`, `max_behind`: how far from now the timestamp of a written item may be, or 0 for no limit.
+    - `has_times`: false if its timestamps are other numbers, such as sequence numbers or Snowflake ids.
     """
 
     per_second: int
@@ -50,6 +55,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
     idle_after: int = 0
     max_ahead: int = 0
     max_behind: int = 0
+    has_times: Annotated[bool, CHECKED_UNITS] = True
 
     def for_parts(self) -> TablePolicy:
         """Return the policy of the internal table that holds the parts of this table's large values.

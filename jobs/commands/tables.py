@@ -27,7 +27,10 @@ Policy = dict[str, Any]
 """A table's policy as in the configuration, durations in seconds."""
 
 _UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}
-_FIELDS = ("timestamp_unit", "cold_after", "window", "retention", "keep_last", "idle_after", "max_ahead", "max_behind")
+_FIELDS = (
+    *("timestamp_unit", "timestamps", "cold_after", "window", "retention"),
+    *("keep_last", "idle_after", "max_ahead", "max_behind"),
+)
 _NEVER = "never"
 _ALL = "all"
 _ANY = "any"
@@ -78,6 +81,11 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
 @click.option(
     "--correct-unit", is_flag=True, help="With --timestamp-unit: the stored timestamps were always in that unit."
 )
+@click.option(
+    "--timestamps",
+    type=click.Choice(["times", "numbers"]),
+    help="With `numbers` they are no times, but such as sequence numbers or Snowflake ids, and none is refused.",
+)
 @click.option("--as-configured", is_flag=True, help="Return to the policy of the configuration file.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
@@ -92,6 +100,7 @@ def set_command(
     max_behind: str | None,
     timestamp_unit: str | None,
     correct_unit: bool,
+    timestamps: str | None,
     as_configured: bool,
     yes: bool,
     cluster: ClusterOptions,
@@ -103,6 +112,7 @@ def set_command(
     how many, and asks.
     """
     given = {"retention": retention, "cold_after": cold_after, "window": window, "timestamp_unit": timestamp_unit}
+    given["timestamps"] = timestamps
     changes: dict[str, Any] = {field: value for field, value in given.items() if value is not None}
     if keep_last is not None:
         if keep_last != _ALL and not keep_last.isdecimal():
@@ -113,7 +123,7 @@ def set_command(
             changes[field] = None if text == _NO_LIMIT[field] else text
     if bool(changes) == as_configured:
         options = "--retention, --cold-after, --window, --keep-last, --idle-after, --max-ahead, --max-behind"
-        raise click.UsageError(f"pass {options} or --timestamp-unit, or only --as-configured")
+        raise click.UsageError(f"pass {options}, --timestamps or --timestamp-unit, or only --as-configured")
     if correct_unit and timestamp_unit is None:
         raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
@@ -366,10 +376,11 @@ def _differences_text(plan: PolicyEdit) -> str:
     """Describe how a policy changes."""
     if plan.after is None:
         return "it is not configured, so it can't be used any more"
-    before = plan.before or {}
+    omitted = {"timestamps": "times"}  # a policy lacks this key while it has its default
+    before = omitted | plan.before if plan.before else {}
     parts = [
         f"{field} = {_value_text(field, value)}" + (f" (was {_value_text(field, before[field])})" if before else "")
-        for field, value in plan.after.items()
+        for field, value in (omitted | plan.after if before else plan.after).items()
         if not before or before[field] != value
     ]
     return ", ".join(parts) or "nothing changes"
