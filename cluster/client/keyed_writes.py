@@ -159,15 +159,10 @@ class OnceKey(IdempotencyKey):
         return self._of_group().request_id_for(("once", self.digest or _content_of(requests)))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
-        own = self.request_id_for("once")
-        shared = self._of_group().request_id_for("once") if self.origin else own
-        return own if shared == own else own + shared
+        return self._of_group().request_id_for("once")
 
     def _of_group(self) -> IdempotencyKey:
         return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
-
-    def require_support(self, cluster_version: int) -> None:
-        """Do nothing: every cluster that this release runs keeps the promise. Released programs may call it."""
 
     def note_answer(self, *, differed: bool) -> None:
         self._differed[0] = differed

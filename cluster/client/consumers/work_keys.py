@@ -3,7 +3,6 @@
 A key has an *origin*, which names table, group and change, and goes with it over HTTP. So a gateway can tell without
 any state whose key it is. If the token may work in that group, the write gets an alias from the hash of the origin, as
 that of a direct client does. No token reaches any other key of direct clients: it would need an origin with that hash.
-The write also keeps the alias of the key's text and scope, which is all that a worker of release 0.5 looks for.
 """
 
 from __future__ import annotations

@@ -79,22 +79,15 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
         assert local.table("a").append("forged", b"no", idempotency_key=OnceKey(str(key))) == first
         assert local.table("a").count("forged") == 2
 
-        # A worker of release 0.5 sends no origin.
-        table, earlier = blue.table("a"), OnceKey(str(key))
-        first = table.append("old", b"yes", idempotency_key=earlier)
-        assert table.append("old", b"no", idempotency_key=key) == first and key.differed
-        table.append_many([("old", b"no"), ("new", b"yes")], idempotency_key=key)
-        assert (table.count("old"), table.count("new")) == (1, 1)
-        first = table.append("later", b"yes", idempotency_key=key)
-        assert table.append("later", b"no", idempotency_key=earlier) == first and table.count("later") == 1
+        table = blue.table("a")
         keys = [work.key(work.changes[0], str(part)) for part in range(12)]
         with ThreadPoolExecutor(len(keys)) as threads:  # so that some share an entry
             firsts = list(threads.map(lambda one: table.append("many", b"yes", idempotency_key=one), keys))
-        assert [table.append("many", b"no", idempotency_key=OnceKey(str(one))) for one in keys] == firsts
+        assert [table.append("many", b"no", idempotency_key=one) for one in keys] == firsts
         table.append("popped", b"item")
         (item,) = table.iterate("popped")
-        for attempt in (earlier, key):
-            assert table.pop("popped", item.timestamp, id=item.id, idempotency_key=attempt) == item
+        for _ in range(2):
+            assert table.pop("popped", item.timestamp, id=item.id, idempotency_key=key) == item
 
 
 @pytest.mark.parametrize("over_http", [False, True])
