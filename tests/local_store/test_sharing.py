@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import timetier
 from programs.python_prompt import python_prompt
-from programs.releases import unpack
+from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, unpack
 from servers.ports import reserve_port
 from support.local_stores import host_of, is_hosted_here
 from support.waiting import TIMEOUT_S, until
@@ -140,13 +140,13 @@ def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_
 
 
 def test_it_joins_and_takes_over_a_store_of_the_previous_release(tmp_path):
-    unpack("08676320", tmp_path / "timetier", "local_store")
+    unpack(PREVIOUS_COMMIT, tmp_path / "timetier", "local_store")
     folder = tmp_path / "data"
     with python_prompt(FOLDER=folder, PYTHONPATH=tmp_path) as old:
         old.run(f"{OPEN}; store.close()")
         timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(folder, None, is_guest=True)).close()
         old.run(OPEN)
-        assert (old("timetier.__version__"), old(APPEND)) == ("0.7.0", 1)
+        assert (old("timetier.__version__"), old(APPEND)) == (PREVIOUS_VERSION, 1)
         with pytest.raises(ConfigError, match="another configuration"):
             timetier.local(folder, config=OTHER)
         with timetier.local(folder, config=SMALL) as store:

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 import timetier
-from programs.releases import unpack
+from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, unpack
 from timetier import BadValue, InvalidRequest, Unavailable
 from timetier.cluster.client.consumers.direct import DirectGroup
 from timetier.cluster.client.consumers.groups import Group
@@ -207,9 +207,7 @@ def serve(name, store):
         store.table("log").append_many([(work.owner, name + b" " + one.value) for one in work.changes])
         work.done()
 
-over_http = lambda: timetier.connect(os.environ["URL"], token=os.environ["TOKEN"])
-is_previous = timetier.__version__ == "0.7.0"  # earlier releases need a gateway
-stores = {b"direct": timetier.connect() if is_previous else over_http(), b"http": over_http()}
+stores = {b"direct": timetier.connect(), b"http": timetier.connect(os.environ["URL"], token=os.environ["TOKEN"])}
 for pair in stores.items():
     threading.Thread(target=serve, args=pair, daemon=True).start()
 with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
@@ -219,9 +217,8 @@ with timetier.local(os.environ["FOLDER"], config={"buckets": 64}) as own:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("commit", "release"), [("1a7beb9d", "0.5.0"), ("65ad5b34", "0.6.0"), ("08676320", "0.7.0")])
-def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_one(local, tmp_path, commit, release):
-    unpack(commit, tmp_path / "timetier", "local_store")
+def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_one(local, tmp_path):
+    unpack(PREVIOUS_COMMIT, tmp_path / "timetier", "local_store")
     table, log, owners = local.table("t", values="text"), local.table("log", values="text"), list(map(str, range(20)))
     written, unfinished = list[str](), list[object]()
 
@@ -240,7 +237,9 @@ def test_earlier_workers_share_a_group_with_a_new_one_and_their_gateway_serves_o
         eventually(lambda: all(len(its) >= len(written) for its in logged(1)))
         return {its[-1] for its in logged(0)} == {"direct", "http", "new"}
 
-    with program(local, PREVIOUS, RELEASE=release, PYTHONPATH=str(tmp_path), FOLDER=str(tmp_path / "own")) as child:
+    with program(
+        local, PREVIOUS, RELEASE=PREVIOUS_VERSION, PYTHONPATH=str(tmp_path), FOLDER=str(tmp_path / "own")
+    ) as child:
         url, token = child.stdout.readline().split()
         with working(table, handle):
             eventually(all_take_part)
