@@ -253,7 +253,7 @@ class _SharedFolder:
             await SocketStub(running.socket).call("hand_over")
         except Unavailable:
             pass  # it has ended meanwhile, or is asked again
-        except InvalidRequest:  # such as from release 0.5, which has no sessions
+        except InvalidRequest:  # it is in use
             if keys:
                 raise self._conflict(keys) from None
 

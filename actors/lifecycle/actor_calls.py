@@ -6,7 +6,7 @@ Errors of Ray are converted to TimeTier's. For calls from an event loop see `rou
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 import ray
@@ -99,22 +99,15 @@ def running_router(namespace: str, address: str | None = None, *, must_respond: 
     return router
 
 
-def call_actor(
-    handle: Any,
-    method: str,
-    *arguments: Any,
-    timeout_s: float = CALL_S,
-    who: str = "the Router",
-    named: Mapping[str, Any] | None = None,
-) -> Any:
-    """Call a method of an actor and return its result. `who`: the actor's name in errors. `named`: keyword arguments.
+def call_actor(handle: Any, method: str, *arguments: Any, timeout_s: float = CALL_S, who: str = "the Router") -> Any:
+    """Call a method of an actor and return its result. `who`: the actor's name in errors.
 
     Raises Unavailable, or the TimeTierError of the actor.
     """
     try:
         if not hasattr(handle, method):
             raise Unavailable(f"{who} runs another release, which lacks the call {method}: see `timetier status`")
-        return ray.get(getattr(handle, method).remote(*arguments, **named or {}), timeout=timeout_s)
+        return ray.get(getattr(handle, method).remote(*arguments), timeout=timeout_s)
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, TimeTierError):
             raise error.cause from None

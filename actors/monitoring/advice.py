@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ...cluster.node_names import tier_of
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.nodes import is_node_status
-from ...cluster.status.storage import STALLED, percent_of
+from ...cluster.status.storage import STALLED
 from .availability import Group, works
 
 FOR_SLOW_NODE = "Look at that machine and its disk. Calls return to the node by themselves when it keeps up again."
@@ -51,7 +51,7 @@ def actor_advice(actor: ActorStatus) -> str:
     if is_node_status(actor) and any(disk["state"] == "failed" for disk in actor.get("disks", ())):
         return _FOR_FAILED_DISKS
     if is_node_status(actor) and (rejoin := actor.get("rejoin")):
-        return f"It has done {percent_of(rejoin)} % of the phase {rejoin['phase']}. {_BY_STATE['learning']}"
+        return f"It has done {rejoin['percent']} % of the phase {rejoin['phase']}. {_BY_STATE['learning']}"
     return _BY_STATE.get(actor["state"], "")
 
 

@@ -21,7 +21,7 @@ def machine_notes(namespace: str, found: ClusterStatus) -> list[Note]:
     machines = live_machines()
     watched = [node["node"] for node in found["nodes"] if node.get("memory_monitor")]
     if len(machines) > 1 and not all("ray_node" in node for node in found["nodes"]) and not uses_client():
-        # Nodes of earlier releases don't report their machine, nor do those that hang.
+        # Nodes that hang don't report their machine.
         where = {actor.name: actor.worker.node_id for actor in named_actors(namespace, "ALIVE")}
         nodes = [node.copy() for node in found["nodes"]]
         for node in nodes:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ...cluster.node_names import tier_of
 from ...cluster.scripting.health.slow_nodes import FACTOR, STAYS_SLOW
 from ...cluster.status.actors import ActorStatus
-from ...cluster.status.nodes import DiskDelay, NodeStatus, disk_latencies, is_node_status, latency_of
+from ...cluster.status.nodes import DiskDelay, NodeStatus, disk_latencies, is_node_status
 from ...cluster.support.disk_probes import why_hung
 from ...cluster.support.formatting import duration
 from ...cluster.support.wait_times import NOTABLE_S
@@ -60,7 +60,7 @@ def slow_disk(actor: ActorStatus) -> Slowness | None:
     """Return the worst disk of an actor among those that hang, or have been slow in absolute terms for a while."""
     found = []
     for delay in actor.get("disk_delays", ()) if is_node_status(actor) else ():
-        seconds = latency_of(delay)
+        seconds = delay["latency_s"]
         # A write of a cold node may be that of a whole file, and so says little: its probes tell.
         if delay["access"] != "writes" and delay["slow_for_s"] >= LASTING_S and seconds >= _limit_s(actor):
             found.append(Slowness(_slow_access(delay, seconds), seconds, FOR_SLOW_DISK))
@@ -103,7 +103,7 @@ def _slower_disk(node: NodeStatus, peers: Sequence[NodeStatus]) -> Slowness | No
         theirs = [one for peer in peers for one in peer.get("disk_delays", ()) if one["access"] == delay["access"]]
         usual_s = max([one["seconds"] for one in theirs], default=float("inf"))
         if delay["slow_for_s"] >= LASTING_S and delay["seconds"] > FACTOR * usual_s + NOTABLE_S:
-            seconds = max(delay["seconds"], latency_of(delay))
+            seconds = max(delay["seconds"], delay["latency_s"])
             cause = f"{_slow_access(delay, seconds)}, against {_milliseconds(usual_s)} on its peers"
             return Slowness(cause, seconds, FOR_SLOW_NODE)
     return None

@@ -32,7 +32,7 @@ from ...cluster.status.router import RouterGreeting, RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus, BlockMoveStatus, BucketMoveStatus
 from ...cluster.status.storage import STALLED
 from ...cluster.support.error_reasons import root_cause
-from ...cluster.version import check_version, needs_outage
+from ...cluster.version import check_version
 from ..lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors, running_router
 from ..runtime.names import AUTOSCALER, AWAY, BLOCK_MOVER, CHANGE_LOCK, DASHBOARD, MOVER, is_gateway, place_of_gateway
 from ..runtime.ray_nodes import nodes_away
@@ -67,7 +67,7 @@ def cluster_status(
     whose zone or machine has no live Ray node is `away`. If the Router does not respond, only running nodes are listed.
     `data_dir`: where to look for disks that hang if no actor is left to say where the data are.
 
-    It works on a cluster of any earlier release, and of the next cluster version. Raises ConfigError for later ones.
+    It works wherever a client does. Raises ConfigError for a cluster of a more distant release.
     """
     connect_ray(address)
     helpers = (MOVER, BLOCK_MOVER, AUTOSCALER, DASHBOARD)  # they don't always run
@@ -78,10 +78,9 @@ def cluster_status(
     zones: ZonesConfig | None = None
     follows_load = False
     places: dict[str, NodePlace] = {}
-    hello = None if router is None else _hello(router, patience_s)
-    if hello:
+    if router is not None and _responds(router, patience_s):
         try:
-            topology, places = _layout(router, hello, patience_s)
+            topology, places = current_topology(router, patience_s), call_actor(router, "places", timeout_s=patience_s)
             config = Config.of_running_cluster(call_actor(router, "config", timeout_s=patience_s))
             zones, follows_load = config.zones, config.cache.follows_load
             data_dir = Path(config.data_dir)
@@ -105,9 +104,6 @@ def cluster_status(
     router_status = cast("RouterStatus", states[ROUTER])
     autoscaler = cast("AutoscalerStatus | None", states.get(AUTOSCALER))
     nodes = [cast("NodeStatus", states[name]) for name in names]
-    for node in nodes:
-        if hello and "pid" in node:
-            node.setdefault("version", hello["version"])  # in release 0.1 only the Router reports it
     topology = topology or _topology_of_nodes(namespace, nodes, patience_s)
     helping = _helper_facts(namespace, [name for name in helpers if name in actors and name not in states])
     serving = [cast("GatewayStatus", states[name]) for name in gateways]
@@ -182,27 +178,14 @@ def _topology_of_nodes(namespace: str, nodes: list[NodeStatus], timeout_s: float
         return None
 
 
-def _hello(router: Any, timeout_s: float) -> RouterGreeting | None:
-    """Return the Router's `hello`, or None if it does not respond. Raises ConfigError if this release is too old."""
+def _responds(router: Any, timeout_s: float) -> bool:
+    """Return whether the Router responds. Raises ConfigError if its release is too distant from this one."""
     try:
         hello: RouterGreeting = call_actor(router, "hello", timeout_s=timeout_s)
     except TimeTierError:
-        return None
-    if not needs_outage(hello):
-        check_version(hello, is_client=True)
-    return hello
-
-
-def _layout(router: Any, hello: RouterGreeting, timeout_s: float) -> tuple[Topology, dict[str, NodePlace]]:
-    """Return the topology, and the place of each node. Raises the errors of `call_actor`."""
-    if not needs_outage(hello):
-        return current_topology(router, timeout_s), call_actor(router, "places", timeout_s=timeout_s)
-    # The Router runs an old release whose classes can't be imported here. Ray then accepts only keyword arguments, and
-    # only results of built-in types can be unpickled.
-    named = {"known_epoch": -1, "timeout_s": 1.0}
-    topology = decode_topology(call_actor(router, "topology", named=named, timeout_s=timeout_s))
-    status: RouterStatus = call_actor(router, "status", timeout_s=timeout_s)
-    return topology, {name: NodePlace(**place) for name, place in status.get("places", {}).items()}
+        return False
+    check_version(hello, is_client=True)
+    return True
 
 
 def _helper_facts(namespace: str, names: Iterable[str]) -> list[NamedProcess]:

@@ -1,7 +1,4 @@
-"""The alarms about background tasks (`cluster/support/task_runner.py`), and about erasure that is late. *Pure*.
-
-Actors of releases before 0.5 report neither, and raise none of these alarms.
-"""
+"""The alarms about background tasks (`cluster/support/task_runner.py`), and about erasure that is late. *Pure*."""
 
 from __future__ import annotations
 

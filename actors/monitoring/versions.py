@@ -21,7 +21,7 @@ def versions_of(router: RouterStatus, others: Iterable[NamedProcess], *, is_chan
         releases.setdefault(actor["version"], []).append(actor["node"])
     in_force = max(filter(None, (actor.get("cluster_version") for actor in actors)), default=None)
     if any(map(needs_outage, actors)):
-        text = f"This is timetier {__version__}, which can only show and stop this cluster: {UPGRADE_WITH_OUTAGE}."
+        text = f"This is timetier {__version__}, which can only stop this cluster: {UPGRADE_WITH_OUTAGE}."
         upgrade: UpgradeStatus | None = {"state": "needs_outage", "next": "timetier down", "text": text}
     elif len(releases) > 1:
         upgrade = _in_part(router, releases, is_changing)

@@ -147,10 +147,7 @@ class _Job:
             job = job_client(_job_server()).get_job_info(self.run)
         except errors:
             return False  # a job of unknown origin is not ours to end
-        if "timetier_namespace" in (job.metadata or {}):
-            return bool(job.metadata["timetier_namespace"] == namespace)
-        # Release 0.1 names the cluster only in the command line.
-        return shlex.join(["timetier.jobs.sink", "--namespace", namespace, "--run", self.run]) in job.entrypoint
+        return bool((job.metadata or {}).get("timetier_namespace") == namespace)
 
     def stop(self) -> None:
         dashboard = _job_server()

@@ -180,7 +180,7 @@ class BulkWrite:
                     raise self._with_position(f"row {self._written}", error) from None
                 await _pause(backoff, error)
         is_cut_short = self._failure is not None and len(rows) == len(self._batch)
-        return [] if is_cut_short and (size is None or size > len(rows)) else rows[:size]
+        return [] if is_cut_short and size > len(rows) else rows[:size]
 
     async def _put(self, rows: list[Put]) -> bool:
         """Write rows. Return False if they are too many for a proxy, and no attempt can have passed it."""

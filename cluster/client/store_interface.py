@@ -290,8 +290,8 @@ class TableStore(Protocol):
     @abstractmethod
     async def agree_on_batch(
         self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""
-    ) -> int | None:
-        """See `batch_sizes.agree_on_size`. Returns None if a gateway is too old for it."""
+    ) -> int:
+        """See `batch_sizes.agree_on_size`."""
 
     @abstractmethod
     async def read_all_pages(self, queries: ReadQueries) -> PageResults:

@@ -117,11 +117,6 @@ class Store:
     _is_closed = False
     _not_closed: ClassVar[weakref.WeakValueDictionary[LoopThread, Store]] = weakref.WeakValueDictionary()  # nor dropped
 
-    if not TYPE_CHECKING:  # released as attributes; to a type checker these would redefine the members below
-        _store: TableStore
-        _thread: LoopThread | _BorrowedThread
-        _end: Callable[[], None]
-
     def __init__(self, store: TableStore, thread: LoopThread) -> None:
         """`store` runs on the loop of `thread`; both end with this object."""
         self._own(store, thread)
@@ -358,9 +353,6 @@ class Table(Generic[V]):
     store: Store
     _opened: AsyncTable[V]
     _opened_in: int | None = None  # the process of `_opened`; None until an unpickled table is used
-
-    if not TYPE_CHECKING:  # as in `Store`
-        _table: AsyncTable[V]
 
     def __init__(self, store: Store, table: AsyncTable[V]) -> None:
         self.store = store

@@ -10,7 +10,7 @@ from ..status.actors import ActorStatus
 from ..status.cluster import ClusterStatus
 from ..status.gateways import is_gateway_status
 from ..status.nodes import NodeStatus, disk_latencies, is_node_status
-from ..status.storage import STALLED, percent_of
+from ..status.storage import STALLED
 from ..status.summary import STATES, WORKS, has_alarm, urls_of
 from ..support import formatting
 from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
@@ -211,7 +211,7 @@ def _doing(node: ActorStatus) -> str:
     if not is_node_status(node):
         return ""
     if rejoin := node.get("rejoin"):
-        return f"copies its lost data: {percent_of(rejoin)} % of the phase {rejoin['phase']}"
+        return f"copies its lost data: {rejoin['percent']} % of the phase {rejoin['phase']}"
     if check := node.get("copy_check"):
         return f"compares its copied data: {check['buckets_done']:,} of {check['buckets']:,} buckets"
     if (growth := node.get("growth")) and growth.get("buckets_missing"):

@@ -13,7 +13,7 @@ class ReleaseFacts(TypedDict, total=False):
     """The release that a process runs. `cluster/version.py` explains cluster versions."""
 
     version: str  # such as "0.4.1"
-    newest_cluster_version: int  # the newest that the release supports; releases before 0.3 don't report it
+    newest_cluster_version: int  # the newest that the release supports
     cluster_version: int | None  # the version in force, if the process knows it
 
 
@@ -24,13 +24,13 @@ class ProcessFacts(ReleaseFacts, total=False):
     python: str  # the path of the interpreter
     lost_environment: str  # why Ray could not start it again; only if that is so
     actor_id: str | None  # in Ray
-    ray_node: str  # the id of its Ray node; before release 0.6 only `ActorProcess` has it
+    ray_node: str  # the id of its Ray node
     memory_monitor: bool  # the environment of its Ray node leaves Ray's memory monitor on
     uptime_s: float
     cpu_s: float  # processor time of all threads
     cpus: int | None  # of the machine
     load_average: float  # of the machine, over the last minute
-    tasks: list[TaskStatus]  # its background work; releases before 0.5 don't report it
+    tasks: list[TaskStatus]  # its background work
 
 
 class ActorProcess(ProcessFacts, total=False):
@@ -80,7 +80,7 @@ class ActorStatus(NamedProcess, Restarts, total=False):
     reason: Required[str]  # what keeps it from doing all its work, or ""
     pid: int
     figures: dict[str, float]  # counters and gauges, by name
-    disk_probes: list[DiskProbe]  # of the Router, and of nodes that have data; since 0.6
+    disk_probes: list[DiskProbe]  # of the Router, and of nodes that have data
 
     # Only nodes and gateways have these.
     tier: str  # "cache", "storage", "cold" or "gateway"

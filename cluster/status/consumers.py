@@ -32,8 +32,8 @@ class GroupLag(TypedDict):
     is_exact: bool  # False if the counts are lower bounds
     failing: int  # owners whose last work has failed
     failing_owners: list[FailingOwner]  # those with the most failures
-    held_owners: NotRequired[list[HeldOwner]]  # those held for longest
-    unknown: NotRequired[str]  # why the lag is not known, "" if it is
+    held_owners: list[HeldOwner]  # those held for longest
+    unknown: str  # why the lag is not known, "" if it is
     unknown_s: NotRequired[float]  # for how long the Router has not known it
 
 
@@ -56,6 +56,6 @@ def unmeasured(table: str, group: str) -> GroupLag:
 
 def lag_text(lag: GroupLag, duration: Callable[[float], str]) -> str:
     """Return a lag for people. `duration`: formats seconds."""
-    if lag.get("unknown", not lag["is_exact"]):  # an earlier release gives no reason
+    if lag["unknown"]:
         return f"unknown, at least {duration(lag['lag_s'])}" if lag["lag_s"] else "unknown"
     return duration(lag["lag_s"]) if lag["owners"] else "none"

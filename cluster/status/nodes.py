@@ -1,6 +1,6 @@
 """The status of a node: what the service of its tier reports, and what the actor around the service adds."""
 
-from typing import NotRequired, Required, TypedDict, TypeGuard
+from typing import Required, TypedDict, TypeGuard
 
 from ..node_names import is_node
 from .actors import ActorStatus, ReleaseFacts
@@ -25,7 +25,7 @@ class DiskDelay(TypedDict):
     access: str  # "flushes", "reads" or "writes"
     seconds: float
     slow_for_s: float  # how long that has been 75 ms or more; 0 if it is less
-    latency_s: NotRequired[float]  # the median of the last five; 0 after ten seconds without any; since 0.6
+    latency_s: float  # the median of the last five; 0 after ten seconds without any
 
 
 class ServiceStatus(TypedDict, total=False):
@@ -34,7 +34,7 @@ class ServiceStatus(TypedDict, total=False):
     state: Required[str]
     reason: Required[str]
     alarms: list[str]  # problems that need attention, even if the node serves
-    disk_delays: list[DiskDelay]  # since 0.5
+    disk_delays: list[DiskDelay]
     tasks: list[TaskStatus]  # an actor adds its own
     native: bool  # the innermost loops run compiled
     name: str  # an actor reports this as `node` instead
@@ -67,16 +67,16 @@ class StorageStatus(ServiceStatus, total=False):
     catch_up: CatchUpStatus
     takes_writes: bool  # False while its disk is full, and during a restore
     quarantine: list[str]  # alarms about the timelines and buckets in quarantine
-    in_quarantine: list[str]  # what they are about; since 0.5
+    in_quarantine: list[str]  # what they are about
     space: SpaceStatus
     rejoin: RejoinStatus  # only while it copies lost data
-    copy_check: CopyCheckStatus  # only after a rejoin by files, until all is found equal; since 0.6
+    copy_check: CopyCheckStatus  # only after a rejoin by files, until all is found equal
     growth: HandoverStatus  # only if the number of storage groups has ever changed
 
     # Only while its database is open.
     engine_bytes: int
-    capacity: CapacityStatus  # since 0.6
-    storage_scrub: StorageScrubStatus  # since 0.7
+    capacity: CapacityStatus
+    storage_scrub: StorageScrubStatus
     timelines_in_memory: int
     queued_requests: int
     chores: int  # pending background work, such as deleting rows that have sunk
@@ -144,12 +144,12 @@ class NodeStatus(ActorStatus, CacheStatus, StorageStatus, ColdStatus, total=Fals
     Every node reports `epoch`, and every node with a data folder reports `incarnation` and `boot`.
     """
 
-    folder: str  # since 0.6
+    folder: str
     niceness: int
     budget_mb: int  # the memory that its configuration allows
     loop: LoopTimes
-    lacks_cpu: bool  # its loop has lately waited for a processor for much of the time; since 0.5
-    ping_s: dict[str, float]  # by peer, the time that one ping in four exceeds; since 0.5
+    lacks_cpu: bool  # its loop has lately waited for a processor for much of the time
+    ping_s: dict[str, float]  # by peer, the time that one ping in four exceeds
     address: NodeAddress
     former_connections: int  # connections that were made with the cluster's previous secret
     latencies: dict[str, LatencyHistogram]  # of "reads" and of "writes"
@@ -164,17 +164,12 @@ class StartOutcome(ReleaseFacts):
     cluster_id: str  # "" until the node has a topology
 
 
-def latency_of(delay: DiskDelay) -> float:
-    """Return the usual seconds of an access, also for a node of an earlier release."""
-    return delay.get("latency_s", delay["seconds"])
-
-
 def disk_latencies(actor: ActorStatus) -> dict[str, float]:
     """Return, by folder, the seconds of the slowest kind of small access to each disk of an actor."""
     found = {one["folder"]: max(one["last_s"], one["hanging_s"]) for one in actor.get("disk_probes", ())}
     for delay in actor.get("disk_delays", ()) if is_node_status(actor) else ():
         if delay["access"] != "writes":
-            found[delay["folder"]] = max(found.get(delay["folder"], 0.0), latency_of(delay))
+            found[delay["folder"]] = max(found.get(delay["folder"], 0.0), delay["latency_s"])
     return found
 
 

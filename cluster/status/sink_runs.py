@@ -33,12 +33,12 @@ class SinkFigures(TypedDict, total=False):
     skipped_timelines: int
     shortened_timelines: int
     idle_timelines: int
-    expired_before: dict[str, float]  # since 0.5
-    expiry_held_at: float  # since 0.6
+    expired_before: dict[str, float]
+    expiry_held_at: float
     deleted_parts: int
     converted_values: int
     removed_chunked_values: int
-    waiting_buckets: int  # since 0.6
+    waiting_buckets: int
     waiting_windows: int
     waiting_rows: int
     orphans_removed: int
@@ -47,16 +47,16 @@ class SinkFigures(TypedDict, total=False):
     waiting_files: int
     rewritten_files: int
     rewritten_bytes: int
-    merged_windows: int  # since 0.7
-    merged_bytes: int  # since 0.7
-    unmerged_buckets: int  # since 0.7
+    merged_windows: int
+    merged_bytes: int
+    unmerged_buckets: int
     missing_copies: int
     erased_before: float
-    erased_by_cold_group: dict[str, float]  # since 0.8
+    erased_by_cold_group: dict[str, float]
     erasure_overdue_s: float
     erasure_waits_for: list[str]
     purged: bool
-    kept_files: dict[str, list[str]]  # since 0.8
+    kept_files: dict[str, list[str]]
     block_sizes: dict[str, int]
     file_sizes: dict[str, int]
     calls: int
@@ -64,7 +64,7 @@ class SinkFigures(TypedDict, total=False):
     seconds: float
     step_seconds: dict[str, float]
     errors: list[str]
-    waits_for_store: str  # since 0.5
+    waits_for_store: str
 
 
 class SinkRun(SinkFigures, SinkRunOptions, total=False):
@@ -108,5 +108,5 @@ class SinkStatus(TypedDict):
     schedule: str  # "" if runs are only started manually
     next_at: float | None
     alarm: str  # "" if there is none
-    waits_for_store: NotRequired[str]  # the URL of an object store, if the last run has failed for it; since 0.5
-    erasure_alarm: NotRequired[str]  # about cold files, also while `alarm` is about something else; since 0.5
+    waits_for_store: NotRequired[str]  # the URL of an object store, if the last run has failed for it
+    erasure_alarm: NotRequired[str]  # about cold files, also while `alarm` is about something else

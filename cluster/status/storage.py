@@ -26,9 +26,9 @@ class RejoinStatus(TypedDict):
     verified: int
     mended: int  # timelines that were copied again because their digests differed
     reason: str  # what it waits for, or ""
-    files_bytes: NotRequired[int]  # of the files that it begins with, 0 without; this and the next two since 0.6
-    percent: NotRequired[int]  # of this phase, with this peer
-    remaining_s: NotRequired[int | None]  # likewise; in the phase "files" with their check. None if not known yet
+    files_bytes: int  # of the files that it begins with, 0 without
+    percent: int  # of this phase, with this peer
+    remaining_s: int | None  # likewise; in the phase "files" with their check. None if not known yet
 
 
 class CopyCheckStatus(TypedDict):
@@ -56,7 +56,7 @@ class SpaceStatus(TypedDict):
     waiting_bytes: int  # an estimate of what is deleted, but not yet compacted away
     erased_until_us: int  # data that was deleted before this time has left the files
     waits_for: str  # what delays the next compaction or purge, or ""
-    erasure_overdue_s: NotRequired[float]  # by how much it is later than `erase_within` allows, or 0; since 0.5
+    erasure_overdue_s: NotRequired[float]  # by how much it is later than `erase_within` allows, or 0
     kept_files: NotRequired[list[str]]  # paths of damaged table files that no erasure reaches; only if there are any
 
 
@@ -88,8 +88,3 @@ class HandoverStatus(TypedDict):
     is_sealed: bool  # the former owners have stopped serving the current batch of buckets
     is_emptied: bool  # this replica owns no bucket
     reason: str  # what it waits for, or ""
-
-
-def percent_of(rejoin: RejoinStatus) -> int:
-    """Return how much of its phase is done, also for a node of an earlier release."""
-    return rejoin.get("percent", 100 * rejoin["buckets_done"] // max(1, rejoin["buckets"]))

@@ -21,7 +21,6 @@ from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
 from ...cluster.status.scaling import AutoscalerStatus
 from ...cluster.status.sink_runs import SinkRun
-from ...cluster.status.storage import percent_of
 from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
@@ -231,8 +230,8 @@ def _rejoin_row(actor: NodeStatus) -> list[str]:
     """Return the table row of a replica that copies its lost data from its peers."""
     rejoin = actor["rejoin"]
     peer = f"replica {rejoin['peer']}" if rejoin["peer"] >= 0 else ""
-    figures = f"{rejoin['timelines']:,}", f"{rejoin['bytes']:,}", f"{percent_of(rejoin)} %"
-    return [actor["node"], rejoin["phase"], peer, *figures, _time_left(rejoin.get("remaining_s"))]
+    figures = f"{rejoin['timelines']:,}", f"{rejoin['bytes']:,}", f"{rejoin['percent']} %"
+    return [actor["node"], rejoin["phase"], peer, *figures, _time_left(rejoin["remaining_s"])]
 
 
 def _copy_check_row(actor: NodeStatus) -> list[str]:

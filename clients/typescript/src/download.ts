@@ -10,7 +10,7 @@ export const noRawRoute = new WeakSet<object>();
 
 /** The bytes of a value, or of a range of it. Read them once, in one of the ways, or `close` it. */
 export class Download implements AsyncIterable<Uint8Array> {
-  /** The item's timestamp. Null if the gateway is of a release before 0.5. */
+  /** The item's timestamp. Null if a proxy hides it. */
   readonly timestamp: bigint | null;
   readonly version: number;
   readonly writtenUs: number;

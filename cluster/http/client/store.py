@@ -62,7 +62,7 @@ from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
 from ..schema import types
-from ..schema.errors import NoItem, NoRoute
+from ..schema.errors import NoItem
 from ..schema.large_json import Deferred
 from ..schema.names import joined, split
 from .connection import Address
@@ -337,14 +337,11 @@ class RemoteStore(TableStore):
 
     async def agree_on_batch(
         self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""
-    ) -> int | None:
-        propose = partial(self._call, "POST", _path(table, "/batch-size"), types.BatchSize, effect="write", key=key)
-        try:
-            return (await propose(types.BatchSize(first, rows, *(_owner(timeline) if timeline else ())))).rows
-        except NoRoute:
-            return None
-        except InvalidRequest:  # a gateway of release 0.7 takes no owner
-            return (await propose(types.BatchSize(first, rows))).rows
+    ) -> int:
+        size = types.BatchSize(first, rows, *(_owner(timeline) if timeline else ()))
+        return (
+            await self._call("POST", _path(table, "/batch-size"), types.BatchSize, size, effect="write", key=key)
+        ).rows
 
     async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         """Put or append one value as a raw body, which the gateway passes on while it arrives."""
@@ -477,7 +474,7 @@ class RemoteStore(TableStore):
         places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
         bounds = _position(query.position, _before), _position(query.end, _after)
         body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
-        body.partial = query.is_partial or UNSET  # gateways of earlier releases refuse it
+        body.partial = query.is_partial
         feed = await self._call("POST", _path(split_timeline(query.timelines[0])[1], "/feed"), types.Feed, body)
         rows = [(places[joined("owner", one.owner, one.owner_base64)], _item(one)) for one in feed.items]
         missing = [places[joined("owner", one.owner, one.owner_base64)] for one in feed.missing or ()]
@@ -499,8 +496,7 @@ class RemoteStore(TableStore):
         deadline = self._loop.time() + wait_s
         while True:
             wait_s = round(min(max(0.0, deadline - self._loop.time()), LONGEST_WAIT_S), 3)
-            # Gateways of earlier releases refuse `wait_s`, so it is sent only when needed.
-            path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor, wait_s=wait_s or UNSET)
+            path = _path(table, "/changes", cursor=UNSET if cursor is None else cursor, wait_s=wait_s)
             page = changes_page_of(await self._call("GET", path, types.ChangesPage, waits_s=wait_s))
             if page.changed or page.more or page.restart or wait_s < LONGEST_WAIT_S:
                 return page

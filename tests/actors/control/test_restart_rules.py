@@ -63,7 +63,7 @@ def test_a_replica_stays_while_a_peer_is_much_slower(seconds: tuple[float, ...],
     found = states()
     for number, took_s in enumerate(seconds):
         found[f"storage-0-{number}"]["disk_delays"] = [
-            {"folder": "/data", "access": "flushes", "seconds": took_s, "slow_for_s": 9.0}
+            {"folder": "/data", "access": "flushes", "seconds": took_s, "latency_s": took_s, "slow_for_s": 9.0}
         ]
     assert [name for name in found if why_not_now(name, found, TOPOLOGY)] == [f"storage-0-{n}" for n in staying]
     assert not any(why_not_now(name, found, TOPOLOGY, force=True) for name in found)

@@ -84,7 +84,3 @@ def test_the_task_for_a_ray_client_needs_only_names_that_earlier_releases_have(m
 def test_other_ends(end: WorkerEnd | None, is_machine_lost: bool, cause: str) -> None:
     found = describe_end(end, is_machine_lost=is_machine_lost)
     assert found == {"at": None, "cause": cause, "reason": REASONS[cause]}
-
-
-def test_the_task_that_an_earlier_release_sends_is_found():
-    assert pickle.loads(b"ctimetier.actors.control.node_ends\n_read\n.") is node_ends

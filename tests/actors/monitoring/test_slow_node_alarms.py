@@ -15,7 +15,10 @@ ROUTER = actor_status("router")
 
 
 def with_flushes(*seconds: float, for_s: float = 9.0) -> list[Any]:
-    delays = [{"folder": "/data", "access": "flushes", "seconds": one, "slow_for_s": for_s} for one in seconds]
+    delays = [
+        {"folder": "/data", "access": "flushes", "seconds": one, "latency_s": one, "slow_for_s": for_s}
+        for one in seconds
+    ]
     return [actor_status(name, "voting", disk_delays=[delay]) for name, delay in zip(NAMES, delays, strict=True)]
 
 

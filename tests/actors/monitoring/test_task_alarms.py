@@ -195,14 +195,6 @@ def test_a_wait_that_the_cluster_explains_is_no_alarm_but_a_bug_is(
         assert subjects(assess(ROUTER, nodes, None, small_topology(buckets=128, growth=growth))) == expected
 
 
-def test_a_node_of_an_earlier_release_raises_neither_alarm() -> None:
-    node = actor_status("storage-0-0", space={"waiting_bytes": 0, "erased_until_us": 0, "waits_for": ""})
-    router = actor_status("router", sink={"schedule": "", "next_at": None, "alarm": ""})
-    found = assess(router, [node, actor_status("storage-0-1"), actor_status("storage-0-2")], None, None)
-    assert found["alarms"] == []
-    assert "last success" not in status_text(found, tasks=True)
-
-
 @pytest.mark.parametrize(("sink", "expected"), [("run 7 failed", ["sink", "erasure cold"]), ("late", ["erasure cold"])])
 def test_late_erasure_of_cold_files_has_one_alarm_of_its_own(sink: str, expected: list[str]) -> None:
     found = alarms_of(actor_status("router", sink={"alarm": sink, "erasure_alarm": "late"}), [])

@@ -31,7 +31,6 @@ from timetier.cluster.client.idempotency.call_digests import append_rows, with_d
 from timetier.cluster.client.transport import reads_and_writes
 from timetier.cluster.client.transport.write_requests import aliases_in
 from timetier.cluster.client.typed.codec import codec_of
-from timetier.cluster.http.client.store import RemoteStore
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
 
@@ -295,20 +294,6 @@ def test_write_never_repeats_a_row_wherever_its_attempts_fail(
                 table.delete_timeline(owner)
             assert len(written) >= (fails_at or 10)
     assert sorted(written) == list(range(10))
-
-
-def test_write_holds_back_a_short_batch_if_the_gateway_is_too_old_to_remember_it(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    call = RemoteStore._call
-    monkeypatch.setattr(bulk_writes, "BATCH_ROWS", 4)
-    monkeypatch.setattr(
-        RemoteStore, "_call", lambda store, how, path, *a, **k: call(store, how, path.replace("-size", "-new"), *a, **k)
-    )
-    with site.connect("http") as store:
-        with pytest.raises(InvalidRequest, match=r"^row 6: .*first 4 rows were written"):
-            store.table("t").write(rows(6, None), idempotency_key="old gateway")
-        assert store.table("t").count("a") == 2
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -183,7 +183,9 @@ def test_the_last_round_of_scrubbing_of_each_replica_is_shown() -> None:
 def test_each_disk_has_its_latency() -> None:
     found = cluster()
     found["router"]["disk_probes"] = found["nodes"][0]["disk_probes"] = probed(0.002)
-    found["nodes"][0]["disk_delays"] = [{"folder": "/data", "access": "flushes", "seconds": 2.0, "slow_for_s": 9.0}]
+    found["nodes"][0]["disk_delays"] = [
+        {"folder": "/data", "access": "flushes", "seconds": 2.0, "latency_s": 2.0, "slow_for_s": 9.0}
+    ]
     found["nodes"][1]["state"] = "stalled"
     disks = [{"disk": n, "folder": f"/{n}", "state": "serving", "bytes": 0, "free_bytes": 0} for n in range(2)]
     probes = probed(0.008, folder="/0") + probed(0.3, folder="/1")
