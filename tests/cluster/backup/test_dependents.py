@@ -47,7 +47,6 @@ from timetier.cluster.sink.ownership import folders_token
 from timetier.cluster.sink.run_record import Epoch, LostFile, read_record
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.long
 
@@ -56,11 +55,7 @@ OWNERS = [f"o{number}" for number in range(12)]
 
 
 def on_cluster(folder: Path, steps: Callable[[ClockedCluster], Awaitable[None]], buckets: int = 4) -> None:
-    async def with_all_features(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
-        await steps(cluster)
-
-    play(folder, with_all_features, replicas=1, buckets=buckets)
+    play(folder, steps, replicas=1, buckets=buckets)
 
 
 def own(cluster: ClockedCluster, name: bytes) -> bytes:

@@ -18,7 +18,6 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.long
 
@@ -63,13 +62,11 @@ def rescue(folder: Path, damage: Callable[[ClockedCluster], Awaitable[Values]], 
     target, expected, reports = Target.of(str(folder / "backups")), Values(), []
 
     async def old(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         expected.update(await damage(cluster))
         settings = BackupSettings(from_survivors=True)
         reports.append(await take_backup(cluster.store.view, cluster.client, target, "rest", settings=settings))
 
     async def new(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         manifest = find_backup(target, None)
         assert check_backup(target, manifest).errors == []
         await restore_backup(cluster.store.view, cluster.client, cluster, target, manifest, settings=QUICK)
@@ -194,7 +191,6 @@ def test_a_file_that_cannot_be_read_is_named_to_be_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize("meta_rows_from", [None, 1])
 def test_no_run_of_the_sink_removes_a_file_whose_links_are_lost(tmp_path: Path, meta_rows_from: int | None) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         values = await fill(cluster)
         await cluster.table.put(owners_of_bucket(cluster, 1, 1)[0], 6 * WINDOW, b"in a file of its own")
         await sink_all(cluster)

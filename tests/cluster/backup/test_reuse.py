@@ -20,7 +20,6 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.messages import Dump, Message, TimelineState
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.long
 
@@ -48,7 +47,6 @@ async def back_up(cluster: ClockedCluster, name: str, settings: BackupSettings =
 
 
 async def fill(cluster: ClockedCluster, value: bytes = b"value") -> int:
-    cluster.change_topology(cluster_version=CLUSTER_VERSION)
     now_us = cluster.now_us()
     await cluster.table.put_many([(owner, now_us + at, value + owner.encode()) for owner in OWNERS for at in range(3)])
     return now_us

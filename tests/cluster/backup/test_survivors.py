@@ -35,7 +35,6 @@ from timetier.cluster.keys import is_system, item_key, parts_timeline, system_ti
 from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.long
 
@@ -65,7 +64,6 @@ def disaster(folder: Path, before: Steps, after: Steps, settings: BackupSettings
     reports = []
 
     async def old(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await before(cluster)
         await cluster.stop_nodes(*cluster.storage, "cold-0-0", "cold-0-1")
         for name in LOST:
@@ -75,7 +73,6 @@ def disaster(folder: Path, before: Steps, after: Steps, settings: BackupSettings
         assert cluster.storage[SURVIVOR].status()["state"] == "joining", "it still takes part in nothing"
 
     async def new(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         target = target_of(cluster)
         manifest = find_backup(target, None)
         checked = check_backup(target, manifest)

@@ -18,7 +18,6 @@ from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.sink.merge_policy import due_merges, filling
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.storage_calls import StoredLink, strong_links
-from timetier.cluster.version import CLUSTER_VERSION
 
 MONTH_US = 30 * DAY_US
 WEEK_US = 7 * DAY_US
@@ -160,7 +159,6 @@ def test_the_sink_merges_a_backfill_by_months_once_when_it_is_over(tmp_path: Pat
     months = in_order(order, 6)
 
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         for month in months:
             await cluster.table.put("alice", FIRST_US + month * MONTH_US, b"%d" % month)
             assert (await cluster.sink(before=cluster.now_us())).rows == 1
@@ -178,7 +176,6 @@ def test_the_sink_merges_a_backfill_by_months_once_when_it_is_over(tmp_path: Pat
 @pytest.mark.long
 def test_a_dead_block_that_a_merge_meets_keeps_an_alarm_and_fails_each_weekly_search(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put_many([("alice", FIRST_US + month * MONTH_US, b"value") for month in range(3)])
         await cluster.sink(before=cluster.now_us())
         block = (await cluster.run(strong_links(cluster.store.view, [0], SINK)))[0][0].blocks[0]

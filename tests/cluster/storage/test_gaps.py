@@ -21,7 +21,6 @@ from timetier.cluster.replica.state.row_kinds import end_of
 from timetier.cluster.replica.upkeep.gaps import GAPS_KEY, note_gaps
 from timetier.cluster.storage.damage import relearner
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
-from timetier.cluster.version import CLUSTER_VERSION
 
 pytestmark = pytest.mark.medium
 
@@ -39,7 +38,6 @@ def test_summaries_and_marks_of_wipes_are_derived_again(tmp_path: Path) -> None:
     derived = kinds.SUMMARY, kinds.WIPED, kinds.HELD
 
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put_many([(owner, at, b"x") for owner in "abc" for at in range(3)])
         await cluster.sink(before=10)
         await cluster.table.delete_timeline("a")
@@ -57,7 +55,6 @@ def test_summaries_and_marks_of_wipes_are_derived_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", [kinds.JOURNAL, kinds.FACT])
 def test_a_peer_that_is_behind_catches_up_without_the_journal(tmp_path: Path, kind: bytes) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put("early", 1, b"x")
         await asyncio.sleep(10)
         await cluster.stop_nodes(C)
@@ -77,7 +74,6 @@ def test_receipts_come_back_so_that_no_retry_is_applied_twice(tmp_path: Path) ->
     receipts = kinds.RECEIPT, kinds.RECEIPT_INDEX, kinds.POPPED
 
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await lose(cluster, A, *receipts)
         await heal(cluster, A)
         assert cluster.storage[A].status()["boot"] == 2, "it has never had receipts, and so has lost no timeline"
@@ -92,7 +88,6 @@ def test_receipts_come_back_so_that_no_retry_is_applied_twice(tmp_path: Path) ->
 
 def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put("o", 1, b"first")
         await asyncio.sleep(2)
         life, key = (1, 1, 1), key_of(cluster, "o")
@@ -110,7 +105,6 @@ def test_a_value_that_a_forgotten_vote_may_have_chosen_is_relearned(tmp_path: Pa
 
 def test_only_what_peers_send_of_lost_timelines_counts_as_relearned(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         for _ in range(20):
             await cluster.table.put("o", 1, b"x")
         await asyncio.sleep(2)
@@ -140,7 +134,6 @@ def test_damage_to_each_kind_of_row_is_recorded_unless_nothing_depends_on_it(tmp
 
 def test_a_learner_has_lost_what_its_peer_has_lost(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put("o", 1, b"x")
         await asyncio.sleep(2)
         await cluster.stop_nodes(C)
@@ -160,7 +153,6 @@ def test_there_is_no_all_clear_while_lost_timelines_wait_for_a_move(
     monkeypatch.setattr(relearner, "_moving", lambda replica: replica.relearning.lost.items)
 
     async def steps(cluster: ClockedCluster) -> None:
-        cluster.change_topology(cluster_version=CLUSTER_VERSION)
         await cluster.table.put("o", 1, b"x")
         await lose(cluster, A, kinds.ITEM)
         await cluster.start(A)

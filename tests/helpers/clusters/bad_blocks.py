@@ -17,7 +17,6 @@ from timetier.cluster.replica.upkeep.gaps import note_gaps
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.support.key_ranges import KeyRange
-from timetier.cluster.version import CLUSTER_VERSION
 
 from clusters.clocked_cluster import ClockedCluster
 
@@ -26,7 +25,6 @@ Truth = dict[str, list[bytes]]
 
 async def fill(cluster: ClockedCluster, owners: int = 40, items: int = 5) -> Truth:
     """Write items, which each replica then has in a table file, and none in a cache. Return their values by owner."""
-    cluster.change_topology(cluster_version=CLUSTER_VERSION)
     random = Random(1)
     truth = {f"o{number:03}": [random.randbytes(1_000) for _ in range(items)] for number in range(owners)}
     await cluster.table.put_many([(owner, at, value) for owner in truth for at, value in enumerate(truth[owner])])
