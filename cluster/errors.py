@@ -81,6 +81,15 @@ class ItemExists(Rejected):
     version: int = -1
 
 
+class Expired(Rejected):
+    """An item is older than its table's retention or horizon, so no read would return it. Nothing was written.
+
+    `expired_before`: the earliest timestamp that the timeline takes at present.
+    """
+
+    expired_before: int = 0
+
+
 class InvalidRequest(Rejected):
     """An argument is invalid; the message names it and says what to pass instead."""
 

@@ -9,8 +9,9 @@ import msgspec
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
 from ..gates import Gate
-from ..keys import digest_seed, is_internal, is_parts_table, main_table
+from ..keys import MIN_TIMESTAMP, digest_seed, is_internal, is_parts_table, main_table
 from ..node_names import node_name
+from ..support.calendar_years import YEAR_S, years_before
 from ..version import FIRST_CLUSTER_VERSION
 from .address import Address
 from .cold_rebalancing import ColdRebalancing, resized
@@ -56,6 +57,17 @@ class TablePolicy(msgspec.Struct, frozen=True):
     max_ahead: int = 0
     max_behind: int = 0
     has_times: Annotated[bool, CHECKED_UNITS] = True
+
+    def expired_before(self, now_us: int) -> int:
+        """Return the timestamp below which items are older than the retention; the least of all if there is none.
+
+        Whole years are the calendar's, so leap days make them longer.
+        """
+        if not self.retention:
+            return MIN_TIMESTAMP
+        now = now_us * self.per_second // 1_000_000
+        years, rest = divmod(self.retention, YEAR_S * self.per_second)
+        return max(MIN_TIMESTAMP, now - self.retention if rest else years_before(now, years, self.per_second))
 
     def for_parts(self) -> TablePolicy:
         """Return the policy of the internal table that holds the parts of this table's large values.

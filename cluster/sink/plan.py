@@ -165,7 +165,7 @@ def next_horizon(present: int, policy: TablePolicy, now_us: int) -> int:
 
 def wanted_horizon(policy: TablePolicy, now_us: int) -> int:
     """Return the timestamp (table's unit) before which items have expired at `now_us`, for a table with retention."""
-    return _clipped(now_us * policy.per_second // 1_000_000 - policy.retention)
+    return _clipped(policy.expired_before(now_us))
 
 
 def horizon_step(policy: TablePolicy) -> int:

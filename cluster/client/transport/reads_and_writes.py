@@ -17,6 +17,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | TOO_FAR_AHEAD, TOO_FAR_BEHIND | | like INVALID |
+| EXPIRED | | like INVALID, but Expired |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
@@ -38,7 +39,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from ...errors import Corrupt, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
+from ...errors import Corrupt, Expired, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...keys import bucket_of, split_timeline
 from ...messages import (
     CONFLICT,
@@ -46,6 +47,7 @@ from ...messages import (
     COUNTING,
     DEFERRED,
     ERASE,
+    EXPIRED,
     FENCED,
     FULL,
     INVALID,
@@ -73,10 +75,11 @@ from ...messages import (
     unpack_i64,
 )
 from ...node_names import tier_of
+from ...scripting.clocks import MAX_STEP_US
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.health.outages import Outages, why_refused
 from ...scripting.view import View
-from ...support.formatting import instant
+from ...support.formatting import duration, instant
 from ...timelines.deleted_spans import MAX_DELETED_SPANS
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import is_keyed
@@ -390,7 +393,7 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             deque(map(results.__setitem__, indices, versions), maxlen=0)  # a loop that runs in C
             self.view.remember_all(picked(self.timelines, indices), versions)
             return True
-        for index, outcome, version in zip(indices, answer.outcomes, versions, strict=True):
+        for index, outcome, version in zip(indices, answer.refusals or answer.outcomes, versions, strict=True):
             if outcome == OK:
                 results[index] = version
                 self.view.remember(self.timelines[index], version)
@@ -467,6 +470,8 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             )
         elif outcome in (TOO_FAR_AHEAD, TOO_FAR_BEHIND):
             self.reject(index, self._out_of_bounds(request.timeline, outcome, limit=version))
+        elif outcome == EXPIRED:
+            self.reject(index, self._expired(request.timeline, limit=version))
         elif outcome == TOO_MANY_KEYS:
             message = (
                 f"{describe_timeline(request.timeline)} remembers the idempotency keys of {version} versions, the most "
@@ -508,6 +513,26 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
         return InvalidRequest(
             f"{describe_timeline(timeline)}: a timestamp is too far {reason} {limit}{date} at present. "
             "Check its unit and the clock that it comes from"
+        )
+
+    def _expired(self, timeline: bytes, limit: int) -> Expired:
+        """Return the error for an item that no read would return. This client's clock only chooses the advice."""
+        table = split_timeline(timeline)[1].decode()
+        policy = self.view.routing.topology.policy(table)
+        date, advice = "", "Leave it out"
+        if policy is not None:
+            date = f" ({instant(limit * 1_000_000 // policy.per_second)})"
+            advice = (
+                f"Leave it out, or write it to a table with a longer retention than "
+                f"{duration(policy.retention / policy.per_second)}. State at a fixed timestamp, such as 0, needs a "
+                "table without a retention"
+            )
+            if limit > policy.expired_before(int(self.view.wall_s() * 1e6) + MAX_STEP_US):
+                advice = "The table's policy would keep it: write it again after the next run of the sink"
+        return Expired(
+            f"{describe_timeline(timeline)}: an item was not written, since those with a timestamp before "
+            f"{limit}{date} have expired. {advice}",
+            expired_before=limit,
         )
 
 

@@ -7,6 +7,8 @@ the start of its oldest window. So each replica keeps these for each table of ea
 |---|---|---|
 | `B bucket` | tables with their `TableSummary` | as of what the replica has applied of the bucket's system timeline |
 
+While a horizon is being lowered, the row also lists its hold, as if that were a table named `hold/TABLE`.
+
 **Why a row can be trusted after a crash.** An entry of a system timeline is accepted in one write with the row of its
 task (`C`), and that row is deleted only after the task has written the bucket's summary as of that entry. So the row
 of a bucket without a task is correct. A bucket with a task is *stale*: its links are read on request.
@@ -30,7 +32,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...blocks.link import HORIZON_PREFIX, RECORDS_AT
+from ...blocks.link import HOLD_PREFIX, HORIZON_PREFIX, RECORDS_AT
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, bucket_prefix, is_system, split_item_key, system_timeline
 from ...messages import NO_BALLOT
 from .expiry import Expiry
@@ -62,6 +64,7 @@ class BucketSummaries:
     """Summaries of one replica, by bucket and table (`sink_bounds.table_prefix`); `LinkIndex` updates them.
 
     `stale`: buckets whose summary may lag -> version of the system timeline as of which it is right, -1 for none.
+    `moving`: buckets that may have a horizon that `known` lacks.
     `replaced`: buckets whose system timeline got a whole state, so that links parsed before it are useless.
     `newest_sunk`: by bucket and table, the greatest timestamp in any block, once an append has asked for it.
     """
@@ -77,27 +80,31 @@ class BucketSummaries:
         self.newest_sunk: dict[int, dict[bytes, int]] = {}
         self._horizons: Counter[tuple[bytes, int]] = Counter()  # number of buckets, by table and horizon
         self._hash = 0  # of the horizons in `known`
-        self._moving: set[int] = set()  # buckets that may have a horizon that `known` lacks
+        self.moving: set[int] = set()
+        self._holds: dict[int, dict[bytes, int]] = {}  # by bucket and table
+        self._highest: dict[bytes, int] | None = None
         self._moves = 0
         for name, row in core.engine.scan(SUMMARY, end_of(SUMMARY)):
-            tables = _decoder.decode(row)
-            self._keep(bucket_of(name[1:]), tables)
+            listed = _decoder.decode(row)
+            tables = [one for one in listed if not one[0].startswith(HOLD_PREFIX)]
+            holds = {table[len(HOLD_PREFIX) :]: hold for table, hold, _ in listed if table.startswith(HOLD_PREFIX)}
+            self._keep(bucket_of(name[1:]), tables, holds)
             for table, horizon, _ in tables:
                 expiry.load(table_prefix(name[1:], table), horizon)
         for name, _ in core.engine.scan(TASK, end_of(TASK)):
             if is_system(name[1:-8]):
                 self.invalidate(bucket_of(name[1:]))
-        self._moving.update(self.stale)
+        self.moving.update(self.stale)
         self._set_horizon_hash()
 
     def horizon_moved(self, bucket: int) -> None:
         """Record that a horizon of the bucket may change: pages that were proven current may hold expired items."""
-        self._moving.add(bucket)
+        self.moving.add(bucket)
         self._moves += 1
         self._set_horizon_hash()
 
     def _set_horizon_hash(self) -> None:
-        self.horizon_hash = (_hash_of(self._core.life, self._moves) if self._moving else self._hash) or 1
+        self.horizon_hash = (_hash_of(self._core.life, self._moves) if self.moving else self._hash) or 1
 
     def invalidate(self, bucket: int) -> None:
         """Record that the pending engine batch changes the bucket's system timeline, and has a task for it."""
@@ -109,23 +116,26 @@ class BucketSummaries:
         if self._core.timeline(system_timeline(bucket)).accepted == NO_BALLOT:
             self.stale.pop(bucket, None)
             self._doubted.pop(bucket, None)
-            self._moving.discard(bucket)
+            self.moving.discard(bucket)
             self._set_horizon_hash()
 
-    def put(self, bucket: int, version: int, tables: list[tuple[bytes, int, int]]) -> None:
-        """Store the bucket's tables with horizon and first window, as of a version of its system timeline."""
+    def put(self, bucket: int, version: int, tables: list[tuple[bytes, int, int]], holds: dict[bytes, int]) -> None:
+        """Store the tables of a bucket with horizon and first window, and its holds, as of a version of its links."""
         self.newest_sunk.pop(bucket, None)
         if bucket in self.stale:
             self.stale[bucket] = version
         before = [
             (table, *self.known[table_prefix(bucket_prefix(bucket), table)]) for table in self._tables.get(bucket, [])
         ]
-        if tables != before:
-            row = _encoder.encode(tables)
+        if tables != before or holds != self._holds.get(bucket, {}):
+            row = _encoder.encode(
+                tables + [(HOLD_PREFIX + table, hold, MAX_TIMESTAMP) for table, hold in holds.items()]
+            )
             self._core.is_half_written = True  # a horizon that is stored is never treated as new again
             self._core.engine.put(SUMMARY + bucket_prefix(bucket), row)
-            self._keep(bucket, tables)
-            for table, horizon, _ in tables:
+            self._keep(bucket, tables, holds)
+            horizons = {table: MIN_TIMESTAMP for table, _, _ in before} | {table: at for table, at, _ in tables}
+            for table, horizon in horizons.items():
                 self._expiry.moved(table_prefix(bucket_prefix(bucket), table), horizon)
             self._core.is_half_written = False
 
@@ -134,15 +144,18 @@ class BucketSummaries:
         for table in self.tables_of(bucket):
             self._expiry.forget(table_prefix(bucket_prefix(bucket), table))
         self.newest_sunk.pop(bucket, None)
-        self._keep(bucket, [])
+        self._keep(bucket, [], {})
 
     def forget_task(self, bucket: int) -> None:
         """Stop waiting for a task of a bucket that another group serves; it was deleted."""
-        self._moving.discard(bucket)
+        self.moving.discard(bucket)
         self._set_horizon_hash()
 
-    def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]]) -> None:
-        prefix = bucket_prefix(bucket)
+    def _keep(self, bucket: int, tables: list[tuple[bytes, int, int]], holds: dict[bytes, int]) -> None:
+        prefix, self._highest = bucket_prefix(bucket), None
+        self._holds.pop(bucket, None)
+        if holds:
+            self._holds[bucket] = holds
         for table in self._tables.pop(bucket, []):
             self._count(prefix, table, self.known.pop(table_prefix(prefix, table)).horizon, -1)
         if tables:
@@ -163,6 +176,21 @@ class BucketSummaries:
     def latest_horizons(self) -> dict[bytes, int]:
         """Return by table the greatest horizon that it has in any bucket."""
         return dict(sorted(self._horizons))
+
+    def highest(self) -> dict[bytes, int]:
+        """Return by table the greatest horizon or hold that it has in any bucket."""
+        if self._highest is None:
+            holds = [hold for its in self._holds.values() for hold in its.items()]
+            self._highest = dict(sorted([*self._horizons, *holds]))
+        return self._highest
+
+    def held_tables(self) -> list[bytes]:
+        """Return the tables that have a hold in any bucket."""
+        return sorted({table for holds in self._holds.values() for table in holds})
+
+    def hold(self, bucket: int, table: bytes) -> int:
+        """Return the horizon that is being lowered, as of the bucket's summary; MIN_TIMESTAMP for none."""
+        return self._holds.get(bucket, {}).get(table, MIN_TIMESTAMP)
 
     def tables_of(self, bucket: int) -> list[bytes]:
         """Return the tables that have links or a horizon in a bucket that is not stale."""

@@ -1,6 +1,6 @@
 """Deletes expired rows from the engine, a slice at a time (*pure*).
 
-Items with a timestamp below the chosen horizon of their table are invisible forever, in every tier
+Items with a timestamp below the chosen horizon of their table are invisible, in every tier
 (`bucket_summaries.py`). Their rows in the storage tier are deleted: all versions up to the last chosen one, including
 tombstones. That raises the timeline's floor in the same write, so the log is never asked for a value that is gone. Rows
 of an open entry stay until it is chosen.
@@ -9,7 +9,8 @@ This happens as soon as a replica has applied a horizon, and some time after row
 recorded on disk in the same write as the change itself, as a row `X bucket table`. That row is deleted when all of the
 table's timelines in the bucket have been processed. So a crash loses nothing, and repeated work does no harm.
 
-A horizon that is being reset has a *hold* beside it, and no row is deleted by it (`client/catalog/horizon_reset.py`).
+A horizon that is being lowered has a *hold* beside it, and no row is deleted by it
+(`client/catalog/horizon_lowering.py`).
 """
 
 from __future__ import annotations
@@ -73,11 +74,13 @@ class Expiry:
             self._floors[place] = timestamp_floor(horizon)
 
     def moved(self, place: bytes, horizon: int) -> None:
-        """Schedule the deletion of the rows that a newly applied horizon hides."""
+        """Schedule the deletion of the rows that a newly applied horizon hides. MIN_TIMESTAMP: there is none."""
         floor = timestamp_floor(horizon)
-        if horizon != MIN_TIMESTAMP and self._floors.get(place) != floor:
-            if floor < self._floors.get(place, b""):
-                self._quiet.forget_table(place)  # its bound leaves out the rows below the old horizon
+        if floor < self._floors.get(place, b""):
+            self._quiet.forget_table(place)  # its bound leaves out the rows below the old horizon
+        if horizon == MIN_TIMESTAMP:
+            self.forget(place)
+        elif self._floors.get(place) != floor:
             self._floors[place] = floor
             if self._quiet.may_be_below(place, floor):
                 self._note(place)

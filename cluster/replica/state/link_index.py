@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from ...blocks.link import HORIZON_PREFIX, RECORDS_AT, Link, decode_link, encode_link
+from ...blocks.link import HOLD_PREFIX, HORIZON_PREFIX, RECORDS_AT, Link, decode_horizon, decode_link, encode_link
 from ...blocks.needed_versions import NeededVersions
 from ...errors import ProtocolError
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, bucket_prefix, split_item_key, system_timeline
@@ -55,7 +55,7 @@ def is_record(bucket: int, key: bytes, value: bytes) -> bool:
     """Return whether an item may be written to a bucket's system timeline: an unreadable one would stop the bucket."""
     timestamp, name = split_item_key(key)
     if timestamp == RECORDS_AT:
-        return not name.startswith(HORIZON_PREFIX) or len(value) == HORIZON_BYTES
+        return not name.startswith((HORIZON_PREFIX, HOLD_PREFIX)) or len(value) == HORIZON_BYTES
     try:
         link = decode_link(value)
     except ProtocolError:
@@ -131,6 +131,7 @@ class BucketLinks:
     version: int
     tables: dict[bytes, TableLinks] = field(default_factory=dict)
     nbytes: int = _BUCKET_BYTES
+    holds: dict[bytes, int] = field(default_factory=dict)
 
 
 NO_LINKS = TableLinks()
@@ -228,10 +229,10 @@ class LinkIndex:
         """Update the bucket's summary to what this replica has applied."""
         version = self.core.timeline(system_timeline(bucket)).chosen
         if self.core.summaries.stale.get(bucket, -1) != version:
-            found = self.of_bucket(bucket).tables
-            tables = [(name, table.horizon, min(table.starts, default=MAX_TIMESTAMP)) for name, table in found.items()]
+            found = self.of_bucket(bucket)
+            tables = [(name, its.horizon, min(its.starts, default=MAX_TIMESTAMP)) for name, its in found.tables.items()]
             with self._blaming(system_timeline(bucket)):
-                self.core.summaries.put(bucket, version, sorted(tables))
+                self.core.summaries.put(bucket, version, sorted(tables), found.holds)
 
     def _read(self, system: Timeline, known: BucketLinks | None) -> BucketLinks:
         with self._blaming(system.key):
@@ -256,6 +257,7 @@ class LinkIndex:
         if known is None or rows is None:
             known, rows = BucketLinks(0), self._all_rows(system)
         horizons: dict[bytes, int] = {}
+        holds = dict(known.holds)
         changed: dict[bytes, dict[int, tuple[int, Link] | None]] = {}  # by table and window; None: deleted
         for key, entry, row in rows:
             _, kind, value = decode_row(row)
@@ -264,9 +266,13 @@ class LinkIndex:
                 changed.setdefault(name, {})[timestamp] = None if kind == DELETE else (entry, decode_link(value))
                 self.core.counters.add("links_parsed")
             elif name.startswith(HORIZON_PREFIX):
-                horizon = MIN_TIMESTAMP if kind == DELETE else int.from_bytes(value, "little", signed=True)
+                horizon = MIN_TIMESTAMP if kind == DELETE else decode_horizon(value)
                 horizons[name[len(HORIZON_PREFIX) :]] = horizon
-        found = BucketLinks(system.chosen)
+            elif name.startswith(HOLD_PREFIX) and kind == DELETE:
+                holds.pop(name[len(HOLD_PREFIX) :], None)
+            elif name.startswith(HOLD_PREFIX):
+                holds[name[len(HOLD_PREFIX) :]] = decode_horizon(value)
+        found = BucketLinks(system.chosen, holds=holds)
         for name in sorted({*known.tables, *changed, *horizons}):
             before = known.tables.get(name, NO_LINKS)
             table = _changed(before, changed.get(name, {}), horizons.get(name, before.horizon))
