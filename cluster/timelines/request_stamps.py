@@ -5,19 +5,35 @@ remembers the greatest stamp among the ids that it has trimmed. An id with a gre
 is safe with any clock. A wrong clock only makes requests look old, which costs a round trip.
 
 The id of a request with an idempotency key is a hash, without a stamp. Replicas look it up among their receipts.
-Such a request may have a second id of that kind, its *alias*. An entry then has only requests with aliases, and lists
-the aliases after the ids, in the same order and with another prefix. An alias may be two ids in one string: then
-those of all its entry's requests are, and the second ones follow the first ones.
+Such a request may bring more ids, in one string (`messages.Write.aliases`) and in this order:
+
+| id | what |
+|---|---|
+| an *alias* | another id by which attempts of the call are recognised; two if release 0.8 sends a `work.key` |
+| a *tag* | a hash of the key alone, under which it is looked up, and a shorter one of the content for this timeline |
+| a *hold*, in several ids and never with a tag | see `holds.py` |
+
+All requests of an entry bring the same kinds. It lists their own ids, then the first further id of each, and so on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import Annotated
+
+from ..gates import Gate
+
+TAGS_AND_HOLDS = Gate(7)
 
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
 ALIAS = b"\xf7\x04"  # begins an alias in an entry
-_ID_BYTES = 16
+TAG: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x05"
+HOLD: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x06"
+ID_BYTES = 16
+TAG_KEY_BYTES: Annotated[int, TAGS_AND_HOLDS] = 12  # the start of a tag that does not depend on the content
+_NO_CONTENT = bytes(ID_BYTES - TAG_KEY_BYTES)
+_MOST_ALIAS_BYTES = 32 * ID_BYTES
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
 
@@ -42,33 +58,69 @@ def any_keyed(request_ids: Collection[bytes]) -> bool:
 
 
 def ids_in(alias: bytes) -> list[bytes]:
-    """Return the ids of which an alias consists; none for b""."""
-    return [alias[at : at + _ID_BYTES] for at in range(0, len(alias), _ID_BYTES)]
+    """Return the ids in a string of them; none for b""."""
+    return [alias[at : at + ID_BYTES] for at in range(0, len(alias), ID_BYTES)]
+
+
+def is_tag(alias: bytes) -> bool:
+    """Return whether the further ids of a request are a tag and nothing else."""
+    return len(alias) == ID_BYTES and alias[:2] == TAG
 
 
 def is_alias(alias: bytes) -> bool:
-    """Return whether bytes have the form of an alias."""
-    return len(alias) in (_ID_BYTES, 2 * _ID_BYTES) and all(map(is_keyed, ids_in(alias)))
+    """Return whether bytes have the form of the further ids of a request."""
+    if len(alias) % ID_BYTES or len(alias) > _MOST_ALIAS_BYTES:
+        return False
+    kinds = kinds_in(alias)
+    has_hold = kinds[0] == KEYED and set(kinds[1:]) == {HOLD}
+    return has_hold or kinds in ([TAG], [KEYED], [KEYED, TAG], [KEYED, KEYED])
+
+
+def kinds_in(alias: bytes) -> list[bytes]:
+    """Return how each of the further ids of a request begins."""
+    return [alias[at : at + 2] for at in range(0, len(alias), ID_BYTES)]
 
 
 def listed_aliases(aliases: Iterable[bytes]) -> list[bytes]:
-    """Return the aliases of an entry's requests as it lists them."""
-    return [ALIAS + listed_id[len(KEYED) :] for ids in zip(*map(ids_in, aliases), strict=True) for listed_id in ids]
+    """Return the further ids of an entry's requests as it lists them."""
+    columns = zip(*map(ids_in, aliases), strict=True)
+    return [ALIAS + one[2:] if one[:2] == KEYED else one for column in columns for one in column]
+
+
+def has_holds(listed: list[bytes]) -> bool:
+    """Return whether the requests that an entry or its receipt lists have holds."""
+    return len(listed) > 2 and listed[-1][:2] == HOLD
+
+
+def without_holds(listed: list[bytes]) -> list[bytes]:
+    """Return the other ids of an entry or of its receipt, in their places."""
+    return [one for one in listed if one[:2] != HOLD] if has_holds(listed) else listed
 
 
 def keyed_id_of(listed: bytes) -> bytes:
-    """Return the id under which a receipt is found, for an id or an alias of an entry; b"" if it has no key."""
-    return KEYED + listed[len(KEYED) :] if listed[:2] in (KEYED, ALIAS) else b""
+    """Return the id under which a receipt is found, for an id of an entry or a request; b"" if there is none."""
+    kind = listed[:2]
+    if kind == TAG:
+        return listed[:TAG_KEY_BYTES] + _NO_CONTENT
+    return KEYED + listed[2:] if kind in (KEYED, ALIAS) else b""
+
+
+def sought_ids(request_id: bytes, alias: bytes) -> list[bytes]:
+    """Return the ids under which a keyed request may have a receipt. The first that has one counts."""
+    if len(alias) == ID_BYTES:
+        return [request_id, keyed_id_of(alias)]
+    return [request_id, *filter(None, map(keyed_id_of, ids_in(alias)))]
 
 
 def applied_id(listed: list[bytes], request_id: bytes, alias: bytes) -> bytes:
-    """Return which of the requests that an entry lists was an attempt of the same call as this one."""
-    if request_id not in listed:
-        own = request_id, *ids_in(alias)
-        for place, listed_id in enumerate(listed):
-            if listed_id and keyed_id_of(listed_id) in own:
-                return listed_id if is_keyed(listed_id) else listed[place % sum(map(is_keyed, listed))]
-    return request_id
+    """Return which of the requests that an entry lists answers this one; b"" if it had the key and other content."""
+    if request_id in listed:
+        return request_id
+    own = request_id, *ids_in(alias)
+    for place, one in enumerate(listed):
+        if one and (one if one[:2] == TAG else keyed_id_of(one)) in own:
+            return one if is_keyed(one) else listed[place % sum(map(is_keyed, listed))]
+    return b""
 
 
 def last_stamp(request_ids: Iterable[bytes]) -> int:

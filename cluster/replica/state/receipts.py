@@ -3,14 +3,14 @@
 | row | value |
 |---|---|
 | `K timeline version` | the `Receipt` of an entry with such requests |
-| `I timeline request-id` | that version; also for an alias |
+| `I timeline request-id` | that version; also for an alias, and for the key in a tag |
 | `P timeline request-id version` | a time, and the item that a `pop` has removed |
 | `N keyed` | nothing; the replica has had such rows, so that a damaged block may have taken some |
 
 A replica that has applied a version has the receipts of all entries up to it, until they expire. They are written when
 the entry is applied, so they precede any meta row or later record that shows it as chosen, and are never taken back. A
 state is installed only after its receipts (`paxos/receipt_copies.py`). Trimming, sinking and deleting items leave
-them alone: `upkeep/old_receipts.py` removes them by age.
+them alone: `upkeep/old_receipts.py` removes them by age, unless a hold keeps them (`timelines/holds.py`).
 
 A popped item is a user's value, and no part of the log record. So it is written when its entry is accepted, and may be
 erased before its receipt.
@@ -22,12 +22,21 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 
 from ...messages import DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
-from ...timelines.request_stamps import is_keyed, keyed_id_of
+from ...timelines.request_stamps import (
+    ALIAS,
+    HOLD,
+    TAGS_AND_HOLDS,
+    has_holds,
+    is_keyed,
+    keyed_id_of,
+    without_holds,
+)
 from .engine import Engine
 from .row_kinds import FACT, POPPED, RECEIPT, RECEIPT_INDEX
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, kind_of, version_of
@@ -47,13 +56,18 @@ class Receipt(msgspec.Struct, array_like=True, gc=False):
     """What is needed to answer the requests of an entry again.
 
     `time_us`: when it was applied. `request_ids`: as the entry lists them, b"" for those without a key. `appended`: the
-    keys of its appended items.
+    keys of its appended items. `renewed_us`: a later time from which it expires, in the place of holds that have ended.
     """
 
     time_us: int
     effect: int
     request_ids: list[bytes]
     appended: list[bytes]
+    renewed_us: Annotated[int, TAGS_AND_HOLDS] = 0
+
+    def lasts_beyond(self, until_us: int) -> bool:
+        """Return whether it counts when receipts have expired up to this time."""
+        return max(self.time_us, self.renewed_us) > until_us or has_holds(self.request_ids)
 
 
 encode_receipt = msgspec.msgpack.Encoder().encode
@@ -113,7 +127,7 @@ class Receipts:
         effect = WROTE
         if record.kinds == bytes((DELETE,)):
             effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
-        ids = [request_id if keyed_id_of(request_id) else b"" for request_id in record.request_ids]
+        ids = [one if keyed_id_of(one) or one[:2] == HOLD else b"" for one in record.request_ids]
         appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
         # The later of two times, so that a proposer whose clock is behind shortens nothing.
         return Receipt(max(record.written, self._wall_us()), effect, ids, appended)
@@ -122,15 +136,19 @@ class Receipts:
         """Do the same as `write` for the last entries of many timelines, each of one item and without a popped one."""
         now_us, copied, is_appended = self._wall_us(), self.copied, _APPENDED.search
         indexes, versions, names, rows = [], [], [], []
-        for timeline, (written, request_id, _, item) in entries:
+        for timeline, (written, request_id, _, item, tag) in entries:
             key = timeline.key
             if is_keyed(request_id) and not (copied and timeline.chosen <= copied.get(key, 0)):
                 version = timeline.chosen.to_bytes(VERSION_BYTES)
                 appended = (item,) if is_appended(item, TIMESTAMP_BYTES) else ()
                 indexes.append(RECEIPT_INDEX + key + request_id)
                 versions.append(version)
+                if tag:
+                    indexes.append(RECEIPT_INDEX + key + keyed_id_of(tag))
+                    versions.append(version)
                 names.append(RECEIPT + key + version)
-                rows.append(encode_receipt((max(written, now_us), WROTE, (request_id,), appended)))
+                ids = (request_id, tag) if tag else (request_id,)
+                rows.append(encode_receipt((max(written, now_us), WROTE, ids, appended)))
         self._engine.put_all(indexes + names, versions + rows)
         self._note_use()
 
@@ -146,7 +164,7 @@ class Receipts:
 
         Work that was under way during the backup comes again, and its `OnceKey` must find what it wrote then.
         """
-        aliased = {entry: ids for entry, ids in request_ids if ids and keyed_id_of(ids[-1]) and not is_keyed(ids[-1])}
+        aliased = {entry: ids for entry, ids in request_ids if any(one[:2] == ALIAS for one in ids[1:])}
         puts: dict[int, list[bytes]] = {}
         for name, row in rows if aliased else ():
             if version_of(name) in aliased and kind_of(row) == PUT:
@@ -168,7 +186,7 @@ class Receipts:
 
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
         prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
-        for request_id in filter(None, request_ids):
+        for request_id in filter(None, without_holds(request_ids)):
             self._engine.put(prefix + keyed_id_of(request_id), version)
         self._note_use()
 
@@ -185,7 +203,7 @@ class Receipts:
         found = [0] * len(rows)
         for index, row in enumerate(rows if any(rows) else ()):
             receipt = self.get(requests[index][0], int.from_bytes(row)) if row else None
-            if row and receipt and receipt.time_us > self.expired_until_us():
+            if row and receipt and receipt.lasts_beyond(self.expired_until_us()):
                 found[index] = int.from_bytes(row)
         return found
 
@@ -224,6 +242,12 @@ class Receipts:
         return count + len(names) >= settings.max_keyed_versions
 
     # ---- removing
+
+    def release(self, name: bytes, renewed_us: int) -> None:
+        """Take the holds out of a receipt, which then expires as if it had been written no earlier than this."""
+        if (row := self._engine.get(name)) is not None and has_holds((receipt := decode_receipt(row)).request_ids):
+            receipt.request_ids, receipt.renewed_us = without_holds(receipt.request_ids), renewed_us
+            self._engine.put(name, encode_receipt(receipt))
 
     def delete(self, receipts: Sequence[tuple[bytes, Receipt]]) -> None:
         """Delete receipts, given with the names of their rows."""

@@ -136,6 +136,7 @@ _record_decoder = msgspec.msgpack.Decoder(Record)
 # Assembled this way, a record takes a quarter of the encoder's time.
 _NOTHING = b"\x90\xc4\x00\x90\xc3"  # no ids, no kinds, no keys, and a vote
 _ONE_ID = b"\x91\xc4\x10"
+BEFORE_TAG = b"\xc4\x10"
 SHORT_ITEM = 255  # longer ones have another header
 AFTER_ID = [[bytes((0xC4, 1, kind, 0x91, 0xC4, size)) for size in range(SHORT_ITEM + 1)] for kind in (PUT, DELETE)]
 """By kind and by length of the item's key."""
@@ -254,6 +255,11 @@ def record_head(ballot: Ballot, written: int, is_offer: bool = False) -> bytes:
     """Return the start of a record with one request and one item, proposed by the ballot's own life."""
     record = Record(OFFERED if is_offer else ballot, life_of(ballot), written, [], b"", [])
     return _record_encoder.encode(record)[: -len(_NOTHING)] + _ONE_ID
+
+
+def tagged_head(head: bytes) -> bytes:
+    """Return the `record_head` for a request with a tag, which follows its id and `BEFORE_TAG`."""
+    return head[: -len(_ONE_ID)] + b"\x92\xc4\x10"
 
 
 def last_write(known: int, record: Record, now_us: int) -> int:

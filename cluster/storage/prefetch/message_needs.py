@@ -31,7 +31,7 @@ from ...replica.replica import Replica
 from ...replica.state.needs import Need, Part
 from ...replica.state.rows import TimelineMeta
 from ...replica.state.sink_bounds import table_prefix_of
-from ...timelines.request_stamps import any_keyed, is_keyed
+from ...timelines.request_stamps import any_keyed, is_keyed, sought_ids
 
 _WINDOWS = 16  # of a timeline
 
@@ -82,7 +82,8 @@ def _write(replica: Replica, message: Write) -> Iterator[Need]:
     for at, key in enumerate(message.timelines):
         meta = _meta(replica, key)
         if is_keyed(message.request_ids[at]):
-            yield Need(key, Part.RECEIPT, message.request_ids[at], meta=meta)
+            for sought in sought_ids(message.request_ids[at], message.aliases[at] if message.aliases else b""):
+                yield Need(key, Part.RECEIPT, sought, meta=meta)
         if message.by_item and message.by_item[at]:
             yield Need(key, Part.ITEM, message.keys[lows[at]], meta=meta)
         elif meta is None:
