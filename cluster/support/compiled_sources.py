@@ -10,6 +10,7 @@ from pathlib import Path
 from zlib import crc32
 
 COMPILED = (
+    "cluster/blocks/binary_column",
     "cluster/cache/pages/labels",
     "cluster/cache/pages/page",
     "cluster/cache/pages/page_columns",
