@@ -277,7 +277,7 @@ def _drop_from_page_cache(folder: Path) -> None:
 @click.option(
     "--earlier",
     type=click.Path(exists=True, file_okay=False, resolve_path=True),
-    help="A checkout of an earlier release with its C modules built, to run beside this one.",
+    help="A checkout of an earlier release with its modules compiled, to run beside this one.",
 )
 @click.option("--prefilled", is_flag=True, help="Write TimeTier's files directly, which is quick. Nothing sinks.")
 @click.option("--on-ray", is_flag=True, help="Run TimeTier on Ray with its default configuration. Implies --prefilled.")

@@ -14,7 +14,7 @@ from .command import temporary_folder
 earlier_option = click.option(
     "--earlier",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help="A checkout of an earlier release with its C modules built.",
+    help="A checkout of an earlier release with its modules compiled.",
 )
 
 

@@ -115,7 +115,7 @@ def text(report: Report) -> str:
     "others",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
     multiple=True,
-    help="A checkout with its C modules built; repeat it [default: this one, which shows the noise].",
+    help="A checkout with its modules compiled; repeat it [default: this one, which shows the noise].",
 )
 @click.option(
     "--workload", "workloads", type=click.Choice(WORKLOADS), multiple=True, default=list(WORKLOADS), help="Repeat it."
