@@ -6,6 +6,11 @@ import time
 
 from ..cluster.support.system_calls import uptime_s
 
+HELD_EXPIRY = (
+    "the store was closed for more than a day, or the clock has jumped, so retention and idle_after don't count that "
+    "time: if this machine's clock is right, call store.confirm_clock()"
+)
+
 
 class Clock:
     """The machine's clocks plus `ahead_s`. The uptime moves too, so the nodes see time pass, and no clock jump."""

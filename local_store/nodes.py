@@ -14,7 +14,7 @@ from ..cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from ..cluster.cold.service import ColdService
 from ..cluster.errors import TimeTierError, Unavailable
 from ..cluster.identity.folder_identity import Identity, has_identity, open_identity
-from ..cluster.messages import AskClock, AskSame, Message, Status, StatusRequest, failure
+from ..cluster.messages import AskClock, AskSame, ClockReading, Message, Status, StatusRequest, failure
 from ..cluster.node_names import tier_of
 from ..cluster.placement.address import Address
 from ..cluster.placement.topology import Topology
@@ -110,6 +110,17 @@ class Nodes:
     async def confirm_clock(self) -> None:
         """Make the storage node accept its clock."""
         await self._services[STORAGE].handle(AskClock(confirm=True))
+
+    async def holds_expiry(self) -> bool:
+        """Return whether a policy waits for `confirm_clock`."""
+        reading, topology = await self._services[STORAGE].handle(AskClock()), self._state.topology()
+        policies = [one for one in (*topology.tables.values(), topology.default_table) if one is not None]
+        has_jumped = isinstance(reading, ClockReading) and reading.jump_us > 0
+        return has_jumped and any(one.retention or one.idle_after for one in policies)
+
+    def swept_s(self) -> float:
+        """Return the time before which the storage node has erased all that was deleted; 0 before its first sweep."""
+        return float(self._services[STORAGE].status()["space"]["erased_until_us"]) / 1e6
 
     def update(self, topology: Topology) -> None:
         """Give the nodes a changed topology."""

@@ -9,26 +9,23 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from ..cluster.connection.cluster_store import ClusterStore
-from ..cluster.placement.topology import Topology
 from ..cluster.router.base import BaseRouter
 from ..cluster.router.long_polls import LongPolls
 from ..cluster.router.sink_options import SinkOptions
-from ..cluster.router.sink_runs import SinkRuns
 from ..cluster.router.state.router_state import RouterState
 from ..cluster.status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 from ..cluster.status.sink_runs import SinkRun, StartedRun
-from ..cluster.support.counters import Counters
 from ..cluster.support.error_reasons import root_cause
 from ..cluster.version import release_facts
 from .clock import Clock
-
-_POLL_S = 0.02  # of a run of the sink
+from .nodes import Nodes
+from .sink_schedule import LocalSinkRuns
 
 logger = logging.getLogger(__name__)
 
 
 class LocalRouter(BaseRouter):
-    """`on_change`: gets each new topology before any client does. `connect`: opens a client for a run of the sink.
+    """`nodes`: get each new topology before any client does. `connect`: opens a client for a run of the sink.
 
     The methods that `methods` lists are those of `actors.router.actor.Router`.
     """
@@ -37,18 +34,18 @@ class LocalRouter(BaseRouter):
         self,
         state: RouterState,
         clock: Clock,
-        on_change: Callable[[Topology], None],
+        nodes: Nodes,
         connect: Callable[[], Awaitable[ClusterStore]],
+        *,
+        is_temporary: bool,
     ) -> None:
         self._state = state
-        self._on_change = on_change
+        self._nodes = nodes
         self._connect = connect
         self._loop = asyncio.get_running_loop()
         self._polls = LongPolls(state)
         self._runs: set[asyncio.Task[Any]] = set()
-        self._sinks = SinkRuns("", state, Counters(), start=self._start_run, wall_s=clock.wall_s, poll_s=_POLL_S)
-        self._sinks.record_interruption()  # of a run that has ended with its process
-        self._has_schedule = False
+        self.sinks = LocalSinkRuns(state, clock, self._start_run, nodes.swept_s, is_temporary=is_temporary)
 
     def methods(self) -> dict[str, Callable[..., Awaitable[Any]]]:
         """Return what clients may call, by name."""
@@ -56,24 +53,18 @@ class LocalRouter(BaseRouter):
         of_tables = self.set_table, self.unset_table, self.plan_table, self.set_tables
         of_the_sink = self.start_sink, self.report_run, self.runs
         listed: list[Callable[..., Awaitable[Any]]] = [*of_the_store, *of_tables, *of_the_sink]
-        return {method.__name__: method for method in listed} | {"sink_state": self._sinks.state}
-
-    def follow_schedule(self) -> None:
-        """Start runs of the sink by the configured schedule from now on."""
-        self._has_schedule = True
-        self._sinks.follow_schedule()
+        return {method.__name__: method for method in listed} | {"sink_state": self.sinks.state}
 
     async def stop(self) -> None:
         """End the active runs of the sink: the next one does the remaining work."""
-        await self._sinks.interrupt()
+        await self.sinks.interrupt()
         await asyncio.gather(*self._runs, return_exceptions=True)
 
     async def hello(self) -> dict[str, Any]:
         return {**release_facts(), "cluster_version": self._state.settings.cluster_version, "reason": ""}
 
     async def status(self) -> dict[str, Any]:
-        unscheduled = {} if self._has_schedule else {"schedule": "", "alarm": ""}
-        return {"runs": self._state.sink.runs, "sink": {**self._sinks.status(), **unscheduled}}
+        return {"runs": self._state.sink.runs, "sink": self.sinks.status()}
 
     async def topology(self, known_epoch: int, timeout_s: float) -> bytes | None:
         return await self._polls.poll(known_epoch, timeout_s, can_wait=False)
@@ -83,17 +74,17 @@ class LocalRouter(BaseRouter):
 
     async def _commit_for_epoch(self, change: Callable[[RouterState], object]) -> int:
         change(self._state)
-        self._on_change(self._state.topology())
+        self._nodes.update(self._state.topology())
         await self._polls.notify()
         return self._state.epoch
 
     # ------------------------------------------------------------ the sink
 
     async def start_sink(self, options: dict[str, Any]) -> StartedRun:
-        return await self._sinks.start(SinkOptions(**options), "hand")
+        return await self.sinks.start(SinkOptions(**options), "hand")
 
     async def report_run(self, report: SinkRun) -> None:
-        self._sinks.report(report)
+        self.sinks.report(report)
 
     def _start_run(self, _namespace: str, options: SinkOptions, run: str) -> _Run:
         """Called in another thread."""
@@ -106,7 +97,7 @@ class LocalRouter(BaseRouter):
         assert task is not None
         self._runs.add(task)
         task.add_done_callback(self._runs.discard)
-        await self._sinks.admit(run)  # waits until its start is recorded
+        await self.sinks.admit(run)  # waits until its start is recorded
         async with await self._connect() as store:
             report = await sink_once(
                 store,

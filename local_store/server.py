@@ -25,13 +25,16 @@ from ..cluster.router.state.router_state import RouterState
 from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
 from ..cluster.version import CLUSTER_VERSION, describe_forced_upgrade
-from .clock import Clock
+from .clock import HELD_EXPIRY, Clock
 from .config import local_config
 from .nodes import Nodes
 from .router import LocalRouter
+from .sink_schedule import POLL_S
 from .sockets import socket_folder
 
 T = TypeVar("T")
+
+_PUT_OFF_FILE = "local-store.put-off"  # is empty: its time says when a stop first left the run that is due
 
 logger = logging.getLogger(__name__)
 
@@ -40,10 +43,15 @@ class LocalServer:
     """All of a local store but its clients, on the running event loop.
 
     `socket`: of its Router, for `LocalClient.connect`. `is_over`: set when it is to be stopped for another process.
+    `leaves_run`: it has stopped while a run of the sink was due. `is_unattended`: it only makes that run.
     """
 
-    def __init__(self, folder: OwnFolder) -> None:
+    def __init__(self, folder: OwnFolder, *, is_unattended: bool = False) -> None:
         self.socket = ""
+        self.leaves_run = False
+        self._is_unattended = is_unattended
+        self._owes_runs = False  # whether its stop must see to a run that is due
+        self._behind_at = 0.0  # see `catch_up`
         self.is_over = asyncio.Event()
         self._own = folder
         self._clock = Clock()
@@ -52,6 +60,7 @@ class LocalServer:
         self._changing = asyncio.Lock()
         self._gateway: GatewayAccess | None = None
         self._gateway_port = -1
+        self._nodes: Nodes
         self._router: LocalRouter
         self._session: Session
 
@@ -69,8 +78,35 @@ class LocalServer:
 
     async def stop(self) -> None:
         """Stop all parts."""
-        async with self._changing:
-            await self._stack.aclose()
+        try:
+            if self._owes_runs:
+                self._owes_runs = False
+                with contextlib.suppress(OSError):  # its folder is gone
+                    await self._put_off_run()
+        finally:
+            async with self._changing:
+                await self._stack.aclose()
+
+    async def catch_up(self) -> bool:
+        """Start the run of the sink that was due at the start, or at the last move of the clock. True until it ends."""
+        return await self._router.sinks.catch_up(self._behind_at)
+
+    async def _put_off_run(self) -> None:
+        """Leave a run that is due to the helper, or to the next opener. If that has failed for too long, make it."""
+        sinks, now = self._router.sinks, self._clock.wall_s()
+        if not sinks.is_behind(now):
+            return
+        if await self._nodes.holds_expiry():
+            logger.warning("%s", HELD_EXPIRY)
+        with self._own.entered() as anchor:
+            note = anchor / _PUT_OFF_FILE
+            if not note.exists() or not sinks.last_ended_at < note.stat().st_mtime <= now:
+                note.touch(0o600)
+            self.leaves_run = now - note.stat().st_mtime < sinks.patience_s
+        if not self.leaves_run:
+            logger.warning("the local store in %s is never open for long enough: its sink runs now", self._own.path)
+            while await sinks.catch_up(now):  # noqa: ASYNC110  (it has no event)
+                await asyncio.sleep(POLL_S)
 
     async def _start(self, config: Config | None, upgrades: bool) -> None:
         stack, folder = self._stack, self._own.path
@@ -90,25 +126,37 @@ class LocalServer:
         self.socket = str(socket)
         inherited = self._session.read()
         self._clock.ahead_s += inherited.ahead_s
-        nodes = Nodes(state, socket.parent, self._clock)
+        self._nodes = nodes = Nodes(state, socket.parent, self._clock)
         await nodes.start(stack)
         if inherited.ahead_s:  # days that the last host has skipped, and not stored, would look like a long stop
             await nodes.confirm_clock()
-        self._router = LocalRouter(state, self._clock, nodes.update, self._connect)
+        self._router = LocalRouter(state, self._clock, nodes, self._connect, is_temporary=self._is_temporary)
+        self._behind_at = self._clock.wall_s()
         own: list[Callable[..., Any]] = [self.hello, self.start_sink, self.follow_schedule, self.advance_clock]
         own += [self.gateway, self.running_gateway, self.hand_over]
         calls = SocketServer(socket, self._router.methods() | {method.__name__: method for method in own})
         stack.push_async_callback(calls.stop)
         await calls.start()
         stack.push_async_callback(self._router.stop)
+        if self._is_unattended:
+            self._router.sinks.follow_schedule()
+            return
         stack.enter_context(local_stores.noted_in(folder, folder, socket))
         if inherited.has_schedule:
-            self._router.follow_schedule()
+            self._follow_schedule()
         if inherited.gateway_port:
             try:
                 await self._start_gateway(inherited.gateway_port)
             except TimeTierError as error:
                 logger.warning("the local store in %s continues without its gateway: %s", folder, error)
+
+    @property
+    def _is_temporary(self) -> bool:
+        return self._session.read().temporary == path_hash(self._own.path)
+
+    def _follow_schedule(self) -> None:
+        self._router.sinks.follow_schedule()
+        self._owes_runs = not self._is_temporary
 
     async def _connect(self) -> LocalClient:
         client = await LocalClient.connect(self.socket)
@@ -128,24 +176,28 @@ class LocalServer:
     # ------------------------------------------------------------ calls of clients, which repeat them at the next host
 
     async def hello(self) -> dict[str, Any]:
-        is_temporary = self._session.read().temporary == path_hash(self._own.path)
-        return {**await self._router.hello(), "is_temporary": is_temporary}
+        return {**await self._router.hello(), "is_temporary": self._is_temporary}
 
     async def start_sink(self, options: dict[str, Any]) -> StartedRun:
         async with self._changing:
             return await self._router.start_sink(options)
 
     async def follow_schedule(self) -> None:
-        """Run the sink by its schedule from now on."""
+        """Run the sink by its schedule from now on. Programs ask for that; a command only does what it was told."""
         async with self._changing:
             self._session.change(has_schedule=True)
-            self._router.follow_schedule()
+            self._follow_schedule()
 
-    async def advance_clock(self, seconds: float, call_id: int) -> None:
-        """Move the clock forward between two steps of the nodes, which would else see one of their clocks jump."""
-        if (state := self._session.read()).last_advance != call_id:
+    async def advance_clock(self, seconds: float, call_id: int) -> bool:
+        """Move the clock forward between two steps of the nodes, which would else see one of their clocks jump.
+
+        Return `catch_up`: the caller asks again, with 0 seconds.
+        """
+        if seconds and (state := self._session.read()).last_advance != call_id:
             self._session.change(ahead_s=state.ahead_s + seconds, last_advance=call_id)
             self._clock.ahead_s += seconds
+            self._behind_at = self._clock.wall_s()
+        return await self.catch_up()
 
     async def gateway(self, port: int) -> GatewayAccess:
         """Start the gateway unless it runs. Raises ConfigError."""
@@ -163,6 +215,7 @@ class LocalServer:
         if self._session.try_join():
             self._session.leave()
             raise InvalidRequest("the local store is in use")
+        self._owes_runs = False
         self.is_over.set()
 
 

@@ -7,11 +7,14 @@ import contextlib
 import logging
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any, TypeVar
 
 from ..cluster.config.model import Config
+from ..cluster.errors import TimeTierError
+from ..cluster.identity.folder_identity import Refused
 from ..cluster.messages import failure
 from ..cluster.support.event_loop import new_event_loop
 from ..cluster.support.helper_frames import frame, read_frame
@@ -20,6 +23,9 @@ from ..cluster.support.own_folder import FolderLost, OwnFolder, is_at
 from .config import explained_errors
 from .server import LocalServer
 from .server_client import Logged, Start, Started
+from .unattended import UnattendedRun, leave_output
+
+T = TypeVar("T")
 
 _IDLE_S = 10.0  # long enough for the next test's store
 _START_BYTES = 64 << 20
@@ -53,19 +59,16 @@ async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication)
     reader, writer = await asyncio.open_unix_connection(sock=channel)
     loop = asyncio.get_running_loop()
 
-    def run(start: Start) -> None:
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(
-                _run_store(start, locks[0], channel, lambda told: loop.call_soon_threadsafe(_send, writer, told))
-            )
+    def tell(told: Started) -> None:
+        loop.call_soon_threadsafe(_send, writer, told)
 
+    left: UnattendedRun | None = None
     logs.writers.append(writer)
     channel = channel.dup()  # the transport closes its own when the application dies
     try:
         start: Start = await read_frame(reader.read, limit_bytes=_START_BYTES)
         logging.getLogger("timetier").setLevel(start.log_level)
-        with ThreadPoolExecutor(1, "timetier-local-store") as thread:
-            await loop.run_in_executor(thread, run, start)
+        left = await _in_own_thread(_run_store(start, locks[0], channel, tell))
     except (ConnectionError, EOFError):
         pass  # the application has died, or has given up the start
     except Exception:
@@ -77,10 +80,28 @@ async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication)
         logs.writers.remove(writer)
         channel.close()
         writer.close()
+    if left is not None:
+        leave_output()
+        try:
+            if await left.wait_until_left_alone():
+                await _in_own_thread(left.make())
+        except (OSError, TimeTierError, Refused) as error:  # the run stays due
+            logging.getLogger(__package__).info("the sink of a closed local store has not run: %s", error)
 
 
-async def _run_store(start: Start, locked: int, channel: socket.socket, tell: Callable[[Started], object]) -> None:
-    """`locked`: the folder that the application has locked."""
+async def _in_own_thread(work: Coroutine[Any, Any, T]) -> T:
+    def run() -> T:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            return runner.run(work)
+
+    with ThreadPoolExecutor(1, "timetier-local-store") as thread:
+        return await asyncio.get_running_loop().run_in_executor(thread, run)
+
+
+async def _run_store(
+    start: Start, locked: int, channel: socket.socket, tell: Callable[[Started], object]
+) -> UnattendedRun | None:
+    """Return the run of the sink that is left. `locked`: the folder that the application has locked."""
     folder = OwnFolder(Path(os.fsdecode(start.folder)))
     server = LocalServer(folder)
     try:
@@ -100,6 +121,9 @@ async def _run_store(start: Start, locked: int, channel: socket.socket, tell: Ca
     finally:
         with contextlib.closing(folder):
             await server.stop()
+    with contextlib.suppress(OSError):  # the folder is gone
+        return UnattendedRun(folder.path) if server.leaves_run else None
+    return None
 
 
 async def main() -> None:

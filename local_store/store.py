@@ -24,6 +24,7 @@ from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ..cluster.status.sink_runs import SinkResult
 from ..cluster.support.monkey_patches import refuse_frozen_loop
+from .clock import HELD_EXPIRY
 
 if TYPE_CHECKING:
     from .config import ConfigLike
@@ -70,6 +71,12 @@ class AsyncLocalStore(LocalClient):
             await share.close()
             raise
         store._server = share
+        try:
+            if not share.is_guest:
+                await store.router_call("follow_schedule", timeout_s=START_S)
+        except BaseException:
+            await store.close()
+            raise
         return store
 
     @property
@@ -106,7 +113,7 @@ class AsyncLocalStore(LocalClient):
     async def sink(
         self, *, before: int | str | None = None, by_event_time: bool = False, purge: bool = False
     ) -> dict[str, Any]:
-        """Run the sink once, and return the report of `timetier sink --json`. Raises Unavailable if the run fails.
+        """Run the sink now, and return the report of `timetier sink --json`. Raises Unavailable if the run fails.
 
         It moves old items to the cold tier, and applies `retention`, `keep_last` and `idle_after`. `before`,
         `by_event_time`, `purge`: as the options of that command. It warns while expiry waits for `confirm_clock()`.
@@ -119,11 +126,7 @@ class AsyncLocalStore(LocalClient):
         if report["state"] != SUCCEEDED:
             raise Unavailable(f"the run of the sink has not succeeded: {report['reason'] or report['state']}")
         if report.get("expiry_held_at"):
-            warnings.warn(
-                "the store was closed for more than a day, or the clock has jumped, so retention and idle_after don't "
-                "count that time: if this machine's clock is right, call store.confirm_clock() before sink()",
-                stacklevel=1,  # the caller of a blocking store is in another thread
-            )
+            warnings.warn(HELD_EXPIRY, stacklevel=1)  # the caller of a blocking store is in another thread
         return dict(report)
 
     async def _run_sink(self, options: SinkOptions) -> SinkResult:
@@ -147,7 +150,7 @@ class AsyncLocalStore(LocalClient):
     async def confirm_clock(self) -> None:
         """Accept this machine's clock after a stop of over 26 hours, or a jump, as `timetier clocks --confirm` does.
 
-        The next `sink()` deletes for good what has expired by it. Raises Unavailable.
+        The next run of the sink deletes for good what has expired by it. Raises Unavailable.
         """
         self._check_open()
         nodes = self.view.routing.storage_nodes(0)
@@ -163,8 +166,9 @@ class AsyncLocalStore(LocalClient):
     async def advance_clock(self, by: timedelta | float | str) -> None:
         """Move the store's clock forward `by` a duration: a `timedelta`, seconds, or text such as "90d".
 
-        Appended items get the new time, and the next `sink()` goes by it. Tokens keep the real time. Only a store in a
-        temporary folder allows it, since kept data would lie in the future afterwards.
+        Appended items get the new time. If a run of the sink is due by then, its policies and erasure are applied when
+        this returns; only `sink()` moves items to the cold tier from now on. Tokens keep the real time. Only a store in
+        a temporary folder allows it, since kept data would lie in the future afterwards.
         """
         self._check_open()
         if (session := self.greeting.temporary) is None:
@@ -175,7 +179,9 @@ class AsyncLocalStore(LocalClient):
             seconds = -1.0
         if not 0 <= seconds <= _LONGEST_ADVANCE_S - session.read().ahead_s:
             raise InvalidRequest(f"by={by!r}: pass a duration such as '90d', forward, and 100 years in all at most")
-        await self.router_call("advance_clock", seconds, self.random.getrandbits(64), timeout_s=START_S)
+        while await self.router_call("advance_clock", seconds, self.random.getrandbits(64), timeout_s=START_S):
+            seconds = 0.0
+            await asyncio.sleep(_POLL_S)
 
     def _abandon(self) -> None:
         super()._abandon()

@@ -20,7 +20,7 @@ from ..support.durable_file import private_opener
 from ..support.unshared_files import close_unshared, open_unshared
 
 SESSION_FILE = "local-store.session"
-_OPEN_FILE = "local-store.open"
+OPEN_FILE = "local-store.open"
 _SESSION_RECORD = Struct("<dQQH?")
 
 
@@ -95,7 +95,7 @@ def mark_open(folder: Path) -> int:
 
     It has a file of its own, since commands have a folder open without being in its session.
     """
-    file = open_unshared(lambda: private_opener(str(folder / _OPEN_FILE), os.O_RDWR | os.O_CREAT))
+    file = open_unshared(lambda: private_opener(str(folder / OPEN_FILE), os.O_RDWR | os.O_CREAT))
     fcntl.flock(file, fcntl.LOCK_SH)  # only `is_open` can be in its way
     return file
 
@@ -104,7 +104,7 @@ def is_open(folder: Path) -> bool:
     """Return whether a process has the folder open, so that its store runs or is about to."""
     try:
         with contextlib.ExitStack() as stack:
-            stack.callback(close_unshared, file := open_unshared(lambda: os.open(folder / _OPEN_FILE, os.O_RDWR)))
+            stack.callback(close_unshared, file := open_unshared(lambda: os.open(folder / OPEN_FILE, os.O_RDWR)))
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         return isinstance(error, BlockingIOError)

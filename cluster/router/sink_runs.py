@@ -227,8 +227,11 @@ class SinkRuns:
     async def start_scheduled(self, now: float) -> None:
         """See `JobPolicy`. After an error, the next attempt is at the next scheduled time."""
         self._last_start = now
-        await self.start(SinkOptions(), "schedule")
+        await self.start(self._scheduled_options(), "schedule")
         self._set_schedule_origin(now)
+
+    def _scheduled_options(self) -> SinkOptions:
+        return SinkOptions()
 
     def _set_schedule_origin(self, at: float) -> None:
         try:
@@ -246,7 +249,7 @@ class SinkRuns:
         if self.under_way() is None:
             max_wait_s, runs = self._state.config.sink.max_wait, self._state.sink.runs
             # A run may leave small windows unsunk for up to `max_wait`.
-            has_run = any(_is_regular(run) and run["started_at"] > self._wall_s() - max_wait_s for run in runs)
+            has_run = any(is_regular(run) and run["started_at"] > self._wall_s() - max_wait_s for run in runs)
             found = await self._find_overdue(max_wait_s if has_run else 0.0)
             if self._state.sink.runs == runs and self.schedule is None:  # otherwise the result is out of date
                 self._overdue = found
@@ -362,7 +365,7 @@ def run_name(now: float) -> str:
     return time.strftime("sink-%Y%m%d-%H%M%S-", time.gmtime(now)) + secrets.token_hex(2)
 
 
-def _is_regular(run: SinkRun) -> bool:
+def is_regular(run: SinkRun) -> bool:
     """Return whether a run has succeeded, for all tables and by their policies."""
     return run["state"] == SUCCEEDED and "started_at" in run and not run.keys() & {"table", "before"}
 

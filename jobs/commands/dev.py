@@ -55,7 +55,6 @@ async def _serve(folder: Path | None, port: int | None, config_file: Path | None
     async with contextlib.AsyncExitStack() as stack:
         store = await stack.enter_async_context(await AsyncLocalStore.open(folder, config_file, never_forks=True))
         gateway = await store.gateway(store.config.gateway.port if port is None else port)
-        await store.router_call("follow_schedule")
         is_default = _become_default(store, stack)
         found = {**gateway._asdict(), "data_dir": str(store.folder), "is_default": is_default}
         show(found, _text(store, *gateway, is_default=is_default), as_json=as_json)
