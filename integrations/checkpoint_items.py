@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgspec
 
-from .. import AsyncLargeValues, InvalidRequest, Item
+from .. import AsyncTable, InvalidRequest, Item
 from .common import owner_of
 from .pieces import Key
 from .shared_items import BATCH_BYTES, BATCH_ITEMS, PAGE, Reader, Row, SharedItems, is_piece, key_of
@@ -71,13 +71,13 @@ class _Stored(NamedTuple):
 class Threads:
     """The threads in one table. A `namespace` of None means all."""
 
-    def __init__(self, values: AsyncLargeValues) -> None:
-        self.values = values
-        self._items = SharedItems(values)
-        self._policy = values.table.policy
+    def __init__(self, table: AsyncTable) -> None:
+        self.table = table
+        self._items = SharedItems(table)
+        self._policy = table.policy
         if self._policy.retention or self._policy.keep_last:
             raise InvalidRequest(
-                f"table {values.table.name!r} has a retention or keep_last, which would delete parts of threads: "
+                f"table {table.name!r} has a retention or keep_last, which would delete parts of threads: "
                 "use idle_after, or prune"
             )
 
@@ -133,7 +133,7 @@ class Threads:
     async def owners(self) -> AsyncIterator[str]:
         after = None
         while True:
-            page = await self.values.table.owners(after=after)
+            page = await self.table.owners(after=after)
             for facts in page.owners:
                 yield str(facts.owner)
             if (after := page.next) is None:
@@ -141,7 +141,7 @@ class Threads:
 
     async def delete_thread(self, owner: str) -> None:
         self._items.forget(owner)
-        await self.values.delete_timeline(owner)
+        await self.table.delete_timeline(owner)
 
     async def delete(self, owner: str, checkpoints: Sequence[list[Key]], namespaces: Collection[str] = ()) -> None:
         """Delete checkpoints, given by their keys, each together with its writes; then the pieces that only they had.
@@ -159,7 +159,7 @@ class Threads:
         """
         ends = {_hashed(saved.namespace): self._key(saved.id, saved.namespace) for saved in newest}
         strays, checkpoint = list[Key](), None
-        async for item in self.values.iterate(owner, after=_NAMESPACES, oldest_first=True):
+        async for item in self.table.iterate(owner, after=_NAMESPACES, oldest_first=True):
             if _is_checkpoint(item):
                 checkpoint = item
             elif not is_piece(item) and not (checkpoint and _belongs(item, checkpoint)):
@@ -170,7 +170,7 @@ class Threads:
     async def copy(self, source: str, target: str) -> None:
         """Copy a thread, oldest first: a part of the copy is the thread as it once was."""
         reader, rows, size = self._items.reader(owner_of(source)), list[Row](), 0
-        async for item in self.values.iterate(owner_of(source), limit_per_page=PAGE, oldest_first=True):
+        async for item in self.table.iterate(owner_of(source), limit_per_page=PAGE, oldest_first=True):
             reader.take([item])
             if is_piece(item) or (whole := await reader.whole(item)) is None:
                 continue
@@ -198,11 +198,11 @@ class Threads:
                 return
             timestamp, start = self._key(only, namespace)
             after, end, size = (timestamp, start[:-1]), (timestamp, start + b"~"), PAGE
-        elif namespace and await self.values.get(owner, _NAMESPACES, id=_hashed(namespace)) is None:
+        elif namespace and await self.table.get(owner, _NAMESPACES, id=_hashed(namespace)) is None:
             return  # each call of a subgraph asks for a new namespace, and must not read the whole thread for that
         later: list[Item] = []  # some may be writes of a checkpoint that has not arrived yet
         while True:
-            page = await self.values.timeline(owner, limit=size, before=end, after=after)
+            page = await self.table.timeline(owner, limit=size, before=end, after=after)
             versions.add(page.version)
             reader.take(page.items)
             for item in page.items:
@@ -220,7 +220,7 @@ class Threads:
 
     async def _has_checkpoint(self, owner: str, namespace: str) -> bool:
         """Read from the oldest on: that way, what replaces a pruned checkpoint lies ahead."""
-        async for item in self.values.iterate(owner, limit_per_page=PAGE, oldest_first=True):
+        async for item in self.table.iterate(owner, limit_per_page=PAGE, oldest_first=True):
             if _is_checkpoint(item, namespace):
                 return True
         return False
@@ -250,7 +250,7 @@ def _belongs(writes: Item, checkpoint: Item) -> bool:
 
 async def _entry(stored: _Stored, reader: Reader) -> tuple[Entry, dict[Key, bytes]] | None:
     """Return an entry and the pieces of its checkpoint; None if it has been deleted meanwhile."""
-    # The sink gives a value in chunks a new version when it converts it. Then only the writers' clocks tell the order.
+    # A value in chunks gets a new version when it is converted. Then only the writers' clocks tell the order.
     by_clock = any(len(one.value) > _CHUNKED_BYTES for one in stored.writes)
     items = [stored.checkpoint, *sorted(stored.writes, key=lambda one: (0 if by_clock else one.version, one.id))]
     found = [whole for item in items if (whole := await reader.whole(item))]

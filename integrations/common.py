@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import cache
 from typing import Any, TypeVar
 
-from .. import AsyncLargeValues, AsyncTable, InvalidRequest, OutcomeUnknown, Table
+from .. import AsyncTable, InvalidRequest, OutcomeUnknown, Table
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ def owner_of(name: object) -> str:
 class Bridge:
     """Runs coroutines on the event loop of a table's store. It can be pickled if the table can."""
 
-    _opened: tuple[object, AsyncLargeValues[bytes]] | None = None  # with the connection that it is for
+    _opened: tuple[object, AsyncTable[bytes]] | None = None  # with the connection that it is for
 
     def __init__(self, table: Table[Any] | AsyncTable[Any]) -> None:
         """An `AsyncTable` has to be passed on its event loop."""
@@ -58,14 +58,14 @@ class Bridge:
         return getattr(self._table, "_is_deferred", False)
 
     @property
-    def values(self) -> AsyncLargeValues[bytes]:
-        """The table, for such coroutines: of bytes, and through the view that also reads values stored in chunks.
+    def table(self) -> AsyncTable[bytes]:
+        """The table, for such coroutines: of bytes.
 
         It is opened on first use, since unpickling must not connect, and again in a forked child or another test.
         """
         inner = self._table.asynchronous if isinstance(self._table, Table) else self._table
         if self._opened is None or self._opened[0] is not inner.store:
-            self._opened = inner.store, AsyncLargeValues[bytes](inner.plain or inner)
+            self._opened = inner.store, inner.plain or inner
         return self._opened[1]
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:

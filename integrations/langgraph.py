@@ -43,7 +43,7 @@ class TimeTierSaver(BaseCheckpointSaver[Any]):
         super().__init__(serde=serde)
         self._bridge = Bridge(table)
         self._run, self._wait = self._bridge.run, self._bridge.wait
-        self._opened: Threads | None = None if self._bridge.is_deferred else Threads(self._bridge.values)
+        self._opened: Threads | None = None if self._bridge.is_deferred else Threads(self._bridge.table)
 
     def __getstate__(self) -> dict[str, Any]:
         state = vars(self) | {"_opened": None}
@@ -59,8 +59,8 @@ class TimeTierSaver(BaseCheckpointSaver[Any]):
 
     @property
     def _threads(self) -> Threads:
-        if self._opened is None or self._opened.values is not self._bridge.values:  # it has another connection
-            self._opened = Threads(self._bridge.values)
+        if self._opened is None or self._opened.table is not self._bridge.table:  # it has another connection
+            self._opened = Threads(self._bridge.table)
         return self._opened
 
     def get_next_version(self, current: Any, channel: None) -> Any:

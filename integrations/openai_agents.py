@@ -11,7 +11,7 @@ from agents import TResponseInputItem
 from agents.memory import SessionSettings, await_session_mutation, coerce_session_settings, resolve_session_limit
 from agents.memory import session as sdk_session
 
-from .. import AsyncLargeValues, AsyncTable, Batch, Item, Table, TooLarge, Unavailable, VersionConflict
+from .. import AsyncTable, Batch, Item, Table, TooLarge, Unavailable, VersionConflict
 from .common import VALUE_BYTES, Bridge, owner_of
 
 _PAGE = 1_000
@@ -65,7 +65,7 @@ class TimeTierSession:
 
     async def clear_session(self) -> None:
         """Delete all items."""
-        await await_session_mutation(self._bridge.wait(self._values.delete_timeline(self._owner)))
+        await await_session_mutation(self._bridge.wait(self._table.delete_timeline(self._owner)))
 
     async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
         """The SDK's compaction calls this. On False it clears and then adds, so a failure between them loses all."""
@@ -75,19 +75,19 @@ class TimeTierSession:
         return True
 
     @property
-    def _values(self) -> AsyncLargeValues[bytes]:
-        return self._bridge.values
+    def _table(self) -> AsyncTable[bytes]:
+        return self._bridge.table
 
     async def _apply(self, batches: list[Batch]) -> None:
         for batch in batches:
-            await self._values.apply(self._owner, batch)
+            await self._table.apply(self._owner, batch)
 
     async def _replace(self, batches: list[Batch]) -> None:
         first, *others = batches
         if not others and len(first) < _BATCH_ITEMS:
-            await self._values.apply(self._owner, Batch(Batch().clear().operations + first.operations))
+            await self._table.apply(self._owner, Batch(Batch().clear().operations + first.operations))
         else:  # the old items go only once all new ones are there
-            start = (await self._values.apply(self._owner, first)).appended[0]
+            start = (await self._table.apply(self._owner, first)).appended[0]
             await self._apply([*others, Batch().delete_range(before=start)])
 
     async def _newest(self, limit: int | None) -> tuple[list[Item], int | None]:
@@ -97,7 +97,7 @@ class TimeTierSession:
         restarts = 0
         while limit is None or len(items) < limit:
             size = _PAGE if limit is None else min(limit - len(items), _PAGE)
-            page = await self._values.timeline(self._owner, limit=size, before=before)
+            page = await self._table.timeline(self._owner, limit=size, before=before)
             if items and page.version != version and not await self._is_there(items[-1]):
                 if (restarts := restarts + 1) == _ATTEMPTS:
                     raise Unavailable(f"others deleted from session {self.session_id!r} during {_ATTEMPTS} reads")
@@ -111,7 +111,7 @@ class TimeTierSession:
 
     async def _is_there(self, item: Item) -> bool:
         """While an item is there, neither `pop_item` nor `clear_session` has taken an older one."""
-        found = await self._values.table.get(self._owner, item.timestamp, id=item.id)
+        found = await self._table.get(self._owner, item.timestamp, id=item.id)
         return found is not None and found.version == item.version
 
     async def _pop(self) -> Item | None:
@@ -120,7 +120,7 @@ class TimeTierSession:
             if not items:
                 return None
             try:
-                await self._values.delete(self._owner, items[0].timestamp, id=items[0].id, if_version=version)
+                await self._table.delete(self._owner, items[0].timestamp, id=items[0].id, if_version=version)
                 return items[0]
             except VersionConflict:
                 await asyncio.sleep(random.uniform(0, _PAUSE_S * attempt))

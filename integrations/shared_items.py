@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from .. import AsyncLargeValues, BadValue, Batch, InvalidRequest, Item, TooLarge, VersionConflict
+from .. import AsyncTable, BadValue, Batch, InvalidRequest, Item, TooLarge, VersionConflict
 from .common import VALUE_BYTES
 from .pieces import WHOLE_BYTES, Key, cut, is_cut, join
 
@@ -96,8 +96,8 @@ def _is_for_cutting(key: Key, value: bytes) -> bool:
 class Reader:
     """Joins items of one timeline, and keeps their pieces for the next ones."""
 
-    def __init__(self, values: AsyncLargeValues, owner: str, known: _Known | None) -> None:
-        self._values = values
+    def __init__(self, table: AsyncTable, owner: str, known: _Known | None) -> None:
+        self._table = table
         self._owner = owner
         self._pieces = dict(known.pieces) if known else {}
         self._size = 0
@@ -119,7 +119,7 @@ class Reader:
                 return value, {key: self._pieces[key] for key in keys}
             missing = [(self._owner, *key) for key in sorted(keys) if key not in self._pieces]
             for start in range(0, len(missing), _PIECES_A_READ):
-                for piece in await self._values.table.get_many(missing[start : start + _PIECES_A_READ]):
+                for piece in await self._table.get_many(missing[start : start + _PIECES_A_READ]):
                     if piece is None:
                         await self._check_is_gone(item)
                         return None
@@ -130,10 +130,10 @@ class Reader:
         self._size += len(piece.value) + _ENTRY_BYTES
 
     async def _check_is_gone(self, item: Item) -> None:
-        now = await self._values.get(self._owner, item.timestamp, id=item.id)
+        now = await self._table.get(self._owner, item.timestamp, id=item.id)
         if now is not None and now.value == item.value:
             raise BadValue(
-                f"thread {self._owner!r} of table {self._values.table.name!r} lacks a part of its state, which "
+                f"thread {self._owner!r} of table {self._table.name!r} lacks a part of its state, which "
                 "retention, keep_last or a call of the table has deleted: restore the thread, or delete it",
                 owner=self._owner,
                 timestamp=item.timestamp,
@@ -173,14 +173,14 @@ class _Queue:
 class SharedItems:
     """The timelines of one table, for the calls of one event loop."""
 
-    def __init__(self, values: AsyncLargeValues) -> None:
-        self._values = values
+    def __init__(self, table: AsyncTable) -> None:
+        self._table = table
         self._queues: dict[str, _Queue] = {}
         self._known: OrderedDict[str, _Known] = OrderedDict()  # the least recently used first
         self._size = 0
 
     def reader(self, owner: str) -> Reader:
-        return Reader(self._values, owner, self._known.get(owner))
+        return Reader(self._table, owner, self._known.get(owner))
 
     def learn(self, owner: str, version: int, holder: Key, pieces: dict[Key, bytes]) -> None:
         """Let the next writes use the pieces of an item that was read at `version`."""
@@ -216,7 +216,7 @@ class SharedItems:
                 batch.delete(timestamp, id=id)
             if len(batch) >= BATCH_ITEMS or number == len(groups):
                 self.forget(owner)
-                await self._values.apply(owner, batch)
+                await self._table.apply(owner, batch)
                 batch = Batch()
 
     async def sweep(self, owner: str) -> None:
@@ -224,7 +224,7 @@ class SharedItems:
         reader, unused = self.reader(owner), set[Key]()
         after: Key | str | None = None
         while True:
-            page = await self._values.timeline(owner, limit=PAGE, after=after, oldest_first=True)
+            page = await self._table.timeline(owner, limit=PAGE, after=after, oldest_first=True)
             reader.take(page.items)
             after = page.next
             for item in page.items:
@@ -275,7 +275,7 @@ class SharedItems:
                     call.done.set_result(None)
 
     async def _write(self, owner: str, rows: Sequence[Row]) -> None:
-        table, large = self._values.table, [key for key, value in rows if _is_for_cutting(key, value)]
+        table, large = self._table, [key for key, value in rows if _is_for_cutting(key, value)]
         for _ in range(_CONDITIONAL_WRITES):
             known = self.forget(owner) or (await self._read_holders(owner, min(large)) if large else None)
             if known is None:
@@ -288,7 +288,7 @@ class SharedItems:
         await table.apply(owner, _Known(None).batch(rows))
 
     async def _read_holders(self, owner: str, before: Key) -> _Known:
-        page = await self._values.timeline(owner, limit=PAGE, before=before)
+        page = await self._table.timeline(owner, limit=PAGE, before=before)
         known, reader = _Known(page.version), self.reader(owner)
         reader.take(page.items)
         for item in [item for item in page.items if not is_piece(item) and is_cut(item.value)][:_HOLDERS_READ]:

@@ -29,8 +29,6 @@ from ..cluster.backup.target import Target
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.object_stores.files import BucketFiles
 from ..cluster.support.durable_file import sync_folder
-from ..cluster.timelines import chunks
-from ..cluster.timelines.packed_items import Item
 from .loading.item_fields import BASE64_SUFFIX
 from .parquet_joining import MAGIC, JoinedParquet
 
@@ -45,37 +43,22 @@ _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # some sp
 
 
 class Tally:
-    """Counts items, and finds large values that lack chunks: a long timeline is not read at one instant."""
+    """Counts items, and notes the size of the longest value."""
 
     def __init__(self) -> None:
         self.items = 0
         self.longest_value = 0
-        self._open: dict[tuple[bytes, chunks.Chunks], tuple[int, bool]] = {}  # items so far; is the reference one?
-
-    @property
-    def torn_owners(self) -> list[bytes]:
-        """The owners of references that came without all their chunks."""
-        return sorted({owner for (owner, _), (_, has_reference) in self._open.items() if has_reference})
 
     def add(self, other: Tally) -> None:
         """Add the tally of other owners."""
         self.items += other.items
         self.longest_value = max(self.longest_value, other.longest_value)
-        self._open |= other._open
 
     def watch(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Pass the batches on."""
         for batch in batches:
             self.items += batch.num_rows
             self.longest_value = max(self.longest_value, pc.max(pc.binary_length(batch["value"])).as_py() or 0)
-            long_id = pc.greater(pc.binary_length(batch["id"]), chunks.MAX_ID_BYTES)
-            for row in batch.filter(pc.or_(long_id, pc.starts_with(batch["value"], chunks.REFERENCE))).to_pylist():
-                item = Item(row["timestamp"], row["value"], row["id"], 0, 0)
-                around = chunks.chunks_around(item)
-                if upload := around or chunks.chunks_of(item):
-                    count, has_reference = self._open.pop((row["owner"], upload), (0, False))
-                    if count <= upload.size:  # else all have come: the reference, and the chunks from 0
-                        self._open[row["owner"], upload] = count + 1, has_reference or around is None
             yield batch
 
 

@@ -61,7 +61,7 @@ def test_the_defaults_on_the_page_are_those_of_the_built_in_configuration() -> N
 
 def test_the_page_has_every_public_name() -> None:
     text = page()
-    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncLocalStore", "AsyncTable", "AsyncLargeValues"}
+    names = set(timetier.__all__) - {"__version__", "AsyncStore", "AsyncLocalStore", "AsyncTable"}
     names -= {"AsyncConsumer", "AsyncWork"}
     assert [name for name in names if f"# {name}\n" not in text and f"\n**`{name}(" not in text] == []
 

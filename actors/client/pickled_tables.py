@@ -16,7 +16,6 @@ from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_tab
 from ...cluster.client.table import AsyncTable
 from ...cluster.client.timestamp_units import Warned
 from ...cluster.client.typed.codec import Codec, codec_of
-from ...cluster.client.values.typed_table import with_values
 from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
 from ...cluster.placement.topology import TablePolicy
 from ..runtime.blocking_calls import in_thread
@@ -142,11 +141,17 @@ def UnpickledTable(  # noqa: N802  (the pickles of release 0.4 have this name)
     return UnpickledStore(place, policy, cluster).table(name)
 
 
+def _with_values(plain: AsyncTable, values: Any, bad_values: str = "raise") -> AsyncTable[Any]:
+    """Return the typed table of an unpickled table of bytes."""
+    typed: AsyncTable[Any] = plain.store.table(plain.name, values=values, bad_values=bad_values)
+    return typed
+
+
 BY_FIXED_NAME: dict[str, Callable[..., Any]] = {
     pickling.STORE: _unpickled_store,
     pickling.TABLE: _unpickled_table,
     pickling.ASYNC_TABLE: UnpickledTable,
-    pickling.TYPED: with_values,
+    pickling.TYPED: _with_values,
     pickling.POLICY: TablePolicy,
     pickling.LOCATION: ClusterLocation,
     pickling.RAY_LOCATION: RayLocation,

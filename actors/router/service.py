@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _RETRY_S = 1.0
+_CHUNKS_RETRY_S = 60.0
 
 logger = logging.getLogger(__name__)
 
@@ -196,6 +197,8 @@ class RouterService:
         if self.storage is not None:
             self.storage.prefixes.keep_checking(self._tasks)
             self.storage.lag.keep_measuring(self._tasks)
+            backoff = Backoff(_RETRY_S, _CHUNKS_RETRY_S)
+            self._tasks.repeat("chunks", self.storage.convert_chunks, backoff=backoff, within_s=math.inf)
         self._supervise_moves()
 
     def _supervise_moves(self) -> None:

@@ -1,5 +1,6 @@
 """The Router's own tasks in the storage tier: find items that are overdue for the sink, finish the steps of a bucket
-mover that has died, check who owns the cluster's prefixes (`prefix_watch.py`), and measure the lag of consumers.
+mover that has died, check who owns the cluster's prefixes (`prefix_watch.py`), measure the lag of consumers, and
+convert the large values of earlier releases.
 
 The Router does not connect as a client does, because a client's first step is to look up the Router. It already has the
 topology, the secret and the configuration, so it calls the storage nodes directly.
@@ -19,6 +20,7 @@ from ...cluster.client.catalog.table_listing import written_tables
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
 from ...cluster.config.tls import client_tls
+from ...cluster.connection.chunk_startup import convert_at_start
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.placement.topology import Topology
 from ...cluster.placement.topology_codec import decode_topology
@@ -49,6 +51,11 @@ class StorageAccess:
         """Return the tables that were ever written to. Raises TimeTierError."""
         async with self.connect() as (view, carrier):
             return await drive(written_tables(view, with_emptied=True), carrier)
+
+    async def convert_chunks(self) -> None:
+        """Convert the large values that an earlier release stored in chunks. Raises TimeTierError."""
+        async with self.connect() as (view, carrier):
+            await drive(convert_at_start(view), carrier)
 
     async def finish_moves(self, publish: Callable[[Rebalancing], Awaitable[None]]) -> None:
         """While buckets move, finish the steps that a dead mover leaves unfinished: Ray takes seconds to restart it.

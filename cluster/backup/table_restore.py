@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -23,17 +23,18 @@ from typing import Any
 
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
-from ..client.chunk_notes import ANNOUNCED, to_announce, write_notes
+from ..client.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ..client.current_versions import current_versions
 from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ..keys import item_key, owner_bytes, owner_text, split_timeline, timeline_key, timestamp_floor
+from ..keys import item_key, owner_bytes, owner_text, split_item_key, split_timeline, timeline_key, timestamp_floor
 from ..messages import PUT, WIPE
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..support.formatting import instant
+from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_in_chunks
 from ..timelines.heads import checksum_of, head_of, length_of
 from ..timelines.packed_items import Item
 from .cold_files import rate_limiter
@@ -278,7 +279,7 @@ class _TableRestore:
         chunk: _Chunk = []
         count = size = last_passed = 0
         last_key = b""
-        for key, value, version in self.items.history(self._in_backup(owner)):
+        for key, value, version in self._history(owner, counts=counts):
             passed = bisect_left(positions, version)
             if count >= CHUNK_ITEMS or size >= _CHUNK_BYTES or key < last_key or passed != last_passed:
                 if chunk:
@@ -291,6 +292,18 @@ class _TableRestore:
                 chunk.append((key, value, version))
         if chunk:
             yield chunk
+
+    def _history(self, owner: bytes, *, counts: bool) -> Iterator[tuple[bytes, bytes, int]]:
+        """Yield key, stored value and version. A large value in the old format comes whole, when its last row does."""
+        with closing(ChunkJoiner[bytes]()) as joiner:
+            for key, value, version in self.items.history(self._in_backup(owner)):
+                may_be_old = len(key) >= MIN_CHUNK_KEY_BYTES or value.startswith(REFERENCE)
+                if not (may_be_old and is_in_chunks(split_item_key(key)[1], value)):
+                    yield key, value, version
+                elif joined := joiner.add(owner, *split_item_key(key), value, key):
+                    yield *joined, version
+            if joiner.incomplete and counts:
+                self.report.warnings.append(f"an item of {owner_text(owner)} is left out: {LACKS_CHUNKS}")
 
     async def _skip_what_is_there(self, one: _Timeline, page: PageResults) -> bool:
         """Advance past the chunks that the timeline has. Return whether it has nothing else, and may get the rest.
@@ -350,7 +363,6 @@ class _TableRestore:
             keys, values = [row[0] for row in rows], [self._whole(one.owner, row[1]) for row in rows]
             requests.append(WriteRequest(one.key, kinds, keys, values, if_version=one.version))
         await self.limiter(sum(request.size_bytes for request in requests))
-        await drive(write_notes(self.view, ANNOUNCED, to_announce(requests), _TIMEOUT_S), self.carrier)
         outcomes = await self._apply(requests)
         going_on = []
         for one, outcome in zip(timelines, outcomes, strict=True):

@@ -8,5 +8,5 @@ Idempotency keys: `keyed_writes.py`, `idempotency/`. `catalog/` lists owners and
 encodes values, `large/` stores those over 1 MiB, `watches/` follows changes, and `consumers/` has the groups of
 workers. `http/client/` has a second store for the same tables, over HTTP; `store_interface.py` and `group_calls.py` say
 what both do.
-`values/` and `chunk_notes.py` are compatibility code.
+`chunk_*.py` migrate the large values of earlier releases.
 """

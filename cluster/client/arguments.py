@@ -17,6 +17,7 @@ from ..keys import (
     MAX_BATCH_BYTES,
     MAX_BATCH_ITEMS,
     MAX_CALL_BYTES,
+    MAX_ID_BYTES,
     MAX_OWNER_BYTES,
     MAX_TABLE_BYTES,
     MAX_TIMESTAMP,
@@ -36,6 +37,7 @@ from ..keys import (
 )
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
+from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_key
 from .bounds import Place, time_and_id
 from .columns import item_columns, put_columns, timeline_keys_of
@@ -99,7 +101,13 @@ def checked_key(timestamp: Place, item_id: Identifier, per_second: int) -> bytes
         timestamp, item_id = time_and_id(timestamp, item_id)
         timestamp = checked_timestamp(timestamp, per_second)
     if type(item_id) is not bytes or item_id:
-        return item_key(timestamp, check_id(item_id))
+        item_id = check_id(item_id)
+        if len(item_id) == MAX_ID_BYTES and chunks_at(timestamp, item_id):
+            raise InvalidRequest(
+                "this id is reserved: earlier releases gave it to a chunk of a large value. Write the whole value as "
+                "one item, or pass all rows of an old export to write() or `timetier load`"
+            )
+        return item_key(timestamp, item_id)
     return item_key(timestamp)
 
 

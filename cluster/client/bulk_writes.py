@@ -218,6 +218,8 @@ class BulkWrite:
         return True
 
     def _result(self) -> int:
+        incomplete = self._reader.end()
+        self._failure = self._failure or incomplete
         if isinstance(self._failure, Rejected):
             raise self._with_position(f"row {self._written + len(self._batch)}", self._failure)
         if self._failure is not None:

@@ -1,8 +1,7 @@
-"""Compatibility code: notes that name the timelines with chunks (`chunks.py`), which spare the sink a search (*pure*).
+"""Migration: notes that name the timelines with chunks (`timelines/chunks.py`), which spare a search (*pure*).
 
-They are the items of one internal timeline. Chunks still arrive from old clients through a gateway, and from old
-exports and backups of a table: whoever passes them on to the storage nodes has *announced* them first. All others are
-*found* by the sink's search. The sink deletes a note once its timeline has no chunks.
+They are the items of one internal timeline. A note is *found* by the search or by a restore. Or it was *announced* by a
+program or gateway of release 0.8 or earlier, before it passed chunks on. It is deleted once its timeline has no chunks.
 
 Each note is preceded by a write to a timeline beside the record of the sink's runs. So while the group with the notes
 is down, the sink can still tell that there are none.
@@ -10,7 +9,7 @@ is down, the sink can still tell that there are none.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from hashlib import blake2b
 
 from ..blocks.erasure_rounds import run_timeline
@@ -20,9 +19,8 @@ from ..messages import DELETE, PUT
 from ..placement.bucket_timelines import timeline_in_bucket
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_chunk_key
 from .transport.reads_and_writes import write
-from .transport.write_requests import PlainPuts, WriteRequest
+from .transport.write_requests import WriteRequest
 
 FOUND, ANNOUNCED = 0, 1  # the kind of a note, which is its timestamp
 _NOTES_AT_ONCE = 1_000
@@ -44,23 +42,7 @@ def note_key(kind: int, timeline: bytes) -> bytes:
     return item_key(kind, blake2b(timeline, digest_size=16).digest())
 
 
-def brings_chunks(request: WriteRequest) -> bool:
-    """Return whether a request writes a chunk, or reserves a place."""
-    for key in request.keys:
-        if len(key) >= MIN_CHUNK_KEY_BYTES and PUT in request.kinds and is_chunk_key(key):
-            return True
-    return REFERENCE in request.values
-
-
-def to_announce(requests: Sequence[WriteRequest]) -> set[bytes]:
-    """Return the timelines to which these requests bring chunks."""
-    is_plain = type(requests) is PlainPuts and (
-        max(map(len, requests.keys), default=0) < MIN_CHUNK_KEY_BYTES and REFERENCE not in requests.values
-    )
-    return set() if is_plain else {request.timeline for request in requests if brings_chunks(request)}
-
-
-def write_notes(view: View, kind: int, timelines: Collection[bytes], timeout_s: float) -> Script[None]:
+def write_notes(view: View, timelines: Collection[bytes], timeout_s: float) -> Script[None]:
     """Write a note for each timeline. Raises Unavailable."""
     ordered = sorted(timelines)
     requests = []
@@ -68,7 +50,7 @@ def write_notes(view: View, kind: int, timelines: Collection[bytes], timeout_s: 
         requests.append(WriteRequest(flag_timeline(view), bytes((DELETE,)), [item_key(0)], [b""]))
     for start in range(0, len(ordered), _NOTES_AT_ONCE):
         part = ordered[start : start + _NOTES_AT_ONCE]
-        keys = [note_key(kind, timeline) for timeline in part]
+        keys = [note_key(FOUND, timeline) for timeline in part]
         requests.append(WriteRequest(notes_timeline(view), bytes((PUT,)) * len(part), keys, part))
     for request in requests:
         (outcome,) = yield from write(view, [request], timeout_s)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import split_item_key
-from ..timelines.heads import is_head
+from ..timelines.chunks import is_whole
 from ..timelines.packed_items import Item
 from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
 from .large.whole_values import WholeValues
@@ -73,7 +73,7 @@ async def pop_once(
     whole: list[Item[Any]] = []
 
     async def joined(item: Item[Any]) -> list[Item[Any]]:
-        return await values.join([(request.timeline, item)]) if is_head(item.value) else [item]
+        return [item] if is_whole(item.id, item.value) else await values.join([(request.timeline, item)])
 
     async def prepare() -> WriteRequest:
         nonlocal stored, whole

@@ -9,13 +9,14 @@ import reprlib
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from numbers import Integral
-from typing import Any
+from typing import Any, cast
 
 from ..errors import InvalidRequest
 from ..keys import check_id, check_value, owner_bytes
 from ..support.identifiers import identifier_bytes
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import is_in_chunks
+from .chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from .times import checked_timestamp
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
@@ -36,6 +37,7 @@ class RowReader:
         self._encoding = encoding
         self._keeps_dates = keeps_dates
         self._has_warned = False
+        self._joiner = ChunkJoiner[Put]()
 
     def items_of(self, data: Any, per_second: int) -> Iterator[Put]:
         """Yield the checked items of a row or a frame. Raises Rejected."""
@@ -43,7 +45,8 @@ class RowReader:
         if isinstance(data, tuple | list) and len(data) in (3, 4):
             self._warn_of_order(data)
             value = data[2] if self._encoding is None else self._encoding.encode(data[2])
-            yield self._checked(per_second, data[0], data[1], value, *data[3:])
+            if item := self._whole(self._checked(per_second, data[0], data[1], value, *data[3:]), per_second):
+                yield item
             return
         for row in _rows(data, None if self._keeps_dates else per_second):
             for name, cell in zip(Put._fields, row, strict=False):
@@ -54,10 +57,26 @@ class RowReader:
                 value = value.encode() if isinstance(value, str) else value
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
-            item = self._checked(per_second, owner, timestamp, value, *rest)
-            if self._encoding is not None and not is_in_chunks(check_id(item.id), item.value):
-                self._encoding.check_stored(item.value)
-            yield item
+            if item := self._whole(self._checked(per_second, owner, timestamp, value, *rest), per_second):
+                if self._encoding is not None:
+                    self._encoding.check_stored(item.value)
+                yield item
+
+    def end(self) -> InvalidRequest | None:
+        """Call this after the last row. Returns the error if a value of an old export has not come whole."""
+        self._joiner.close()
+        for item in self._joiner.incomplete:
+            return InvalidRequest(f"owner={item.owner!r}, timestamp={item.timestamp}: {LACKS_CHUNKS}; pass all rows")
+        return None
+
+    def _whole(self, item: Put, per_second: int) -> Put | None:
+        """Return an item, or for a row of a value in chunks the item that it completes."""
+        item_id = cast(bytes, item.id)
+        if not is_in_chunks(item_id, item.value):
+            return item
+        timestamp = checked_timestamp(item.timestamp, per_second)
+        joined = self._joiner.add(owner_bytes(item.owner), timestamp, item_id, item.value, item)
+        return None if joined is None else joined[0]._replace(value=joined[1])
 
     def _checked(self, per_second: int, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
         owner, timestamp = owner_bytes(_identifier(owner, "owner")), checked_timestamp(time, per_second)

@@ -7,7 +7,8 @@ from typing import Any
 
 from ..admin.explanation import AGREES, Explanation
 from ..support import formatting
-from ..timelines.heads import is_head, length_of
+from ..timelines.chunks import is_whole
+from ..timelines.heads import length_of
 from ..timelines.packed_items import Item
 
 WIDTH = 600
@@ -81,7 +82,7 @@ def newest(items: Sequence[Item], per_second: int) -> list[dict[str, Any]]:
             "time_us": item.timestamp * 1_000_000 // per_second,
             "timestamp": item.timestamp,
             "id": _text(item.id),
-            "value": "(a large value)" if is_head(item.value) else _text(item.value),
+            "value": _text(item.value) if is_whole(item.id, item.value) else "(a large value)",
             "size": formatting.size(length_of(item.value)),
         }
         for item in sorted(items, key=lambda item: (item.timestamp, item.id), reverse=True)

@@ -7,11 +7,13 @@ from collections.abc import Callable, Iterable, Iterator
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ..errors import Corrupt
-from ..keys import item_key, owner_text
+from ..errors import Corrupt, Unavailable
+from ..keys import MAX_ID_BYTES, item_key, owner_text
+from ..timelines.chunks import REFERENCE, REFERENCE_BYTES, chunks_of, is_in_chunks
 from ..timelines.heads import HEAD_BYTES, MARKER, Head, checksum_of, head_of, length_of, part_key
 
 BATCH_BYTES = 4 << 20  # of the values in a batch, unless it has only one
+_SIZES = pa.array([HEAD_BYTES, REFERENCE_BYTES, len(REFERENCE)], pa.int32())
 
 ReadParts = Callable[[bytes, bytes, bytes], Iterable[pa.RecordBatch]]
 """Reads an owner's items in the parts table, from one item key up to another, which is not included."""
@@ -21,10 +23,12 @@ ReadItem = Callable[[bytes, bytes], pa.RecordBatch | None]
 
 
 def has_heads(batch: pa.RecordBatch) -> bool:
-    """Return whether any stored value is a head."""
+    """Return whether any stored value is a head, or any row may be of a value in chunks (`chunks.py`)."""
     values = batch.column("value")
-    fitting = values.filter(pc.equal(pc.binary_length(values), HEAD_BYTES))
-    return bool(pc.starts_with(fitting, MARKER).true_count)
+    fitting = values.filter(pc.is_in(pc.binary_length(values), _SIZES))
+    if pc.starts_with(fitting, MARKER).true_count or pc.starts_with(fitting, REFERENCE).true_count:
+        return True
+    return bool(pc.max(pc.binary_length(batch.column("id"))).as_py() == MAX_ID_BYTES)
 
 
 def with_large_values(batch: pa.RecordBatch, read_parts: ReadParts, read_item: ReadItem) -> Iterator[pa.RecordBatch]:
@@ -35,7 +39,7 @@ def with_large_values(batch: pa.RecordBatch, read_parts: ReadParts, read_item: R
     if not has_heads(batch):
         yield batch
         return
-    for piece in _pieces(batch):
+    for piece in _pieces(_without_chunks(batch)):
         left = [piece]
         while left:
             whole, lost = _join(left.pop(), read_parts)
@@ -47,6 +51,19 @@ def with_large_values(batch: pa.RecordBatch, read_parts: ReadParts, read_item: R
                 left += [] if now is None else [now]
             if whole.num_rows:
                 yield whole
+
+
+def _without_chunks(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Leave out chunks and placeholders, which are no items. Raises Unavailable for a value that is still in chunks."""
+    rows = list(zip(_owners(batch), batch.column("id").to_pylist(), batch.column("value").to_pylist(), strict=True))
+    for owner, item_id, value in rows:
+        if chunks_of(0, item_id, value):
+            raise Unavailable(
+                f"a large value of {owner_text(owner)} is still in the chunks of an earlier release: run `timetier "
+                "sink`, and try again. If that does not help, a read of this timeline names the item that lacks chunks"
+            )
+    kept = [not is_in_chunks(item_id, value) for _, item_id, value in rows]
+    return batch if all(kept) else batch.filter(pa.array(kept))
 
 
 def _pieces(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

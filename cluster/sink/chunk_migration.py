@@ -1,43 +1,42 @@
-"""Compatibility code: turns values in chunks (`chunks.py`) into large values, and deletes other chunks. *Pure*.
+"""Migration: converts all values in chunks that a cluster has stored (`timelines/chunks.py`). *Pure*.
 
-It reads only the timelines that notes name (`client/chunk_notes.py`, `chunk_search.py`). For each upload in them:
-
-1. If the item refers to the chunks, write its value anew, unless somebody has written to that item meanwhile.
-2. Delete chunk 0. Readers don't need it, and without it the writer can't commit any more.
-3. Delete the other chunks, if the item does not refer to them now.
-
-Each condition is on a single item, so other writes to the timeline hold nothing up. After a crash at any step every
-value still reads whole. The clock decides when a writer is given up, never whether that is safe.
+It reads only the timelines that notes name (`client/chunk_notes.py`, `chunk_search.py`). That is done when a cluster or
+a local store starts, and after a restore. Each run of the sink does it too, since erasure relies on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 
-from ..client.chunk_notes import ANNOUNCED, flag_timeline, note_key, notes_timeline
-from ..client.large.upload import Upload, large_in
+from ..client.chunk_notes import ANNOUNCED, flag_timeline, notes_timeline
+from ..client.large.chunk_conversion import ABANDONED_S, PAGE_ITEMS, Conversion, delete_unchanged
 from ..client.spans import TimelineSpan, read_span
-from ..client.transport.batch import describe_timeline
-from ..client.transport.reads_and_writes import write
 from ..client.transport.single_calls import read_stored, write_one
-from ..client.transport.write_requests import WriteRequest, wipe_of
+from ..client.transport.write_requests import wipe_of
+from ..client.types import Item
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import bucket_of, decode_token, item_key
-from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
-from ..timelines.chunks import Chunks, Place, chunks_around, chunks_of, escaped, is_reserved
-from ..timelines.packed_items import Item
-from .chunk_search import BucketsMoving, search_chunks
-from .run import SinkRun
+from .chunk_search import BucketsMoving, UnfencedRecord, search_chunks
+from .report import SinkReport
+from .run import ObjectStores, SinkRun
+from .settings import SinkSettings
 from .storage_calls import current_versions
 
-ABANDONED_S = 3_600  # a writer that has paused for so long is given up
-PURGE_ABANDONED_S = 60  # the same in a purge
-_PAGE_ITEMS = 1_000
-_ROUNDS = 30  # for one upload in one run; three are needed, and one is lost to each write of the same item
 _MAX_FAILURES = 20  # timelines in a row, until the rest is left to the next run
+
+
+def convert_stored_chunks(view: View) -> Script[None]:
+    """Find and convert chunks outside of the sink, whose runs it does not disturb. Raises TimeTierError."""
+    settings, now_us = SinkSettings(), int(view.wall_s() * 1e6)
+    record, report = UnfencedRecord(view, settings, "chunks", now_us), SinkReport("chunks")
+    run = SinkRun(view, settings, report.run, [], now_us, view.now(), record, report, ObjectStores(late_s=0.0))
+    yield from record.take()
+    yield from search_chunks(run, purge=False, has_no_blocks=False)
+    yield from _migrate_noted(run, purge=False)
+    if report.errors:
+        raise Unavailable(report.errors[0])
 
 
 def migrate_chunks(run: SinkRun, *, purge: bool) -> Script[None]:
@@ -77,7 +76,7 @@ def _migrate_noted(run: SinkRun, purge: bool) -> Script[None]:
     span = whole = TimelineSpan(notes, b"", b"", oldest=True)
     failures, has_deleted = 0, False
     while True:
-        page = yield from read_span(view, span, _PAGE_ITEMS, timeout_s)
+        page = yield from read_span(view, span, PAGE_ITEMS, timeout_s)
         for note in page.items:
             try:
                 has_deleted |= yield from _follow_note(run, note, purge)
@@ -102,131 +101,15 @@ def _follow_note(run: SinkRun, note: Item, purge: bool) -> Script[bool]:
     view, timeout_s, began_us = run.view, run.settings.write_timeout_s, run.time_us()
     notes, place = notes_timeline(view), (note.timestamp, note.id)
     run.collected_before(began_us)
-    is_clean = yield from _TimelineMigration(run, note.value, purge).execute()
+    conversion = Conversion(view, note.value, timeout_s, run.time_us, purge=purge)
+    try:
+        is_clean = yield from conversion.of_all()
+    finally:
+        run.report.converted_values += conversion.converted
+        run.report.removed_chunked_values += conversion.removed
+        run.collected_before(min(conversion.spared_us, default=began_us))
     may_be_on_their_way = note.timestamp == ANNOUNCED and note.written_us > began_us - ABANDONED_S * 1_000_000
     if not is_clean or may_be_on_their_way:
         return False
     found = yield from read_stored(view, [notes], [item_key(*place)], timeout_s)
-    return found.items == [note] and (yield from _delete_unchanged(view, notes, [place], found.versions[0], timeout_s))
-
-
-class _TimelineMigration:
-    """One pass over a timeline, in all tiers. Its methods return whether nothing is left, and raise TimeTierError."""
-
-    def __init__(self, run: SinkRun, timeline: bytes, purge: bool) -> None:
-        self._run = run
-        self._view = run.view
-        self._timeout_s = run.settings.write_timeout_s
-        self._timeline = timeline
-        self._purge = purge
-
-    def execute(self) -> Script[bool]:
-        span, is_clean = TimelineSpan(self._timeline, b"", b"", oldest=True), True
-        while True:
-            page = yield from read_span(self._view, span, _PAGE_ITEMS, self._timeout_s)
-            uploads = sorted(set(filter(None, map(chunks_around, page.items))))
-            for chunks in uploads:
-                is_clean &= yield from self._migrate(chunks)
-            for item in filter(is_reserved, page.items):
-                is_clean &= yield from self._release(item)
-            if page.next is None:
-                return is_clean
-            passed = [decode_token(page.next), *[item_key(*chunks.span[1]) for chunks in uploads]]
-            span = span.beyond(max(passed) + b"\x00")
-
-    def _migrate(self, chunks: Chunks) -> Script[bool]:
-        first, *others = chunks.places
-        was_committed = is_stopped = False
-        for _ in range(_ROUNDS):
-            item, version = yield from self._read((chunks.timestamp, chunks.id))
-            if chunks_of(item) == chunks:
-                if (value := (yield from self._value_in(others))) is None:
-                    return False  # a load may still bring the rest
-                was_committed, is_stopped = True, False  # a load may have brought chunk 0 back
-                yield from self._convert(chunks, value)
-            elif not is_stopped:
-                if not was_committed and (yield from self._may_be_committed(chunks)):
-                    return False
-                is_stopped = yield from self._delete([first], version)
-            elif (yield from self._delete(others, version)):
-                self._run.report.removed_chunked_values += not was_committed
-                return True
-        raise Unavailable(f"{describe_timeline(self._timeline)} changes too fast; the next run continues")
-
-    def _value_in(self, places: Sequence[Place]) -> Script[bytes | None]:
-        pieces = []
-        for place in places:
-            chunk, _ = yield from self._read(place)
-            if chunk is None:
-                return None
-            pieces.append(chunk.value)
-        return b"".join(pieces)
-
-    def _convert(self, chunks: Chunks, value: bytes) -> Script[None]:
-        """Put the value in place of its reference, if the item still has that."""
-        place, upload = (chunks.timestamp, chunks.id), None
-        request = WriteRequest(self._timeline, bytes((PUT,)), [item_key(*place)], [escaped(value)], by_item=True)
-        if large_in(request):
-            upload = Upload(self._view, self._timeline, chunks.timestamp, self._timeout_s)
-            yield from upload.add(request.values[0])
-            request.values = [upload.end_value().encode()]
-        item, request.if_version = yield from self._read(place)  # only now, as the log has to reach back to it
-        if chunks_of(item) != chunks:
-            if upload is not None:
-                yield from upload.abandon()
-            return
-        with suppress(VersionConflict):
-            if upload is None:
-                yield from write_one(self._view, request, self._timeout_s, any_time=True)
-            else:
-                yield from upload.commit(request, any_time=True)
-            self._run.report.converted_values += 1
-
-    def _may_be_committed(self, chunks: Chunks) -> Script[bool]:
-        """Return whether to wait for the writer of chunks that no item refers to."""
-        low, high = chunks.span
-        span = TimelineSpan(self._timeline, item_key(*low), item_key(*high))
-        for last in (yield from read_span(self._view, span, 1, self._timeout_s)).items:
-            may_have_been_a_value = (last.timestamp, last.id) == chunks.places[-1]
-            if not (self._purge and may_have_been_a_value) and (yield from self._may_have_writer(last)):
-                if may_have_been_a_value:
-                    self._run.collected_before(last.written_us)
-                return True
-        return False
-
-    def _release(self, reserved: Item) -> Script[bool]:
-        """Delete a reserved place. That is safe: its writer, if it still commits, puts the item there all the same."""
-        if (yield from self._may_have_writer(reserved)):
-            return False
-        place = reserved.timestamp, reserved.id
-        item, version = yield from self._read(place)
-        return item == reserved and (yield from self._delete([place], version))
-
-    def _may_have_writer(self, item: Item) -> Script[bool]:
-        """Return whether an item is recent, and its writer has not ended with an upgrade or a restore."""
-        patience_s = PURGE_ABANDONED_S if self._purge else ABANDONED_S
-        if item.written_us < self._run.time_us() - patience_s * 1_000_000:
-            return False
-        notes, key = notes_timeline(self._view), note_key(ANNOUNCED, self._timeline)
-        return (yield from read_stored(self._view, [notes], [key], self._timeout_s)).items[0] is not None
-
-    def _read(self, place: Place) -> Script[tuple[Item | None, int]]:
-        found = yield from read_stored(self._view, [self._timeline], [item_key(*place)], self._timeout_s)
-        return found.items[0], found.versions[0]
-
-    def _delete(self, places: Sequence[Place], version: int) -> Script[bool]:
-        return _delete_unchanged(self._view, self._timeline, places, version, self._timeout_s)
-
-
-def _delete_unchanged(
-    view: View, timeline: bytes, places: Sequence[Place], version: int, timeout_s: float
-) -> Script[bool]:
-    """Delete the items that were not written after a version, as by a repeated load. Return whether that was all."""
-    requests = [
-        WriteRequest(timeline, bytes((DELETE,)), [item_key(*at)], [b""], version, by_item=True) for at in places
-    ]
-    outcomes = yield from write(view, requests, timeout_s, any_time=True)
-    for outcome in outcomes:
-        if isinstance(outcome, TimeTierError) and not isinstance(outcome, VersionConflict):
-            raise outcome
-    return all(isinstance(outcome, int) for outcome in outcomes)
+    return found.items == [note] and (yield from delete_unchanged(view, notes, [place], found.versions[0], timeout_s))

@@ -1,4 +1,4 @@
-"""Compatibility code: finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure*.
+"""Migration: finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure*.
 
 They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and none in
 a cluster that began without chunks. The record of the runs has the last one that was done. A restore sees all rows, and
@@ -14,12 +14,13 @@ does the first step on its way; the others follow unless the backup is of a clus
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link
-from ..client.chunk_notes import FOUND, notes_timeline, write_notes
+from ..client.chunk_notes import notes_timeline, write_notes
 from ..client.watches.restore_record import restore_record_timeline
 from ..errors import TimeTierError, Unavailable
 from ..identity.incarnations import current
@@ -30,7 +31,7 @@ from ..scripting.view import View
 from ..timelines.chunks import REFERENCE, is_chunk_key
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .run import SinkRun
-from .run_record import read_record
+from .run_record import Epoch, read_record
 from .settings import SinkSettings
 from .storage_calls import ask_first, current_versions, strong_links
 
@@ -42,6 +43,19 @@ _MOVING = "buckets are moving between storage groups"
 
 class BucketsMoving(Unavailable):
     """Rows may move to a group that was searched already, so the search has to wait."""
+
+
+class UnfencedRecord(Epoch):
+    """The record of the runs for a search outside of the sink. It takes no epoch, which would stop a run."""
+
+    def take(self, sections: Sequence[int] = ()) -> Script[None]:
+        self.record, self._version = yield from self._read()
+
+    def write(self, **changes: Any) -> Script[None]:
+        """Store the changes unless a run or a restore has written the record since. Else the search is repeated."""
+        self.record = msgspec.structs.replace(self.record, **changes)
+        if isinstance(outcome := (yield from self._put({self._key: self.record}, self._version)), int):
+            self._version = outcome
 
 
 def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[None]:
@@ -66,7 +80,7 @@ def search_chunks(run: SinkRun, *, purge: bool, has_no_blocks: bool) -> Script[N
             links = [link for its in linked.values() for link in its if not is_parts_table(link.table)]
             found = (yield from _in_blocks(run, links)) if step == BLOCKS else _in_links(links)
             timelines = [timeline_key(table, owner, total) for table, owner in found]
-            yield from write_notes(run.view, FOUND, timelines, run.settings.write_timeout_s)
+            yield from write_notes(run.view, timelines, run.settings.write_timeout_s)
         yield from run.epoch.write(chunk_search=step)
 
 
@@ -102,7 +116,7 @@ def _search_rows(run: SinkRun, group: int, placed: int) -> Script[None]:
                 raise BucketsMoving(_MOVING)
             answers[node] = answer
         timelines = {timeline for answer in answers.values() for timeline in answer.timelines}
-        yield from write_notes(view, FOUND, timelines, run.settings.write_timeout_s)
+        yield from write_notes(view, timelines, run.settings.write_timeout_s)
         cursor = min([answer.next for answer in answers.values() if answer.next], default=b"")
         if not cursor:
             return

@@ -1,8 +1,12 @@
-"""Compatibility code: the old format of a large value, a short item that refers to *chunks*, also items (*pure*).
+"""Migration: the old format of a large value, a short item that refers to *chunks*, also items (*pure*).
 
-Only clients of earlier releases write it. `LargeValues` reads it, and the sink converts it (`sink/chunk_migration.py`).
-All that code is in files named `chunk_*.py`, and in `client/values/large.py`.
-`docs/reference/releases.md` says how long it stays.
+Releases up to 0.2 wrote it. Now writes in this form are refused, and no reader is given it. The migration is in the
+files named `chunk_*.py`, each in the layer that needs it:
+
+- `client/chunk_joining.py` joins the rows of an old export or backup before they are written.
+- `client/large/chunk_conversion.py` converts what is stored. A reader that meets chunks runs it, and reads again.
+- `sink/chunk_migration.py` runs it for the whole cluster: at its start, after a restore, and in the sink. It follows
+  the notes (`client/chunk_notes.py`) of a search (`sink/chunk_search.py`, `replica/queries/chunk_search.py`).
 
 Chunks are immutable. They have the same timeline and timestamp as their item, and sort directly above it. Chunk 0 is
 empty and is written first. A writer *commits* by writing the reference, conditional on a version at which chunk 0 still
@@ -18,16 +22,17 @@ import re
 from typing import NamedTuple
 
 from .. import keys
-from .packed_items import Item
+from .heads import HEAD_BYTES, is_head
 
 MAX_ID_BYTES = 224  # of an item with chunks
 MIN_CHUNK_KEY_BYTES = keys.MIN_ITEM_KEY_BYTES + keys.MAX_ID_BYTES
 REFERENCE = b"\x00timetier:large\x00"  # the prefix of a large item's value; on its own, a placeholder for an append
 
-_ESCAPE = REFERENCE + b"="
+REFERENCE_BYTES = len(REFERENCE) + 18
+
+_SIZES = frozenset((HEAD_BYTES, REFERENCE_BYTES, len(REFERENCE)))
 _TAG = re.compile(rb"timetier:([0-9a-f]{2})([0-9a-f]{16})([0-9a-f]{2})([0-9a-f]{2})")
 _UPLOAD = re.compile(REFERENCE + rb"([0-9a-f]{16})([0-9a-f]{2})")
-_LOOKALIKE = re.compile(rb"(?:%b)*+%b(?:[0-9a-f]{18})?" % (_ESCAPE, REFERENCE))
 
 Place = tuple[int, bytes]  # timestamp and id
 
@@ -56,15 +61,10 @@ class Chunks(NamedTuple):
         return self.id.ljust(MAX_ID_BYTES, b"\x00") + b"timetier:%02x%s%02x" % (len(self.id), self.upload, self.size)
 
 
-def chunks_of(item: Item | None) -> Chunks | None:
+def chunks_of(timestamp: int, id: bytes, value: bytes) -> Chunks | None:
     """Return the chunks that an item refers to, or None if the item is not a reference."""
-    found = None if item is None else _UPLOAD.fullmatch(item.value)
-    return None if item is None or found is None else Chunks(item.timestamp, item.id, found[1], int(found[2], 16))
-
-
-def chunks_around(item: Item) -> Chunks | None:
-    """If the item is a chunk, return all chunks of its upload. Otherwise return None."""
-    return chunks_at(item.timestamp, item.id)
+    found = _UPLOAD.fullmatch(value)
+    return None if found is None else Chunks(timestamp, id, found[1], int(found[2], 16))
 
 
 def chunks_at(timestamp: int, id: bytes) -> Chunks | None:
@@ -81,33 +81,24 @@ def is_chunk_key(key: bytes) -> bool:
     return len(key) >= MIN_CHUNK_KEY_BYTES and chunks_at(*keys.split_item_key(key)) is not None
 
 
-def is_in_chunks(id: bytes, value: bytes) -> bool:
-    """Return whether an item may be a chunk or refer to some, so that its value means nothing alone."""
-    return value.startswith(REFERENCE) or chunks_at(0, id) is not None
+def is_reference(value: bytes) -> bool:
+    """Return whether a value has the form of a reference or of a placeholder."""
+    return value == REFERENCE or _UPLOAD.fullmatch(value) is not None
 
 
-def is_reserved(item: Item) -> bool:
+def is_reserved(id: bytes, value: bytes) -> bool:
     """Return whether an item is only the placeholder of a large append."""
-    return item.value == REFERENCE and b"~" in item.id
+    return value == REFERENCE and b"~" in id
 
 
-def span_above(after: bytes) -> list[tuple[Place, Place]]:
-    """Return the bounds around the chunks of the item that `after`, a result of `after_key`, points behind.
-
-    The list is empty if `after` does not refer to an item that could have chunks.
-    """
-    if not keys.follows_item_key(after):  # the bound is a plain timestamp
-        return []
-    timestamp, id = keys.split_item_key(after[:-1])
-    filled = id.ljust(MAX_ID_BYTES, b"\x00")
-    return [((timestamp, filled + b"timetier:"), (timestamp, filled + b"timetier;"))] if len(id) <= MAX_ID_BYTES else []
+def is_in_chunks(id: bytes, value: bytes) -> bool:
+    """Return whether an item is a chunk, a reference or a placeholder, so that its value means nothing alone."""
+    if len(id) == keys.MAX_ID_BYTES and chunks_at(0, id):
+        return True
+    return value.startswith(REFERENCE) and (_UPLOAD.fullmatch(value) is not None or is_reserved(id, value))
 
 
-def escaped(value: bytes) -> bytes:
-    """Escape a value if it could be mistaken for a reference or a placeholder."""
-    return _ESCAPE + value if _LOOKALIKE.fullmatch(value) else value
-
-
-def unescaped(stored: bytes) -> bytes:
-    """Undo `escaped`."""
-    return stored.removeprefix(_ESCAPE) if _LOOKALIKE.fullmatch(stored) else stored
+def is_whole(id: bytes, value: bytes) -> bool:
+    """Return whether a reader may get a stored item as it is: it is neither in chunks, nor has it a head."""
+    is_ordinary = len(value) not in _SIZES and len(id) != keys.MAX_ID_BYTES
+    return is_ordinary or not (is_head(value) or is_in_chunks(id, value))

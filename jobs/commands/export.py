@@ -110,12 +110,7 @@ def export(
         show(result, text, as_json=cluster.as_json)
     else:
         note(text)
-    if torn := tally.torn_owners:
-        note(
-            f"timetier: large values of {formatting.count(len(torn), 'owner')}, such as {torn[0]!r}, changed during "
-            "the export and lack chunks in it: export again"
-        )
-    return int(bool(torn))
+    return 0
 
 
 def _selection(table: Table, owners: tuple[str, ...], after: int | str | None, before: int | str | None) -> Selection:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import pytest
 from support.old_chunks import put_in_chunks
-from timetier import AsyncLargeValues, AsyncTable
+from timetier import AsyncTable
 from timetier.cluster.cache import spans as cache_spans
 from timetier.cluster.client.spans import TimelineSpan, read_span
 from timetier.cluster.keys import timeline_key
@@ -86,7 +86,6 @@ def test_a_search_that_runs_out_of_time_ends_in_an_empty_page_with_a_token(monke
 def test_a_value_in_chunks_is_read_beside_writers_that_never_pause() -> None:
     with running() as api:
         table = api.store.table(TABLE).asynchronous
-        values = AsyncLargeValues(table)
         put_in_chunks(api.store.table(TABLE), "q", 500, bytes(100))
-        page = api.loop.run(beside_writers(table, values.timeline("q", limit=1)))
+        page = api.loop.run(beside_writers(table, table.timeline("q", limit=1)))
         assert [item.value for item in page.items] == [bytes(100)]

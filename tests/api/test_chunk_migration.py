@@ -1,4 +1,4 @@
-"""The sink converts the large values that earlier releases stored in chunks, and deletes all other chunks."""
+"""The large values that earlier releases stored in chunks are converted, and all other chunks are deleted."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 from support.markers import files_with, marker
-from support.old_chunks import MARKER, OldUpload, put_in_chunks, reserve
-from timetier import LargeValues, Table
+from support.old_chunks import MARKER, OldUpload, announce, has_chunks, put_in_chunks, put_stored, reserve, stored_items
+from timetier import Table, Unavailable
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
-from timetier.cluster.client import chunk_notes
+from timetier.cluster.connection.chunk_startup import convert_at_start
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import AskChunks, BlockRead, ReadItems, ReadSpan, Write
 from timetier.cluster.replica.queries import chunk_search
+from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Call, Script
 from timetier.cluster.sink import script
 from timetier.cluster.sink.plan import CutOffs
+from timetier.cluster.sink.run_record import Epoch
 from timetier.cluster.sink.script import SinkReport, TableSink
 from timetier.cluster.sink.settings import SinkSettings
 
@@ -46,10 +48,19 @@ class Upgraded(Session):
         return self.store.table("plain")
 
     def stored(self, owner: str) -> list[bytes]:
-        return [item.value for item in self.table.iterate(owner, oldest_first=True)]
+        """Return the values of a timeline that has been converted."""
+        assert not has_chunks(self.table, owner)
+        return self.viewed(owner)
 
     def viewed(self, owner: str) -> list[bytes]:
-        return [item.value for item in LargeValues(self.table).iterate(owner, oldest_first=True)]
+        return [item.value for item in self.table.iterate(owner, oldest_first=True)]
+
+    def start(self) -> None:
+        """Do what the Router and a local store do at their start."""
+        self.sent = Counter[type]()
+        run_with(
+            self, convert_at_start(self.client.view), lambda calls: self.sent.update(type(c.message) for c in calls)
+        )
 
     def run(self, *, purge: bool = False, owner: str = "", before: Callable[[], object] = object) -> SinkReport:
         """Run the sink without moving rows. `before`: called ahead of each read or write of the timeline of `owner`."""
@@ -88,14 +99,13 @@ def api(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
 
 @contextmanager
 def earlier_release() -> Iterator[None]:
-    """Have clients announce no chunks, and the sink search for none."""
+    """Have the sink search for no chunks."""
 
     def nothing(*_: object, **__: object) -> Script[list[int]]:
         yield from ()
         return [0]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chunk_notes, "write", nothing)
         patch.setattr(script, "find_chunks", nothing)
         yield
 
@@ -112,14 +122,14 @@ def test_the_first_run_finds_chunks_in_every_tier(api: Upgraded, monkeypatch: py
         api.loop.run(api.cluster.stop_nodes("storage-0-0"))
         table.put_many([("hot", at, b"small") for at in range(600)])
         put_in_chunks(table, "hot", 600, LARGE, reserve(table, "hot", 600), MIB)
-        put_in_chunks(table, "lookalike", 1, MARKER)
+        put_in_chunks(table, "short", 1, SHORT)
         OldUpload(table, "abandoned", 1, SHORT).send(stop=2)
         reserve(table, "reserved", 1)
     report = api.run()
     assert (report.converted_values, report.removed_chunked_values, api.sent[BlockRead]) == (3, 1, 0)
     assert [(item.id, item.value == LARGE) for item in table.iterate("cold")] == [(b"a\x00", True)]
     assert (api.stored("hot") == [b"small"] * 600 + [LARGE]) is True
-    assert (api.viewed("lookalike"), api.stored("abandoned"), api.stored("reserved")) == ([MARKER], [], [])
+    assert (api.stored("short"), api.stored("abandoned"), api.stored("reserved")) == ([SHORT], [], [])
     api.run()
     assert (api.sent[AskChunks], api.sent[ReadSpan]) == (0, 1 + 2), "of the notes, and by the collector"
 
@@ -155,6 +165,8 @@ def test_a_purge_erases_the_chunks_of_replaced_values(api: Upgraded) -> None:
         table.put("replaced", 1, b"small")
         put_in_chunks(table, "deleted", 1, values[1], chunk_bytes=MIB)
         table.delete("deleted", 1)
+    for owner in ("recent", "slow"):
+        announce(table, owner)
     put_in_chunks(table, "recent", 1, values[2], chunk_bytes=MIB)
     put_in_chunks(table, "recent", 1, values[3], chunk_bytes=MIB)
     under_way = OldUpload(table, "slow", 1, SHORT).send(stop=2)
@@ -166,13 +178,16 @@ def test_a_purge_erases_the_chunks_of_replaced_values(api: Upgraded) -> None:
     assert under_way.send(start=2).commit() and api.viewed("slow") == [SHORT]
 
 
-@pytest.mark.parametrize("api", [Shape(buckets=2, over_http=True)], indirect=True)
-def test_an_old_client_may_pause_for_an_hour(api: Upgraded) -> None:
+def test_a_writer_of_the_earlier_release_may_pause_for_an_hour(api: Upgraded) -> None:
     api.run()
+    for owner in ("o", "reserved"):
+        announce(api.table, owner)
     slow, dead = (OldUpload(api.table, "o", 1, SHORT, reserve(api.table, "o", 1)).send() for _ in range(2))
     reserve(api.table, "reserved", 1)
     api.run()
-    assert slow.commit() and api.stored("reserved") == [MARKER]
+    with pytest.raises(Unavailable, match="still being written"):
+        api.viewed("o")
+    assert slow.commit() and has_chunks(api.table, "reserved")
     api.model.day += 1
     api.run()
     assert not dead.commit() and (api.stored("o"), api.stored("reserved")) == ([SHORT], [])
@@ -180,19 +195,48 @@ def test_an_old_client_may_pause_for_an_hour(api: Upgraded) -> None:
     assert api.sent[ReadSpan] == 1, "no note is left"
 
 
-def test_chunks_that_are_loaded_or_restored_later_are_converted(api: Upgraded) -> None:
+@pytest.mark.medium
+def test_a_start_converts_every_tier_once_and_stops_no_run(api: Upgraded) -> None:
     with earlier_release():
-        put_in_chunks(api.table, "o", 1, SHORT)
-        *rows, last = [("loaded", 1, item.value, item.id) for item in api.table.iterate("o", oldest_first=True)]
-        api.backup()
-    api.run()
-    api.table.put_many(rows)
-    api.model.day += 1
-    assert api.run().converted_values == 0 and api.table.count("loaded") == len(rows)
-    api.table.put_many([last])
-    target, choice = api._target(), TableChoice("plain", overwrite=True)
-    api.loop.run(restore_table(api.client.view, api.client.carrier, target, find_backup(target, None), choice))
-    assert api.run().converted_values == 2 and api.stored("o") == api.stored("loaded") == [SHORT]
+        put_in_chunks(api.table, "cold", 1, LARGE, chunk_bytes=MIB)
+        api.sink("plain", GREATEST)
+        api.wait(SWEPT_S)
+    put_in_chunks(api.table, "hot", 1, SHORT)
+    running = Epoch(api.client.view, api.settings, "run", api._now_us())
+    api.loop.run(drive(running.take(), api.client.carrier))
+    api.start()
+    assert (api.stored("cold") == [LARGE], api.stored("hot")) == (True, [SHORT])
+    api.start()
+    assert (api.sent[AskChunks], api.sent[Write]) == (0, 0)
+    api.loop.run(drive(running.write(ended_us=1), api.client.carrier))
+
+
+def test_a_cluster_that_began_without_chunks_converts_only_announced_ones_at_its_start(api: Upgraded) -> None:
+    begin_without_chunks(api)
+    api.start()
+    assert (api.sent[AskChunks], api.sent[Write]) == (0, 0)
+    announce(api.table, "o")
+    put_in_chunks(api.table, "o", 1, SHORT)
+    api.start()
+    assert (api.sent[AskChunks], api.stored("o")) == (0, [SHORT])
+
+
+@pytest.mark.parametrize("owner", [None, "o"])
+def test_a_restore_of_a_table_joins_chunks(api: Upgraded, owner: str | None) -> None:
+    put_in_chunks(api.table, "o", 1, b"replaced")
+    put_in_chunks(api.table, "o", 1, LARGE, chunk_bytes=MIB)
+    OldUpload(api.table, "o", 2, SHORT).send(stop=2).commit()
+    reserve(api.table, "o", 3)
+    api.table.put("o", 4, b"small")
+    api.backup()
+    target, choice = api._target(), TableChoice("plain", owner=owner, overwrite=True)
+    versions = set()
+    for _ in range(2):
+        restore = restore_table(api.client.view, api.client.carrier, target, find_backup(target, None), choice)
+        (warning,) = api.loop.run(restore).warnings
+        assert "lacks some of its chunks" in warning and (api.stored("o") == [LARGE, b"small"]) is True
+        versions.add(api.table.timeline("o").version)
+    assert len(versions) == 1
 
 
 @pytest.mark.medium
@@ -223,8 +267,9 @@ def test_chunks_of_an_old_backup_are_found_in_a_new_cluster(
         monkeypatch.setattr("timetier.cluster.backup.restore._RestoreRun._request_file_check", AsyncMock())
     api.restore()
     begin_without_chunks(api)
+    assert api.stored("reserved") == []
     api.run(purge=True)
-    assert (bool(api.sent[AskChunks]), api.stored("cold"), api.stored("reserved")) == (is_cut_short, [SHORT], [])
+    assert (api.sent[AskChunks], api.stored("cold")) == (0, [SHORT])
 
 
 def begin_without_chunks(api: Upgraded) -> None:
@@ -232,7 +277,7 @@ def begin_without_chunks(api: Upgraded) -> None:
     api.client.view.update(msgspec.structs.replace(topology, epoch=topology.epoch + 1, began_without_chunks=True))
 
 
-def test_a_restore_notes_the_chunks_in_its_rows(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_converts_the_chunks_in_its_rows(api: Upgraded, monkeypatch: pytest.MonkeyPatch) -> None:
     put_in_chunks(api.table, "o", 1, SHORT)
     api.backup()
     begin = api._begin
@@ -243,17 +288,16 @@ def test_a_restore_notes_the_chunks_in_its_rows(api: Upgraded, monkeypatch: pyte
 
     monkeypatch.setattr(api, "_begin", begin_with_a_run)
     api.restore()
-    assert api.run().converted_values == 1 and api.stored("o") == [SHORT]
+    assert api.stored("o") == [SHORT]
 
 
 def test_a_value_is_converted_beside_a_writer_that_never_pauses(api: Upgraded) -> None:
     put_in_chunks(api.table, "o", 1, LARGE, chunk_bytes=MIB)
 
-    def write_and_read() -> None:
+    def write() -> None:
         api.table.put("o", 0, b"busy")
-        assert (api.viewed("o") == [b"busy", LARGE]) is True
 
-    api.run(owner="o", before=write_and_read)
+    api.run(owner="o", before=write)
     assert (api.stored("o") == [b"busy", LARGE]) is True
 
 
@@ -261,7 +305,7 @@ class Crash(Exception):
     pass
 
 
-@pytest.mark.parametrize("event", ["put", "delete", "commit", "load", "crash"])
+@pytest.mark.parametrize("event", ["put", "delete", "commit", "load", "read", "crash"])
 @pytest.mark.medium
 def test_whatever_happens_between_two_steps_is_kept(api: Upgraded, event: str) -> None:
     table, value = api.table, LARGE if event == "put" else SHORT
@@ -269,9 +313,10 @@ def test_whatever_happens_between_two_steps_is_kept(api: Upgraded, event: str) -
     def play(at: int) -> bool:
         """Let the event happen before step `at`. Return whether there is such a step."""
         owner, steps, expected = f"o{at}", count(), [] if event == "commit" else [value]
+        announce(table, owner)
         upload = OldUpload(table, owner, 1, value, chunk_bytes=MIB).send()
         assert event == "commit" or upload.commit()
-        rows = [(owner, 1, item.value, item.id) for item in table.iterate(owner)]
+        rows = [(1, item.value, item.id) for item in stored_items(table, owner)]
 
         def happen() -> None:
             if next(steps) != at:
@@ -285,14 +330,18 @@ def test_whatever_happens_between_two_steps_is_kept(api: Upgraded, event: str) -
             elif event == "commit":
                 expected[:] = [value] * upload.commit()
             elif event == "load":
-                table.put_many(rows)
+                announce(table, owner)
+                put_stored(table, owner, rows)
+            elif event == "read":
+                assert api.viewed(owner) == expected
             else:
                 raise Crash
 
         api.model.day += 1
         with suppress(Crash):
             api.run(owner=owner, before=happen)
-        assert (api.viewed(owner) == expected) is True, at
+        item = table.get(owner, 1)
+        assert ([item.value] if item else []) == expected, at
         api.model.day += 1
         api.run()
         assert (api.stored(owner) == expected) is True, at

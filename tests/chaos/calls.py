@@ -18,13 +18,11 @@ from ..reference.api import CLASSES, members_of
 
 T = TypeVar("T")
 
-_CLASSES = (*CLASSES, timetier.LargeValues)
-
 
 def public_calls() -> set[str]:
     """Return the names of all public calls. Those in which a typed table converts values are listed a second time."""
     calls = {name for name in timetier.__all__ if inspect.isfunction(getattr(timetier, name))}
-    for kind in _CLASSES:
+    for kind in CLASSES:
         calls |= {f"{kind.__name__}.{name}" for name, member in members_of(kind).items() if callable(member)}
     methods = inspect.getmembers(timetier.AsyncTable, inspect.isfunction)
     typed = [name for name, method in methods if "codec" in method.__code__.co_names]
@@ -40,7 +38,7 @@ class Calls:
 
     def counted(self, thing: T) -> T:
         """Return a proxy of a public object that counts its calls, and those of the objects that they return."""
-        return cast(T, _Proxy(self, thing)) if isinstance(thing, _CLASSES) else thing
+        return cast(T, _Proxy(self, thing)) if isinstance(thing, CLASSES) else thing
 
     def make(self, name: str, function: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
         """Make a call, and count it under `name`."""

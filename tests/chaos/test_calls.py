@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pyarrow.dataset as ds
 import pytest
-from timetier import Change, LargeValues, OnceKey, Store, Table, Work
+from timetier import Change, OnceKey, Store, Table, Work
 
 from .calls import Calls, public_calls
 from .follower import Follower
@@ -24,7 +24,7 @@ from .scenarios.runner import Scenario
 
 def test_a_new_method_is_a_public_call(monkeypatch: pytest.MonkeyPatch) -> None:
     before = public_calls()
-    assert {"connect", "Store.drop_table", "TypedTable.feed", "LargeValues.get", "Batch.clear", "Watch.close"} < before
+    assert {"connect", "Store.drop_table", "TypedTable.feed", "Batch.clear", "Watch.close"} < before
     monkeypatch.setattr(Table, "rename", lambda self: None, raising=False)
     assert public_calls() - before == {"Table.rename"}
 
@@ -50,7 +50,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (items.plain_values, Table, "put", lambda version: version + 1, "version of"),
     (items.plain_values, Table, "pop", lambda item: None, "pop of"),
     (items.typed_values, Table, "feed", lambda feed: feed._replace(items=feed.items[1:]), "feed of"),
-    (items.large_values, LargeValues, "get", lambda item: item._replace(value=item.value[:-1]), "get of"),
+    (items.large_values, Table, "get", lambda item: item._replace(value=item.value[:-1]), "get of"),
     (items.whole_values, Table, "get_many", lambda found: [None] * len(found), "get_many in"),
     (tables.changes, Table, "changes", lambda page: page._replace(changed=[]), "told by changes"),
     (consumers.answering_workers, Work, "key", lambda key: OnceKey(uuid4()), "answers in"),

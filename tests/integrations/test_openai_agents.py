@@ -82,13 +82,13 @@ def test_beside_other_writers_each_item_is_popped_once_or_stays(store: timetier.
 def test_a_pop_that_is_always_overtaken_gives_up_and_removes_nothing(
     gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    delete = timetier.AsyncLargeValues.delete
+    delete = timetier.AsyncTable.delete
 
     async def overtaken(self: Any, *given: Any, **named: Any) -> int:
         await self.append("a", b"{}")
         return await delete(self, *given, **named)
 
-    monkeypatch.setattr(timetier.AsyncLargeValues, "delete", overtaken)
+    monkeypatch.setattr(timetier.AsyncTable, "delete", overtaken)
     monkeypatch.setattr(openai_agents, "_ATTEMPTS", 3)
     session = TimeTierSession("a", gateway.tiers.table())
     asyncio.run(session.add_items(said("first")))
@@ -121,7 +121,7 @@ def test_an_idle_session_expires_and_can_begin_anew(gateway: ServedGateway) -> N
 def test_a_history_of_several_pages_is_one_that_has_existed(
     gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch, clears: bool
 ) -> None:
-    timeline, pages = timetier.AsyncLargeValues.timeline, list[Any]()
+    timeline, pages = timetier.AsyncTable.timeline, list[Any]()
 
     async def overtaken(self: Any, *given: Any, **named: Any) -> Any:
         pages.append(await timeline(self, *given, **named))
@@ -130,7 +130,7 @@ def test_a_history_of_several_pages_is_one_that_has_existed(
             await self.apply("a", batch.append(b"{}"))
         return pages[-1]
 
-    monkeypatch.setattr(timetier.AsyncLargeValues, "timeline", overtaken)
+    monkeypatch.setattr(timetier.AsyncTable, "timeline", overtaken)
     monkeypatch.setattr(openai_agents, "_PAGE", 2)
     session = TimeTierSession("a", gateway.tiers.table())
     asyncio.run(session.add_items(said(*range(5))))
@@ -171,7 +171,7 @@ def test_a_store_that_is_closed_during_a_write_does_not_cancel_the_caller(
         assert not adding.cancelled()
         assert isinstance(adding.exception(), timetier.OutcomeUnknown)
 
-    monkeypatch.setattr(timetier.AsyncLargeValues, "apply", slow)
+    monkeypatch.setattr(timetier.AsyncTable, "apply", slow)
     with timetier.connect(gateway.url, token=gateway.token) as store:
         asyncio.run(body(store))
 

@@ -106,7 +106,6 @@ def test_handles_from_import_reach_each_tests_store_and_the_real_one_only_in_oth
         from app import Like, likes, posts, store
 
         append = posts.asynchronous.append
-        large = timetier.LargeValues(posts)
 
         def test_before():
             assert [item.value for item in posts.iterate("ann")] == ["real"]
@@ -118,7 +117,7 @@ def test_handles_from_import_reach_each_tests_store_and_the_real_one_only_in_oth
             likes.append("ann", Like(1))
             store.run(append("ann", "test"))
             assert likes.policy.per_second == 1_000
-            assert [item.value for item in large.iterate("ann")] == ["test"]
+            assert [item.value for item in posts.iterate("ann")] == ["test"]
             assert timetier_store.table("likes", values=Like).timeline("ann").items[0].value == Like(1)
             with timetier.connect(namespace="shop") as other:
                 assert other.table("likes").count("ann") == 1

@@ -13,7 +13,7 @@ from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.client.consumers.consumer import BaseWork
 from timetier.cluster.client.sync_store import Watch
 
-from .markup import FOLDER, document, either, paragraph
+from .markup import FOLDER, document
 
 PAGE = FOLDER / "api.md"
 
@@ -46,7 +46,7 @@ def page() -> str:
     classes = [thing for name in timetier.__all__ if inspect.isclass(thing := getattr(timetier, name))]
     errors = sorted((one for one in classes if issubclass(one, Exception)), key=_ancestry)
     shown = {*errors, *CLASSES, timetier.AsyncStore, timetier.AsyncLocalStore, timetier.AsyncTable}
-    shown |= {timetier.LargeValues, timetier.AsyncLargeValues, timetier.AsyncConsumer, timetier.AsyncWork}
+    shown |= {timetier.AsyncConsumer, timetier.AsyncWork}
     parts = [_INTRODUCTION, "## Functions"]
     for function in FUNCTIONS:
         module = "timetier" if function.__name__ in timetier.__all__ else function.__module__
@@ -58,7 +58,6 @@ def page() -> str:
             parts += [part for method in methods_of(kind) for part in _call(variable, method)]
         else:
             parts += [_entry(_signature(variable, method), method) for method in methods_of(kind)]
-    parts += ["## LargeValues", _entry("LargeValues(table)", timetier.AsyncLargeValues), _large_values()]
     parts.append("## Data types")
     for kind in classes:
         if kind not in shown:
@@ -109,18 +108,6 @@ def _call(prefix: str, function: Callable[..., Any]) -> list[str]:
 def _entry(signature: str, thing: Any) -> str:
     """Describe something that is too small for a heading of its own."""
     return f"**`{signature}`**:\n{_markdown(description_of(thing))}"
-
-
-def _large_values() -> str:
-    """Name the calls of `LargeValues`, and only what distinguishes them from those of a table."""
-    methods = {method.__name__: method for method in methods_of(timetier.LargeValues)}
-    notes = [f"It has {', '.join(f'`{name}`' for name in methods)}, and so has `AsyncLargeValues`."]
-    for name, method in methods.items():
-        taken = inspect.signature(method).parameters
-        if lacking := [f"`{one.name}`" for one in arguments_of(getattr(timetier.Table, name)) if one.name not in taken]:
-            notes.append(f"`{name}` takes no {either(lacking)}.")
-        notes.append(description_of(method).removeprefix(f"See `Table.{name}`."))
-    return paragraph(" ".join(notes))
 
 
 def _properties(kind: type, prefix: str) -> list[str]:

@@ -10,11 +10,10 @@ from typing import Any, TypeVar
 from ...errors import Corrupt, TooLarge, Unavailable
 from ...keys import timeline_key
 from ...scripting.effects import Script
-from ...timelines.heads import is_head
+from ...timelines.chunks import is_whole
 from ...timelines.packed_items import Item
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
-from ..columns import has_head
 from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
@@ -110,7 +109,7 @@ class DirectGroup:
             if room <= 0 and not portion.problem:
                 continue
             size = bytes_of(portion)
-            if has_head([change.value for change in portion.changes]):
+            if not all(is_whole(change.id, change.value) for change in portion.changes):
                 try:
                     async with asyncio.timeout(PATIENCE_S * (1 + size / PORTION_BYTES) if is_urgent else None):
                         portion = portion if is_slow else await self._with_whole_values(portion)
@@ -126,7 +125,7 @@ class DirectGroup:
         """Replace heads by their values. One whose parts are gone is left out: a later change has replaced its item."""
         place, changes = self._place(portion.owner, portion.position), []
         for change in portion.changes:
-            if not is_head(change.value):
+            if is_whole(change.id, change.value):
                 changes.append(change)
                 continue
             stored = Item(change.timestamp, change.value, change.id, change.version, change.written_us)

@@ -2,5 +2,6 @@
 
 Start with `upload.py`, which says why no head is ever left without its parts. `manifests.py` is the record that it
 shares with `collector.py`, which deletes parts. `reading.py` reads them. These four are scripts; `whole_values.py` runs
-them for the calls of a store. `explanation.py` adds the parts to `explain`. `mending.py` is for accepted losses.
+them for the calls of a store. `explanation.py` adds the parts to `explain`. `mending.py` is for accepted losses,
+and `chunk_conversion.py` for the values of earlier releases.
 """

@@ -11,19 +11,20 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from ...errors import Corrupt, TimeTierError, Unavailable
+from ...errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ...keys import MAX_BATCH_BYTES, MAX_VALUE_BYTES, encode_token, item_key, parts_timeline
 from ...scripting.effects import Script
 from ...scripting.view import View
+from ...timelines.chunks import is_in_chunks, is_reference
 from ...timelines.heads import head_of, length_of
 from ...timelines.packed_items import Item
-from ..chunk_notes import ANNOUNCED, brings_chunks, to_announce, write_notes
 from ..columns import has_head
 from ..feeds import FeedQuery, MergedItems
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.single_calls import write_one
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
 from ..types import Page
+from .chunk_conversion import Conversion
 from .manifests import note_of_pop
 from .reading import read_value, read_values, require_changed
 from .upload import Upload, large_in, timestamp_for_parts, write_large
@@ -58,16 +59,6 @@ def joined_bytes(items: Sequence[Item]) -> int:
     return size
 
 
-def is_ordinary(request: WriteRequest) -> bool:
-    """Return whether a request can be sent as it is. All others go through `WholeValues`."""
-    return not (needs_upload(request) or brings_chunks(request))
-
-
-def are_ordinary(requests: Sequence[WriteRequest]) -> bool:
-    """Like `is_ordinary`, for requests that are to be sent all at once."""
-    return are_small(requests) and not to_announce(requests)
-
-
 def needs_upload(request: WriteRequest) -> bool:
     """Return whether a request has a value that must be stored in parts."""
     return has_head(request.values) or (request.size_bytes > MAX_VALUE_BYTES and bool(large_in(request)))
@@ -99,17 +90,13 @@ class WholeValues:
 
     # ------------------------------------------------------------ writing
 
-    async def write_unusual(self, request: WriteRequest) -> int | None:
-        """Take a request that is not ordinary. Return its version, or None if the caller can now send it as it is."""
-        await self._announce_chunks([request])
-        return await self.write_one(request) if needs_upload(request) else None
-
-    async def _announce_chunks(self, requests: Sequence[WriteRequest]) -> None:
-        if timelines := to_announce(requests):
-            await self._run(write_notes(self._view, ANNOUNCED, timelines, self._view.settings.timeout_s))
-
     async def write_one(self, request: WriteRequest) -> int:
         """Apply a request with large values, and return its version. Raises its error."""
+        if any(map(is_reference, request.values)):
+            raise InvalidRequest(
+                "this value is reserved: earlier releases stored it in the place of a large one. Write the whole "
+                "value, or pass all rows of an old export to write() or `timetier load`"
+            )
         if (upload := self._streamed.get(id(request.values[0]))) is not None:
             script = upload.commit(request, keep_parts=True)
         else:
@@ -142,10 +129,7 @@ class WholeValues:
     async def write_all(
         self, requests: Sequence[WriteRequest], write_small: Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
     ) -> Outcomes:
-        """Apply requests of any size. `write_small`: sends some that need no upload."""
-        await self._announce_chunks(requests)
-        if are_small(requests):
-            return await write_small(requests)
+        """Apply requests that are not all small. `write_small`: sends some that need no upload."""
         each = list(requests)
         pieces: list[list[int]] = []
         large, room = [], 0
@@ -177,8 +161,12 @@ class WholeValues:
     async def join(self, rows: Sequence[tuple[bytes, Item]]) -> list[Item]:
         """Return the first of some stored items, each given with its timeline, with their whole values.
 
-        The result ends after `PAGE_BYTES`, or before an item whose parts were collected. Raises the error of a read.
+        The result ends after `PAGE_BYTES`, or before an item whose parts were collected. It is empty if some were
+        stored in chunks, which are converted now. Raises the error of a read.
         """
+        if in_chunks := [(timeline, item) for timeline, item in rows if is_in_chunks(item.id, item.value)]:
+            await self._convert(in_chunks)
+            return []
         items: list[Item] = []
         heads, size = {}, 0
         for timeline, item in rows:
@@ -200,6 +188,13 @@ class WholeValues:
                 return items[:index]
             items[index] = item._replace(value=value)
         return items
+
+    async def _convert(self, rows: Sequence[tuple[bytes, Item]]) -> None:
+        view = self._view
+        for timeline, item in rows:
+            conversion = Conversion(view, timeline, view.settings.timeout_s, lambda: int(view.wall_s() * 1e6))
+            async with self._uploads:
+                await self._run(conversion.of_item((item.timestamp, item.id)))
 
     async def read_range(self, timeline: bytes, item: Item, span: range) -> bytes | None:
         """Return some bytes of the large value of a stored item; None if the item has changed and they are gone."""

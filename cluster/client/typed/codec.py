@@ -20,17 +20,13 @@ from .encodings import Encoding, bad_value, encoding_of
 
 T = TypeVar("T")
 
-_UNCHANGED = Encoding("bytes", lambda value: value, lambda stored: stored)
-
 
 def codec_of(table: str, values: Any, bad_values: str) -> Codec | None:
     """Return the codec for the arguments of `store.table`, None for plain bytes. Raises InvalidRequest."""
     if bad_values not in ("raise", "return"):
         raise InvalidRequest(f"bad_values={bad_values!r}: pass 'raise' or 'return'")
     encoding = encoding_of(values)
-    if encoding is None and bad_values == "raise":
-        return None
-    return Codec(table, values, encoding or _UNCHANGED, bad_values)  # bytes in chunks can be bad, too
+    return None if encoding is None else Codec(table, values, encoding, bad_values)
 
 
 class Codec:

@@ -45,7 +45,7 @@ def unordered_form(decode: Callable[[bytes], Any], stored: bytes) -> bytes | Non
 
     try:
         found = form(decode(stored))
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # a chunk of a value, or one that is nested too deeply
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # no such value, or one that is nested too deeply
         return None
     return found if has_choice else None
 

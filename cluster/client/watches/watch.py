@@ -31,9 +31,9 @@ from ...keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_t
 from ...messages import DELETE, ERASE, WIPE, WatchedEntry
 from ...scripting.drive import drive
 from ...scripting.view import View
+from ...timelines.chunks import is_whole
 from ...timelines.deleted_spans import bound_position, span_of
 from ...timelines.fences import NO_ITEM_KEY
-from ...timelines.heads import is_head
 from ...timelines.packed_items import Item
 from ..changes import BaseWatch, Change, Kind
 from ..current_versions import CurrentVersions, current_versions
@@ -224,7 +224,7 @@ class AsyncWatch(BaseWatch):
 
     def _release(self, cursor: WatchCursor, change: Change) -> None:
         """Let the reader take a change, once it and those before it have their whole values."""
-        if self._unjoined or (self._whole_values is not None and is_head(change.value)):
+        if self._unjoined or (self._whole_values is not None and not is_whole(change.id, change.value)):
             self._unjoined.append((cursor, change))
         else:
             self._pending.append((cursor.timeline, change))
@@ -262,7 +262,7 @@ class AsyncWatch(BaseWatch):
             return
         self._unjoined.popleft()
         self._pending.append((cursor.timeline, change._replace(value=joined[0].value)))
-        while self._unjoined and not is_head(self._unjoined[0][1].value):
+        while self._unjoined and is_whole(self._unjoined[0][1].id, self._unjoined[0][1].value):
             self._pending.append((cursor.timeline, self._unjoined.popleft()[1]))
 
     def restart(self, timeline: bytes) -> None:

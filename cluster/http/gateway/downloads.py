@@ -13,6 +13,7 @@ from ...client.arguments import item_address
 from ...client.table import AsyncTable
 from ...errors import Corrupt, Unavailable
 from ...keys import MAX_VALUE_BYTES
+from ...timelines.chunks import is_in_chunks
 from ...timelines.heads import PART_BYTES, Head, head_of, length_of
 from ...timelines.packed_items import Item
 from ..schema import types
@@ -41,6 +42,9 @@ async def item_response(
                 await request.call.reserve(len(item.value))
         if item is None:
             raise NoItem("there is no item with this timestamp and id", version=version)
+        if is_in_chunks(item.id, item.value):
+            await store.whole_values.join([(timeline, item)])  # converts it
+            continue
         if (known := await request.unchanged_since(item.version, version)) is not None:
             return not_modified(known)
         if (response := await _value_response(request, timeline, item, version)) is not None:

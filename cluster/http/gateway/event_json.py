@@ -9,7 +9,7 @@ import msgspec
 
 from ...client.changes import Change
 from ...keys import owner_bytes
-from ...timelines.heads import is_head
+from ...timelines.chunks import is_whole
 from ..schema import events, json_values
 from ..schema.large_json import PIECE_BYTES
 from ..schema.names import split
@@ -46,10 +46,11 @@ def runs_of(changes: tuple[Change, ...]) -> Iterator[tuple[tuple[Change, ...], i
 
     A change with a large value forms a run of its own.
     """
+    are_whole = [is_whole(change.id, change.value) for change in changes]
     start = size = 0
     for end, change in enumerate(changes, 1):
         size += len(change.value) + CHANGE_BYTES
-        if size >= _RUN_BYTES or end == len(changes) or is_head(change.value) or is_head(changes[end].value):
+        if size >= _RUN_BYTES or end == len(changes) or not (are_whole[end - 1] and are_whole[end]):
             yield changes[start:end], size
             start, size = end, 0
 

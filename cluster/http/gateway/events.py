@@ -24,6 +24,7 @@ from ...client.watch_marks import NO_CLUSTER, starts_of
 from ...client.watches.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
 from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ...keys import owner_bytes
+from ...timelines.chunks import is_whole
 from ...timelines.heads import is_head, length_of
 from ...timelines.packed_items import Item
 from ..schema import events
@@ -233,7 +234,7 @@ class _Stream:
         """Send one event, in pieces: the JSON of a version can have over 1 GB."""
         for number, (run, size) in enumerate(runs_of(changes)):
             self._unsent += b"," if number else b"data: ["
-            if not is_head(run[0].value):
+            if is_whole(run[0].id, run[0].value):
                 await self._add_shared((run, self._as_json), size, partial(encode_run, run, self._as_json))
             elif not await self._add_large(run[0]):
                 await self._finish(_DROPPED)

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from timetier import AsyncLargeValues, BadValue, Change, Item, LargeValues, Table, Unavailable, to_json
+from timetier import BadValue, Change, Item, Table, Unavailable, to_json
 from timetier.cluster.client.sync_store import Watch
 from timetier.cluster.keys import MAX_VALUE_BYTES
 
@@ -122,13 +122,12 @@ def whole_values(context: Context) -> None:
 
 
 def large_values(context: Context) -> None:
-    """Write, replace, read and delete values of two chunks, in the storage tier and in the cold tier."""
+    """Write, replace, read and delete values of two parts, in the storage tier and in the cold tier."""
     table = context.store.table(PRIVATE)
-    large = context.calls.counted(LargeValues(table))
-    timeline = Timeline(context, large, lambda text: text.encode() * (MAX_VALUE_BYTES // len(text) + 10))
+    timeline = Timeline(context, table, lambda text: text.encode() * (MAX_VALUE_BYTES // len(text) + 10))
 
     async def read_all() -> list[Item]:
-        return [item async for item in AsyncLargeValues(table.asynchronous).iterate(timeline.owner)]
+        return [item async for item in table.asynchronous.iterate(timeline.owner)]
 
     timeline.apply()
     timeline.append(SINK_BEFORE - 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from timetier import Appended, Batch, FeedItem, Item, ItemExists, LargeValues, Put, Table, VersionConflict
+from timetier import Appended, Batch, FeedItem, Item, ItemExists, Put, Table, VersionConflict
 
 from ..settings import SINK_BEFORE, TIMESTAMPS
 from .context import Context, expect, expect_error
@@ -19,11 +19,9 @@ def pairs(items: Iterable[Item[Any] | FeedItem[Any]]) -> list[tuple[Key, Any]]:
 
 
 class Timeline:
-    """The calls that a table and `LargeValues` have in common. `value` makes a value of a unique text."""
+    """The basic calls of a table. `value` makes a value of a unique text."""
 
-    def __init__(
-        self, context: Context, table: Table[Any] | LargeValues[Any], value: Callable[[str], Any] = str.encode
-    ) -> None:
+    def __init__(self, context: Context, table: Table[Any], value: Callable[[str], Any] = str.encode) -> None:
         self.owner = context.name()
         self.items: dict[Key, Any] = {}
         self.version = 0

@@ -16,12 +16,10 @@ from uuid import uuid4
 import pandas as pd
 import polars as pl
 import pyarrow as pa
-import pyarrow.compute as pc
 import pytest
 import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import ServedGateway, serve_gateway
-from support.old_chunks import put_in_chunks
 from support.waiting import TIMEOUT_S
 from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
 from timetier.cluster.client import bulk_writes, frames, owner_sort
@@ -229,13 +227,6 @@ def test_a_typed_table_refuses_what_no_read_could_decode(table: Table, gateway: 
             with pytest.raises(InvalidRequest, match=r"^row 1: value is not (JSON|text)"):
                 typed.write(data)
         assert len(list(typed.iterate("a"))) == 1
-
-
-def test_a_typed_table_takes_the_chunks_of_a_large_value(table: Table, gateway: ServedGateway) -> None:
-    value, copy = ["x" * (1 << 20)], gateway.tiers.store.table("copy", values="json")
-    put_in_chunks(gateway.tiers.table(), "b", AT, f'["{value[0]}"]'.encode(), chunk_bytes=1 << 20)
-    copy.write(table.dataset().filter(pc.field("owner") == b"b"))
-    assert [item.value for item in timetier.LargeValues(copy).timeline("b").items] == [value]
 
 
 def test_rows_need_no_heavy_import_and_a_sink_says_what_it_needs(gateway: ServedGateway) -> None:

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import numpy as np
 import pytest
 import timetier
-from timetier import Batch, InvalidRequest, LargeValues, TooLarge
+from timetier import Batch, InvalidRequest, TooLarge
 from timetier.cluster.client.times import checked_timestamp
 
 pytestmark = pytest.mark.long
@@ -72,9 +72,8 @@ def test_the_digits_of_any_time_of_this_century_are_a_timestamp(per_second):
 def test_a_range_to_delete_takes_no_digits(posts):
     time = str(posts.append("ann", "kept").timestamp + 1)
     for span in ({"before": time}, {"after": "0"}, {"before": (time, "")}):
-        for delete in (posts.delete_range, LargeValues(posts).delete_range):
-            with pytest.raises(InvalidRequest, match="no digits"):
-                delete("ann", **span)
+        with pytest.raises(InvalidRequest, match="no digits"):
+            posts.delete_range("ann", **span)
         with pytest.raises(InvalidRequest, match="no digits"):
             posts.apply("ann", Batch().delete_range(**span))
     assert values(posts) == ["kept"]

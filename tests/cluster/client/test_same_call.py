@@ -24,7 +24,7 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S
-from timetier import Batch, InvalidRequest, ItemExists, LargeValues, Put, Store, Table
+from timetier import Batch, InvalidRequest, ItemExists, Put, Store, Table
 from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
@@ -77,19 +77,16 @@ class Given(NamedTuple):
 
 
 TIMES = {"integers": (5, 9), "dates": (DATE, DATE + timedelta(days=1)), "text": ("2024-05-01T00:00:00.5", "2024-06-01")}
-_OF_BOTH: dict[str, Callable[..., Any]] = {
-    "put": lambda call, it, **key: call(it.a, it.later, it.value, id="i", **key),
-    "append": lambda call, it, **key: call(it.a, it.value, **key),
-    "append at a time": lambda call, it, **key: call(it.a, it.value, timestamp=it.later, if_version=None, **key),
-    "delete": lambda call, it, **key: call(it.a, it.time, **key),
-    "delete_range": lambda call, it, **key: call(it.a, after=(it.time, b"i"), before=it.later, **key),
-    "delete_timeline": lambda call, it, **key: call(it.a, **key),
-    "apply": lambda call, it, **key: call(
+CALLS: dict[str, Callable[..., Any]] = {
+    "Table.put": lambda call, it, **key: call(it.a, it.later, it.value, id="i", **key),
+    "Table.append": lambda call, it, **key: call(it.a, it.value, **key),
+    "Table.append at a time": lambda call, it, **key: call(it.a, it.value, timestamp=it.later, if_version=None, **key),
+    "Table.delete": lambda call, it, **key: call(it.a, it.time, **key),
+    "Table.delete_range": lambda call, it, **key: call(it.a, after=(it.time, b"i"), before=it.later, **key),
+    "Table.delete_timeline": lambda call, it, **key: call(it.a, **key),
+    "Table.apply": lambda call, it, **key: call(
         it.a, Batch().delete_range(before=it.time).put(it.later, it.value).append(it.value).delete(it.time), **key
     ),
-}
-CALLS: dict[str, Callable[..., Any]] = {
-    **{f"{kind}.{name}": call for kind in ("Table", "LargeValues") for name, call in _OF_BOTH.items()},
     "Table.put if absent": lambda call, it, **key: call(it.a, it.later, it.value, if_absent=True, **key),
     "Table.put that finds an item": lambda call, it, **key: call(it.a, it.time, it.value, if_absent=True, **key),
     "Table.append and shorten": lambda call, it, **key: call(it.a, it.value, keep_last=1, **key),
@@ -109,7 +106,7 @@ CALLS: dict[str, Callable[..., Any]] = {
 def make(name: str, table: Table[Any], arguments: Given, key: str) -> Any:
     """Return the answer of a call."""
     kind, method = name.split()[0].split(".")
-    target = {"Table": table, "LargeValues": LargeValues(table), "Store": table.store}[kind]
+    target = {"Table": table, "Store": table.store}[kind]
     try:
         return CALLS[name](getattr(target, method), arguments, idempotency_key=key)
     except ItemExists as error:
@@ -316,13 +313,6 @@ IDS_OF_VERSION_2: dict[str, tuple[str, str]] = {
     "Table.delete_range": ("e22333ff0f25fb14861f1e1fda31", "79740d9757c3571c0f6373f7312e"),
     "Table.delete_timeline": ("ee62a22e63130a42a752265bba15", "b193a7e5e831d5931497d1a68fad"),
     "Table.apply": ("80f99693417f3da61bc1f48ff5ca", "b6d0735eb5ff813a907b51d39542"),
-    "LargeValues.put": ("3e15faf47374a630646858ea805f", "8fee611f79df02b54dd223736e1e"),
-    "LargeValues.append": ("2107dcecbb981d674b1fdfcbe60c", "dbb434a038f8940adb133fa27b34"),
-    "LargeValues.append at a time": ("fc4f115ca6e534c93320416c1b0a", "6f6da7c775c9d7e3dcb0c8dc458c"),
-    "LargeValues.delete": ("eac388dd2afd25a7ee9e74be4017", "2625bf972e6bd3e6493371377b9b"),
-    "LargeValues.delete_range": ("153ac83177c563ab57880deab280", "1ebb3e57c9995d0b3f64b9494837"),
-    "LargeValues.delete_timeline": ("753c686f113c58c1131f0519afb0", "78724a91c54604d562ac701625a9"),
-    "LargeValues.apply": ("73e39cb68e9ae64bbdd48284ea29", "418836f3d5a5399949f42359ab95"),
     "Table.put if absent": ("9ab615276d221607afabcc06eb53", "d32b39b5e66655dd31d63aa41f38"),
     "Table.put that finds an item": ("0287bbefbe8bcbdbee83a6d1d905", "b3dc335595fcd89ed9df7ba414f4"),
     "Table.append and shorten": ("41dfce3b605a82dee885e9230951", "844c67f38b294c0a470d0eaedf97"),

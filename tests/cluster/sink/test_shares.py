@@ -20,7 +20,7 @@ from clusters.three_tiers import SINK
 from fakes.pickled_tasks import PickledTasks
 from support.markers import files_with, marker
 from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.client.chunk_notes import FOUND, notes_timeline, write_notes
+from timetier.cluster.client.chunk_notes import notes_timeline, write_notes
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import FileRemove, FileWrite, Message, Write
@@ -197,7 +197,7 @@ def test_a_round_counts_without_the_notes_of_chunks_only_if_there_never_was_one(
         runs = Runs(cluster)
         before, down = await runs.fill(), max(cluster.groups_of(notes_timeline(cluster.store.view)))
         assert down not in cluster.groups_of(RECORD)
-        await cluster.run(write_notes(cluster.store.view, FOUND, [timeline_key(b"t", b"u1", 256)], 5.0))
+        await cluster.run(write_notes(cluster.store.view, [timeline_key(b"t", b"u1", 256)], 5.0))
         runs.skipped_s += WITHIN_S
         with cluster.down(down, "gone"):
             assert (await runs.run()).erased_by_cold_group == before.erased_by_cold_group

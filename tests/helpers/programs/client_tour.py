@@ -62,9 +62,9 @@ def released(client: Any, store: Any) -> None:
 
     store.table("t", values=Post).put("typed", NOW, Post("hi"))
     assert store.table("t", values="json").get("typed", NOW).value == {"text": "hi"}
-    large, value = client.LargeValues(table), bytes(range(256)) * 5_000
-    large.put("large", NOW, value)
-    assert large.get("large", NOW).value == value
+    value = bytes(range(256)) * 5_000
+    table.put("large", NOW, value)
+    assert table.get("large", NOW).value == value
     assert table.changes().restart
     assert [one.name for one in store.tables()] == ["t"]
     with raises(client.Unauthorized, "token"):

@@ -1,4 +1,4 @@
-"""Writes large values in chunks, step by step, as `LargeValues` of earlier releases did.
+"""Writes large values in chunks, step by step, as releases up to 0.2 did. The table must be of a direct store.
 
 It uses nothing of `cluster/timelines/chunks.py`, so that a change of the form there fails the tests.
 """
@@ -7,7 +7,14 @@ from __future__ import annotations
 
 import secrets
 
-from timetier import Batch, Table
+from timetier import Item, Table
+from timetier.cluster.client.chunk_notes import ANNOUNCED, note_key, notes_timeline
+from timetier.cluster.client.spans import TimelineSpan, read_span
+from timetier.cluster.client.transport.single_calls import read_stored, write_one
+from timetier.cluster.client.transport.write_requests import WriteRequest
+from timetier.cluster.keys import item_key, timeline_key
+from timetier.cluster.messages import PUT
+from timetier.cluster.scripting.drive import drive
 
 MARKER = b"\x00timetier:large\x00"
 
@@ -26,18 +33,16 @@ class OldUpload:
 
     def send(self, start: int = 0, stop: int | None = None) -> OldUpload:
         """Write these chunks, of which number 0 is empty."""
-        batch = Batch()
-        for chunk_id, piece in self.chunks[start:stop]:
-            batch.put(self.timestamp, piece, id=chunk_id)
-        self.table.apply(self.owner, batch)
+        put_stored(self.table, self.owner, [(self.timestamp, piece, id) for id, piece in self.chunks[start:stop]])
         return self
 
     def commit(self) -> bool:
         """Make the value appear, unless chunk 0 is gone. Return whether it has."""
-        version = self.table.timeline(self.owner, limit=1).version
-        if self.table.get(self.owner, self.timestamp, id=self.chunks[0][0]) is None:
+        key = item_key(self.timestamp, self.chunks[0][0])
+        found = _run(self.table, read_stored, [_timeline(self.table, self.owner)], [key])
+        if found.items[0] is None:
             return False
-        self.table.put(self.owner, self.timestamp, MARKER + self._name, id=self.id, if_version=version)
+        put_stored(self.table, self.owner, [(self.timestamp, MARKER + self._name, self.id)], found.versions[0])
         return True
 
 
@@ -52,4 +57,42 @@ def put_in_chunks(
 
 def reserve(table: Table, owner: str, timestamp: int) -> bytes:
     """Take the first step of a large append, and return the item's id."""
-    return table.append(owner, MARKER, timestamp=timestamp).id
+    id = table.append(owner, b"", timestamp=timestamp).id
+    put_stored(table, owner, [(timestamp, MARKER, id)])
+    return id
+
+
+def put_stored(table: Table, owner: str, rows: list[tuple[int, bytes, bytes]], if_version: int = -1) -> None:
+    """Write rows of timestamp, value and id past the checks of a client."""
+    keys, values = [item_key(at, id) for at, _, id in rows], [value for _, value, _ in rows]
+    _run(table, write_one, WriteRequest(_timeline(table, owner), bytes([PUT] * len(rows)), keys, values, if_version))
+
+
+def stored_items(table: Table, owner: str) -> list[Item]:
+    """Return a timeline as it is stored, oldest first. That converts nothing."""
+    span, items = TimelineSpan(_timeline(table, owner), b"", b"", oldest=True), []
+    while True:
+        page = _run(table, read_span, span, 1_000)
+        items += page.items
+        if page.next is None:
+            return items
+        span = span.beyond(item_key(items[-1].timestamp, items[-1].id) + b"\x00")
+
+
+def has_chunks(table: Table, owner: str) -> bool:
+    return any(b"timetier:" in item.id or item.value.startswith(MARKER) for item in stored_items(table, owner))
+
+
+def announce(table: Table, owner: str) -> None:
+    """Write the note that release 0.8 wrote before it passed chunks on."""
+    timeline, notes = _timeline(table, owner), notes_timeline(table.asynchronous.store.view)
+    _run(table, write_one, WriteRequest(notes, bytes([PUT]), [note_key(ANNOUNCED, timeline)], [timeline]))
+
+
+def _timeline(table, owner):
+    return timeline_key(table.name.encode(), owner.encode(), table.asynchronous.store.buckets)
+
+
+def _run(table, script, *arguments):
+    store = table.asynchronous.store
+    return table.store.run(drive(script(store.view, *arguments, 30.0), store.carrier))

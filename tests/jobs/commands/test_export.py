@@ -17,8 +17,7 @@ import pyarrow.parquet
 import pytest
 from clusters.storage_cluster import POLICY
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from support.old_chunks import put_in_chunks
-from timetier import LargeValues
+from support.old_chunks import OldUpload, put_in_chunks, reserve
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
 from timetier.cluster.sink.settings import SinkSettings
@@ -133,14 +132,15 @@ def test_a_part_of_the_sample_comes_back_with_an_equal_hash_when_half_has_sunk(s
         assert digest(shell.load(shell.run("export", "t", f"sample.{name}").decode(), name), owners) == expected
 
 
-def test_a_value_in_chunks_comes_back_and_a_torn_one_is_reported(shell: Shell) -> None:
-    table, value = shell.tiers.table(), b"x" * (MAX_VALUE_BYTES + 1)
-    put_in_chunks(table, "a", 1, value, chunk_bytes=MAX_VALUE_BYTES)
-    item = LargeValues(shell.load(shell.run("export", "t", "t.parquet").decode(), "parquet")).get("a", 1)
-    assert item is not None and item.value == value
-    table.delete("a", 1, id=table.timeline("a", limit=1).items[0].id)  # as an export beside a deletion may see it
-    shell.run("export", "t", "torn.parquet", status=1)
-    assert "large values of 1 owner, such as b'a', changed" in shell.errors
+def test_an_export_has_no_chunks_and_lacks_no_value(shell: Shell) -> None:
+    table = shell.tiers.table()
+    put_in_chunks(table, "a", 1, b"in two chunks")
+    shell.run("export", "t", "t.parquet", status=1)
+    assert "a large value of 'a' is still in the chunks of an earlier release" in shell.errors
+    assert table.get("a", 1).value == b"in two chunks"
+    OldUpload(table, "a", 2, b"abandoned").send()
+    reserve(table, "a", 3)
+    assert shell.keys() == [("a", 1)]
 
 
 @pytest.mark.full

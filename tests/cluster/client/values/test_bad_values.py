@@ -11,8 +11,7 @@ from typing import Any, assert_type
 import pytest
 import timetier
 from servers.gateway import ServedGateway
-from support.old_chunks import OldUpload
-from timetier import AsyncLargeValues, AsyncTable, BadValue, InvalidRequest, LargeValues, Table
+from timetier import AsyncTable, BadValue, InvalidRequest, Table
 
 pytestmark = pytest.mark.long
 
@@ -50,9 +49,8 @@ def test_every_read_returns_each_good_item_and_each_bad_one(store: timetier.Stor
     assert shown(first.items + table.timeline(owner, before=first.next).items) == READ[::-1]
     assert shown(table.timelines([owner])[0].items) == shown(table.feed([owner]).items) == READ[::-1]
     assert shown(table.get_many(keys)) == shown(table.get(owner, at, id="i") for at in range(6)) == READ
-    for reader in (table, LargeValues(table)):
-        assert shown(reader.iterate(owner, oldest_first=True, limit_per_page=4)) == READ
-        assert shown(reader.timeline(owner).items) == READ[::-1]
+    assert shown(table.iterate(owner, oldest_first=True, limit_per_page=4)) == READ
+    assert shown(table.timeline(owner).items) == READ[::-1]
     with table.watch(owner, after=0) as watch:
         changes = [next(watch) for _ in STORED]
         assert shown(changes) == READ and changes[-1].is_last and watch.versions == {owner: changes[-1].version}
@@ -69,7 +67,7 @@ def test_by_default_iterate_yields_all_items_before_a_bad_one(store: timetier.St
 
     fill(store, owner)
     table = store.table("t", values="json")
-    for reader in (table, LargeValues(table), table.asynchronous, AsyncLargeValues(table.asynchronous)):
+    for reader in (table, table.asynchronous):
         seen: list[Any] = []
         before = None
         for bad in (4, 3, 1):
@@ -88,16 +86,6 @@ def test_whatever_a_type_raises_at_a_value_is_returned(store: timetier.Store, ow
     assert "ZeroDivisionError" in str(table.timeline(owner).items[-1].value)
     text = assert_type(store.table("t", values="text", bad_values="return"), Table[str | BadValue])
     assert [item.timestamp for item in text.iterate(owner) if isinstance(item.value, BadValue)] == [3]
-
-
-def test_a_value_that_lacks_chunks_is_returned_as_bad(store: timetier.Store, owner: str) -> None:
-    table = assert_type(store.table("t", bad_values="return"), Table[bytes | BadValue])
-    table.write([(owner, 0, b"below"), (owner, 2, b"above")])
-    OldUpload(store.table("t"), owner, 1, bytes(100)).send(stop=10).commit()
-    above, bad, below = LargeValues(table).timeline(owner).items
-    assert (above.value, type(bad.value), below.value) == (b"above", BadValue, b"below")
-    item = LargeValues(table).get(owner, 1)
-    assert item is not None and "lacks parts" in str(item.value)
 
 
 @pytest.mark.parametrize("choice", ["skip", None, True])

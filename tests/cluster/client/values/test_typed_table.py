@@ -178,6 +178,4 @@ def test_typed_tables_can_be_pickled(gateway: ServedGateway, owner: str, monkeyp
     for duplicate in (copy_module.copy, copy_module.deepcopy):  # they call what a pickle would
         assert duplicate(table).count(owner) == 1
         assert asyncio.run(duplicate(gateway.tiers.store.table("t").asynchronous).count(owner)) == 1
-    view = pickle.loads(pickle.dumps(timetier.AsyncLargeValues(table.asynchronous)))
-    assert asyncio.run(view.get(owner, 1)).value == Note("a")
     _stores.clear()
