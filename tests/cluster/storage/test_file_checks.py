@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from clusters.bad_blocks import flip
 from rocksdict import BlockBasedOptions, DBCompressionType, Options, SstFileWriter
-from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity, rebuilt_identity
+from timetier.cluster.identity.folder_identity import IDENTITY_FILE, open_identity
 from timetier.cluster.storage.rocksdb import file_checks
 from timetier.cluster.storage.rocksdb.checkpoint import manifest_of
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
@@ -171,7 +171,8 @@ def test_a_damaged_identity_is_rewritten_but_not_that_of_another_node(tmp_path: 
         flip(path, content.index(b"node-1"))
         assert identity.rewrite_if_damaged()
         assert path.read_bytes() == content
-        for other in (rebuilt_identity("cluster", "node-2", 1), b""):
+        open_identity(tmp_path / "other", "cluster", "node-2", may_format=True).close()
+        for other in ((tmp_path / "other" / IDENTITY_FILE).read_bytes(), b""):
             path.write_bytes(other)
             assert not identity.rewrite_if_damaged()
             assert path.read_bytes() == other
