@@ -6,12 +6,14 @@ codec and decoded by the receiver's, as on a real network: so a field that the e
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import msgspec
 from timetier.cluster import errors, messages
@@ -41,8 +43,9 @@ def _load() -> None:
     package.__path__ = [str(source)]
     # Simulated disks and clients raise and catch the errors of this release, and pass its `Batch`.
     sys.modules[f"{_NAME}.cluster.errors"] = errors
-    for name in _PROGRAMS:
-        module(name)
+    with mock.patch.dict(os.environ, TIMETIER_NATIVE="0"):  # a compiled module knows only its own name
+        for name in _PROGRAMS:
+            module(name)
     for loaded in [one for name, one in sys.modules.items() if name.startswith(f"{_NAME}.")]:
         for name, kind in list(vars(loaded).items()):
             if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
