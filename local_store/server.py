@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.model import Config
 from ..cluster.connection import local_stores
+from ..cluster.connection.chunk_startup import convert_at_start
 from ..cluster.connection.local_claims import claimed
 from ..cluster.connection.local_connection import LocalClient
 from ..cluster.connection.local_session import Session, path_hash
@@ -22,8 +23,10 @@ from ..cluster.connection.socket_calls import SocketServer
 from ..cluster.errors import InvalidRequest, TimeTierError
 from ..cluster.identity.folder_identity import FolderLocked
 from ..cluster.router.state.router_state import RouterState
+from ..cluster.scripting.drive import drive
 from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
+from ..cluster.support.task_runner import TaskRunner
 from ..cluster.version import CLUSTER_VERSION, describe_forced_upgrade
 from .clock import HELD_EXPIRY, Clock
 from .config import local_config
@@ -33,6 +36,8 @@ from .sink_schedule import POLL_S
 from .sockets import socket_folder
 
 T = TypeVar("T")
+
+_CONVERSION_S = local_stores.START_S / 2  # one that takes longer goes on while the store serves
 
 _PUT_OFF_FILE = "local-store.put-off"  # is empty: its time says when a stop first left the run that is due
 
@@ -113,7 +118,8 @@ class LocalServer:
         stack.enter_context(claimed(self._own))
         with self._own.entered() as anchor:
             self._session = stack.enter_context(contextlib.closing(Session(anchor)))
-        if config is None and not local_stores.has_data(folder):
+        is_new = not local_stores.has_data(folder)
+        if config is None and is_new:
             config = local_config({}, folder)
         # Each start brings a new secret: the folder may be a copy.
         state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
@@ -141,6 +147,10 @@ class LocalServer:
         if self._is_unattended:
             self._router.sinks.follow_schedule()
             return
+        if not is_new:
+            tasks = TaskRunner("the local store")
+            stack.push_async_callback(tasks.stop)
+            await asyncio.wait([tasks.spawn("chunks", self._convert_chunks())], timeout=_CONVERSION_S)
         stack.enter_context(local_stores.noted_in(folder, folder, socket))
         if inherited.has_schedule:
             self._follow_schedule()
@@ -162,6 +172,13 @@ class LocalServer:
         client = await LocalClient.connect(self.socket)
         client.use_clock(self._clock.wall_s)
         return client
+
+    async def _convert_chunks(self) -> None:
+        try:
+            async with await self._connect() as store:
+                await drive(convert_at_start(store.view), store.carrier)
+        except TimeTierError as error:
+            logger.warning("large values of an earlier release may not be converted yet: %s", error)
 
     async def _start_gateway(self, port: int) -> GatewayAccess:
         from .gateway import start_gateway  # most local stores have none, and should start sooner
