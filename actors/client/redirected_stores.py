@@ -336,9 +336,12 @@ class RedirectedAsyncTable(AsyncTable[Any]):
         self._connect = connect
 
     def __getattr__(self, name: str) -> Any:
-        if name not in ("store", "policy", "_raw", "_buckets", "_warned"):  # as in `RedirectedAsyncStore`
+        if name not in ("store", "_raw", "_buckets", "_warned"):  # as in `RedirectedAsyncStore`
             raise AttributeError(name)
         return getattr(self._current(), name)
+
+    def _updated(self) -> Any:
+        return self._current()._updated()
 
     async def iterate(self, owner: Identifier, **options: Any) -> AsyncIterator[Item[Any]]:
         async for item in (await self._connected()).iterate(owner, **options):

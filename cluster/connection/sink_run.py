@@ -16,8 +16,8 @@ from functools import partial
 from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
 from ..client.store import AsyncStore
+from ..client.table_unit import TableUnit, other_unit
 from ..client.times import timestamp_of
-from ..client.timestamp_units import unit_warning
 from ..errors import InvalidRequest, Unavailable
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
 from ..messages import CLOCK_TOLERANCE_US
@@ -68,8 +68,7 @@ async def sink_once(
     tables = tables or await _tables_with_data(store, warn, absent)
     now_us = await time_of_run(store, absent)
     topology = store.view.routing.topology
-    for warning in _unit_warnings(topology, tables, before) if isinstance(before, int) else ():
-        warn(warning)
+    _check_units(topology, tables, before)
     tasks = tables_to_sink(topology, tables, before, by_event_time, now_us, store.config.sink.max_wait)
     logger.info("run %s begins%s, for the tables %s", run, " a purge" * purge, ", ".join(tables) or "(none)")
     report = await run_sink(
@@ -146,24 +145,24 @@ def _instant(before: int | str, per_second: int) -> int:
     return min(max(timestamp, MIN_TIMESTAMP), MAX_TIMESTAMP)
 
 
-async def unit_warnings_of_run(store: AsyncStore, table: str | None, before: int) -> list[str]:
-    """Return a warning for each table of a run for which the cut-off seems to be in another unit.
+async def check_cut_off(store: AsyncStore, table: str | None, before: int) -> None:
+    """Raise InvalidRequest if the cut-off of a run is in another unit than one of its tables.
 
     `table`: None for all tables with data. Raises Unavailable.
     """
     topology = store.view.routing.topology
-    if table is not None:
-        return _unit_warnings(topology, (table,), before)
+    names: tuple[str, ...] = () if table is None else (table,)
     policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
-    if not any(unit_warning("before", before, "", policy.per_second) for policy in policies):
-        return []  # spares the search for tables, which scans every bucket
-    absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
-    return _unit_warnings(topology, await _tables_with_data(store, logger.warning, absent), before)
+    if table is None and any(other_unit(before, policy.per_second) for policy in policies):  # else spare the search
+        absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
+        names = await _tables_with_data(store, logger.warning, absent)
+    _check_units(topology, names, before)
 
 
-def _unit_warnings(topology: Topology, names: tuple[str, ...], before: int) -> list[str]:
-    units = {name: policy.per_second for name in names if (policy := topology.policy(name)) is not None}
-    return [warning for name, unit in units.items() if (warning := unit_warning("--before", before, name, unit))]
+def _check_units(topology: Topology, names: tuple[str, ...], before: int | str | None) -> None:
+    for name in names:
+        if (policy := topology.policy(name)) is not None:
+            TableUnit.of(name, policy, topology.cluster_version).check("before", before)
 
 
 async def run_sink(

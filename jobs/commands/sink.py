@@ -16,7 +16,6 @@ from ..time_argument import TIME
 from .common import (
     ClusterOptions,
     cluster_options,
-    confirm_units,
     note,
     one_line,
     progress,
@@ -74,13 +73,12 @@ def sink(
     take_over: bool,
     check_files: bool,
     purge: bool,
-    yes: bool,
     cluster: ClusterOptions,
 ) -> int:
     """Move old items to the cold tier now.
 
-    Runs the sink as a Ray job (a task, if Ray has no dashboard), and waits. It asks first if --before seems to be in
-    the wrong unit. With --json the report also has the sizes of blocks and files, and the time of each step.
+    Runs the sink as a Ray job (a task, if Ray has no dashboard), and waits. With --json the report also has the sizes
+    of blocks and files, and the time of each step.
 
     With --purge the exit status is 0 only if, in all tables, every value that was deleted, replaced or had expired
     before the run is gone from all files. That may rewrite the whole cold tier. Damaged files that a storage node
@@ -90,8 +88,7 @@ def sink(
         raise click.UsageError("--follow starts no run, so it can't be combined with options for a new run")
     cluster.reach()
     if isinstance(before, int):
-        unit_warnings = run_async(_unit_warnings(cluster, table, before))
-        confirm_units(unit_warnings, "sink all the same?", yes=yes, as_json=cluster.as_json)
+        run_async(_check_cut_off(cluster, table, before))
     from ...actors.router.sink_jobs import SinkOptions
 
     options = None if follow else SinkOptions(before, by_event_time, table, take_over, check_files, purge=purge)
@@ -111,13 +108,12 @@ def sink(
     return 0 if ok else 1
 
 
-async def _unit_warnings(cluster: ClusterOptions, table: str | None, before: int) -> list[str]:
-    """Return a warning for each table to sink for which the cut-off seems to be in another unit."""
+async def _check_cut_off(cluster: ClusterOptions, table: str | None, before: int) -> None:
     from ... import connect_async
-    from ...cluster.connection.sink_run import unit_warnings_of_run
+    from ...cluster.connection.sink_run import check_cut_off
 
     async with await connect_async(cluster.address, namespace=cluster.namespace) as store:
-        return await unit_warnings_of_run(store, table, before)
+        await check_cut_off(store, table, before)
 
 
 async def follow_sink(
