@@ -90,6 +90,15 @@ class Expired(Rejected):
     expired_before: int = 0
 
 
+class KeyReused(Rejected):
+    """The idempotency key has written other content to this timeline, so this call wrote nothing there.
+
+    `version`: of that write. Use one key for each write. To get the first answer whatever the content, use a `OnceKey`.
+    """
+
+    version: int = -1
+
+
 class InvalidRequest(Rejected):
     """An argument is invalid; the message names it and says what to pass instead."""
 

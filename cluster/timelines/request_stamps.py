@@ -67,6 +67,11 @@ def is_tag(alias: bytes) -> bool:
     return len(alias) == ID_BYTES and alias[:2] == TAG
 
 
+def without_tag(alias: bytes) -> bytes:
+    """Return the further ids of a request, except for its tag."""
+    return alias[:-ID_BYTES] if is_tag(alias[-ID_BYTES:]) else alias
+
+
 def is_alias(alias: bytes) -> bool:
     """Return whether bytes have the form of the further ids of a request."""
     if len(alias) % ID_BYTES or len(alias) > _MOST_ALIAS_BYTES:

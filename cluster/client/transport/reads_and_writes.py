@@ -20,6 +20,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | EXPIRED | | like INVALID, but Expired |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
+| KEY_REUSED | | KeyReused |
 | QUARANTINED | Unavailable | next node at once; ends as at the deadline when a majority has said so |
 | UNCHANGED | | done; sent again, so that its id enters the log, if the outcome of an earlier attempt is unknown |
 | DEFERRED | ends with `SEND_AGAIN`, so that the rest of the batch need not wait | |
@@ -39,7 +40,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from ...errors import Corrupt, Expired, InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
+from ...errors import Corrupt, Expired, InvalidRequest, KeyReused, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...keys import bucket_of, split_timeline
 from ...messages import (
     CONFLICT,
@@ -51,6 +52,7 @@ from ...messages import (
     FENCED,
     FULL,
     INVALID,
+    KEY_REUSED,
     MISPLACED,
     OK,
     QUARANTINED,
@@ -472,6 +474,10 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             self.reject(index, self._out_of_bounds(request.timeline, outcome, limit=version))
         elif outcome == EXPIRED:
             self.reject(index, self._expired(request.timeline, limit=version))
+        elif outcome == KEY_REUSED:
+            self.results[index] = reused = _key_reused(request.timeline, version)
+            if request.guard != NO_GUARD:  # an earlier attempt may arrive once the key has expired, and needs its parts
+                self.reject(index, reused)
         elif outcome == TOO_MANY_KEYS:
             message = (
                 f"{describe_timeline(request.timeline)} remembers the idempotency keys of {version} versions, the most "
@@ -534,6 +540,15 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             f"{limit}{date} have expired. {advice}",
             expired_before=limit,
         )
+
+
+def _key_reused(timeline: bytes, version: int) -> KeyReused:
+    return KeyReused(
+        f"{describe_timeline(timeline)}: this idempotency key has written other content, as version {version}, so "
+        "nothing was written now. If this is a retry, its write is done: send the same values and times to get its "
+        "answer. If it is another write, give it a key of its own",
+        version=version,
+    )
 
 
 class ReadBatch(RequestBatch[ReadQuery, bool]):

@@ -6,6 +6,7 @@ Most large calls put one item into each of many timelines. These stay in columns
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from operator import countOf, itemgetter
 from typing import Any, TypeVar, overload
 
@@ -73,9 +74,12 @@ class UnsureConflict(VersionConflict):
 
 
 class PlainPuts(Sequence[WriteRequest]):
-    """Requests without a condition, each of which puts one item. `request_id`: of all of them, or b""."""
+    """Requests without a condition, each of which puts one item.
 
-    __slots__ = ("keys", "request_id", "size_bytes", "timelines", "values")
+    `request_id`: of all of them, or b"". `tags`: the `alias` of each, or [].
+    """
+
+    __slots__ = ("keys", "request_id", "size_bytes", "tags", "timelines", "values")
 
     def __init__(
         self,
@@ -84,9 +88,11 @@ class PlainPuts(Sequence[WriteRequest]):
         values: list[bytes],
         item_bytes: int = 0,
         request_id: bytes = b"",
+        tags: list[bytes] | None = None,
     ) -> None:
         """`item_bytes`: of all keys and values, if that is known."""
         self.request_id = request_id
+        self.tags = tags or []
         self.timelines = timelines
         self.keys = keys
         self.values = values
@@ -97,7 +103,7 @@ class PlainPuts(Sequence[WriteRequest]):
         return len(self.keys)
 
     def __iter__(self) -> Iterator[WriteRequest]:
-        return map(self._put, self.timelines, self.keys, self.values)
+        return map(self._put, self.timelines, self.keys, self.values, self.tags or repeat(b""))
 
     @overload
     def __getitem__(self, index: int) -> WriteRequest: ...
@@ -106,11 +112,13 @@ class PlainPuts(Sequence[WriteRequest]):
     def __getitem__(self, index: int | slice) -> WriteRequest | PlainPuts:
         """Return a copy."""
         if isinstance(index, slice):
-            return PlainPuts(self.timelines[index], self.keys[index], self.values[index], request_id=self.request_id)
-        return self._put(self.timelines[index], self.keys[index], self.values[index])
+            columns = self.timelines[index], self.keys[index], self.values[index]
+            return PlainPuts(*columns, request_id=self.request_id, tags=self.tags[index])
+        tag = self.tags[index] if self.tags else b""
+        return self._put(self.timelines[index], self.keys[index], self.values[index], tag)
 
-    def _put(self, timeline: bytes, key: bytes, value: bytes) -> WriteRequest:
-        return WriteRequest(timeline, _PUT, [key], [value], -1, self.request_id)
+    def _put(self, timeline: bytes, key: bytes, value: bytes, tag: bytes) -> WriteRequest:
+        return WriteRequest(timeline, _PUT, [key], [value], -1, self.request_id, alias=tag)
 
 
 def wipe_of(timeline: bytes, if_version: int) -> WriteRequest:
@@ -180,7 +188,9 @@ def popped_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[
 
 def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[bytes]:
     """Return the column `aliases` of the requests at these indices."""
-    column = [] if type(requests) is PlainPuts else [requests[index].alias for index in indices]
+    if type(requests) is PlainPuts:
+        return requests.tags and picked(requests.tags, indices)
+    column = [requests[index].alias for index in indices]
     return column if any(column) else []
 
 
@@ -190,7 +200,8 @@ class WriteShape(ListShape):
     def taken(self, requests: Sequence[WriteRequest], indices: Sequence[int]) -> Any:
         if type(requests) is PlainPuts:
             keys, values = picked(requests.keys, indices), picked(requests.values, indices)
-            return PlainPuts(picked(requests.timelines, indices), keys, values, request_id=requests.request_id)
+            tags = aliases_in(requests, indices)
+            return PlainPuts(picked(requests.timelines, indices), keys, values, 0, requests.request_id, tags)
         return picked(requests, indices)
 
     def errors(self, results: list[Any]) -> list[Any]:

@@ -12,6 +12,7 @@ from ...messages import (
     FENCED,
     FULL,
     INVALID,
+    KEY_REUSED,
     NO_BALLOT,
     OK,
     ONLY_REPLAY,
@@ -25,7 +26,7 @@ from ...messages import (
 )
 from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_of, with_span
 from ...timelines.fences import NO_ITEM_KEY, is_fence
-from ...timelines.request_stamps import any_keyed, applied_id, ids_in, is_keyed, listed_aliases
+from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keyed, kinds_in, listed_aliases, sought_ids
 from ..state.core import Core
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
@@ -57,6 +58,7 @@ class EntryValues:
         for requests with an alias.
         """
         taken: list[Waiter] = []
+        sought: set[bytes] = set()  # ids of the taken requests with an alias
         items = size = 0
         settings = self.core.settings
         for waiter in self.eligible(timeline, now):
@@ -66,7 +68,7 @@ class EntryValues:
                 continue  # only a majority can determine whether it is refused
             if taken and (waiter.times is None) != (taken[0].times is None):
                 continue
-            if taken and (waiter.alias or taken[0].alias) and not _may_join(waiter, taken):
+            if taken and (waiter.alias or taken[0].alias) and not _may_join(waiter, taken, sought):
                 continue
             alone = waiter.if_version >= 0 or waiter.is_mixed or waiter.keys[0] == NO_ITEM_KEY
             if taken and (
@@ -78,6 +80,8 @@ class EntryValues:
                 break
             assert waiter.if_version < 0 or waiter.if_version == timeline.chosen, "A request is applied once"
             taken.append(waiter)
+            if waiter.alias:
+                sought.update(sought_ids(waiter.request_id, waiter.alias))
             items += len(waiter.keys)
             size += waiter.size
             if alone:
@@ -122,7 +126,7 @@ class EntryValues:
             if applied is not None:
                 receipt = self.core.receipts.get(timeline.key, applied) if has_key else None
                 first = applied_id(receipt.request_ids, waiter.request_id, waiter.alias) if receipt else b""
-                self.answers.drop(timeline, waiter, OK, applied, first)
+                self.answers.drop(timeline, waiter, KEY_REUSED if receipt and not first else OK, applied, first)
             elif waiter.is_retry and not has_key and is_unchecked(timeline, waiter):
                 self.core.wake_at(now + _SEARCH_PAUSE_S, timeline)
             elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
@@ -195,14 +199,19 @@ class EntryValues:
 
     def _find_receipts(self, timeline: Timeline) -> dict[bytes, int]:
         """Return, by id, the version that has applied each queued request with an idempotency key; 0 for none."""
-        keyed = list(filter(is_keyed, timeline.waiting))
-        versions = self.core.receipts.find([(timeline.key, request_id) for request_id in keyed])
-        for index, request_id in enumerate(keyed):
-            if not versions[index] and (alias := timeline.waiting[request_id].alias):
-                versions[index] = max(self.core.receipts.find([(timeline.key, alias_id) for alias_id in ids_in(alias)]))
-        if any(versions):
-            self.core.counters.add("requests_replayed", len(versions) - versions.count(0))
-        return dict(zip(keyed, versions, strict=True))
+        sought = [
+            (request_id, one)
+            for request_id, waiter in timeline.waiting.items()
+            if is_keyed(request_id)
+            for one in sought_ids(request_id, waiter.alias)
+        ]
+        found = self.core.receipts.find([(timeline.key, one) for _, one in sought])
+        versions: dict[bytes, int] = {}
+        for (request_id, _), version in zip(sought, found, strict=True):
+            versions[request_id] = versions.get(request_id) or version
+        if any(found):
+            self.core.counters.add("requests_replayed", sum(map(bool, versions.values())))
+        return versions
 
     def _refusal(self, timeline: Timeline, waiter: Waiter, has_too_many_keys: bool) -> tuple[int, int] | None:
         """Return the outcome and its version or limit, if a request that was not applied yet can't be applied now."""
@@ -253,12 +262,12 @@ def _are_item_keys(keys: list[bytes]) -> bool:
     return all(map(bytes.endswith, keys, repeat(ITEM_KEY_END)))
 
 
-def _may_join(waiter: Waiter, taken: list[Waiter]) -> bool:
-    """Return whether a request has an alias as those of an entry do, and is no attempt of the same call as one."""
-    ids = [waiter.request_id, *ids_in(waiter.alias)]
-    if len(waiter.alias) != len(taken[0].alias) or len(ids) * (len(taken) + 1) > MAX_IDS_PER_ENTRY:
+def _may_join(waiter: Waiter, taken: list[Waiter], sought: set[bytes]) -> bool:
+    """Return whether a request has the same kinds of ids as those of an entry, and shares no key with one."""
+    ids = (1 + len(waiter.alias) // ID_BYTES) * (len(taken) + 1)
+    if ids > MAX_IDS_PER_ENTRY or kinds_in(waiter.alias) != kinds_in(taken[0].alias):
         return False
-    return not any(own == other.request_id or own in other.alias for other in taken for own in ids)
+    return sought.isdisjoint(sought_ids(waiter.request_id, waiter.alias))
 
 
 def _has_no_room(timeline: Timeline, waiter: Waiter) -> bool:
