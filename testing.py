@@ -2,6 +2,7 @@
 
 A test has its store from before its first fixture until after its last, of any scope and in any order of arguments:
 fixtures are where tests delete data. The hooks see to that; `actors/client/redirection.py` leads the stores there.
+In any other test a store without an address fails, unless a temporary cluster runs.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Generator, Mapping
+from functools import partial
 from typing import Any
 
 import pytest
 import timetier
 
-from .actors.client.redirection import PLUGIN, Phase, StoreOfTest, has_fixed_connections, state
+from .actors.client import redirection
+from .actors.client.redirection import GUARD_VARIABLE, PLUGIN, Phase, StoreOfTest, has_fixed_connections, state
 
 _FIXTURE = "timetier_store"
 _DATA_VARIABLE = "TIMETIER_DATA"
@@ -133,19 +136,21 @@ def _set_variables(variables: Variables) -> None:
 
 def pytest_addoption() -> None:
     """This is the first hook: `pytest_configure` comes only after further `conftest.py` have been imported."""
-    state.phase = Phase.COLLECTING
-    state.test = None
+    redirection.begin_collection()
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    if state.phase is not Phase.TESTING:  # only now: a `conftest.py` may have loaded the environment
+        item.config.add_cleanup(partial(_set_variables, {GUARD_VARIABLE: os.getenv(GUARD_VARIABLE)}))
+        os.environ.setdefault(GUARD_VARIABLE, redirection.default_place())
     state.phase = Phase.TESTING
     names: list[str] = getattr(item, "fixturenames", [])
     if _FIXTURE in names:
         names.sort(key=lambda name: name != _FIXTURE)  # pytest sets them up in this order
         _begin_test()
     else:
-        state.test = None
+        redirection.begin_test_without_store()
     yield
     if _test is not None:
         _test.end_shared_setup()

@@ -35,6 +35,8 @@ def _is_redirected(address: str | None, namespace: str) -> bool:
 
 
 async def _connect_for_good(address: str | None, namespace: str) -> AsyncStore:
+    if address is None:
+        redirection.refuse_in_child_of_test()
     store = await connect_application(address, namespace=namespace)
     if address is None and not isinstance(store, FollowingClient):  # the program may yet call `pytest.main()`
         redirection.state.fixed.add(store)

@@ -41,11 +41,13 @@ class _Route:
         self._namespace = namespace
         is_of_test = state.test is not None and not state.test.is_shared
         usual = partial(connect_application, None, namespace=namespace)
-        self._without_test = Destination(partial(_connect_if_temporary, namespace) if is_of_test else usual)
+        self._without_plugin = Destination(partial(_connect_if_temporary, namespace) if is_of_test else usual)
 
     def destination(self) -> Destination:
-        test = state.test
-        return self._without_test if test is None else test.clusters.get(self._namespace, test)
+        if (test := state.test) is not None:
+            return test.clusters.get(self._namespace, test)
+        nowhere = state.nowhere
+        return self._without_plugin if nowhere is None else state.clusters.get(self._namespace, nowhere)
 
 
 async def _connect_if_temporary(namespace: str) -> TableStore:

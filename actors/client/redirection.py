@@ -1,8 +1,8 @@
-"""Where a store without an address leads while pytest runs: to the store of the current test, if that has one.
+"""Where a store without an address leads while pytest runs: to the current test's store, or nowhere.
 
 `testing.py` sets this state, and the stores of `redirected_stores.py` consult it at each call. It belongs to the whole
 process, so that it holds in all threads and in forked children. When a test has ended, stores still lead to its store,
-and fail, until a test without one begins: what a thread or an exit hook has left of a test must not reach real data.
+and fail, until the next begins: what a thread or an exit hook has left of a test must not reach real data.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import os
 import sys
 import traceback
 import weakref
@@ -25,8 +26,17 @@ from ...cluster.client.sync_store import Store
 from ...cluster.connection.local_connection import Greeting, LocalClient, greet
 from ...cluster.connection.local_stores import find_local_store
 from ...cluster.errors import InvalidRequest, Unavailable
+from ..runtime.ray_session import default_data_dir, is_connected
 
 PLUGIN = "timetier.testing"
+GUARD_VARIABLE = "TIMETIER_NOT_FOR_TESTS"
+"""Tells the programs that tests start which store is the real one: it has the `default_place` of their pytest."""
+
+_NO_STORE = (
+    f"timetier.connect() without an address could reach real data, so under {PLUGIN} it needs a test's store: give the "
+    "test the fixture timetier_store or a temporary_cluster(), and make no calls at import. To reach a running store "
+    "on purpose, pass its address"
+)
 
 Connect = Callable[[], Coroutine[Any, Any, TableStore]]
 
@@ -80,6 +90,17 @@ class StoreOfTest(Destination):
         return await greet(found.socket, found.folder)
 
 
+async def _refuse() -> TableStore:
+    raise InvalidRequest(_NO_STORE)
+
+
+class _Nowhere(Destination):
+    """Where stores lead outside the tests that have one."""
+
+    def connect_at_once(self) -> TableStore:
+        raise InvalidRequest(_NO_STORE)
+
+
 class Phase(Enum):
     """How far the plugin has got."""
 
@@ -90,14 +111,43 @@ class Phase(Enum):
 
 @dataclass
 class _State:
-    """`test`: of the last test that has begun, if that has a store. `fixed`: connections that can't be redirected."""
+    """`test`: of the last test that has begun, if that has a store. `fixed`: connections that can't be redirected.
+
+    `nowhere`: for all other calls, once the plugin is named. `clusters`: all temporary ones, by namespace.
+    """
 
     phase: Phase = Phase.ABSENT
     test: StoreOfTest | None = None
+    nowhere: Destination | None = None
+    clusters: dict[str, Destination] = field(default_factory=dict)
     fixed: weakref.WeakSet[TableStore] = field(default_factory=weakref.WeakSet)
 
 
 state = _State()
+
+
+def begin_collection() -> None:
+    """From now on no store without an address leads to real data."""
+    state.phase, state.test = Phase.COLLECTING, None
+    state.nowhere = _Nowhere(_refuse)
+
+
+def begin_test_without_store() -> None:
+    """A store that an earlier test has closed is open again."""
+    if state.nowhere is not None:
+        state.nowhere.end()
+    state.test, state.nowhere = None, _Nowhere(_refuse)
+
+
+def default_place() -> str:
+    """Return where the environment leads a store without an address."""
+    return os.getenv("RAY_ADDRESS") or str(default_data_dir())
+
+
+def refuse_in_child_of_test() -> None:
+    """Raise InvalidRequest if a test has started this program, and neither that nor Ray leads it to another store."""
+    if (real := os.getenv(GUARD_VARIABLE)) and real == default_place() and not is_connected():
+        raise InvalidRequest(_NO_STORE)
 
 
 def redirects_new_store() -> bool:
@@ -115,10 +165,10 @@ def redirects_new_store() -> bool:
         return False
     if any(frame.f_code.co_name == "pytest_runtest_protocol" for frame in frames):  # tests run without the plugin
         return False
-    state.test = None  # of an earlier session in this process
+    state.test = state.nowhere = None  # of an earlier session in this process
     modules = [frame.f_code for frame in frames if frame.f_code.co_name == "<module>"]
     if any("pytest_plugins" in code.co_names and PLUGIN in repr(code.co_consts) for code in modules):
-        state.phase = Phase.COLLECTING
+        begin_collection()
     return True
 
 
@@ -138,11 +188,12 @@ def has_fixed_connections() -> bool:
 
 @contextlib.contextmanager
 def cluster_in_test(namespace: str, connect: Connect) -> Iterator[None]:
-    """Let the stores of a namespace lead to a temporary cluster during the block, although the test has a store."""
+    """Let the stores of a namespace lead to a temporary cluster during the block. See `StoreOfTest.clusters`."""
     clusters = {} if state.test is None else state.test.clusters
-    cluster = clusters[namespace] = Destination(connect)
+    cluster = clusters[namespace] = state.clusters[namespace] = Destination(connect)
     try:
         yield
     finally:
         clusters.pop(namespace, None)
+        state.clusters.pop(namespace, None)
         cluster.end()

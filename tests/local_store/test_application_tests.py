@@ -1,4 +1,4 @@
-"""An application's tests with `timetier_store` never reach its real store, and its other tests do.
+"""An application's tests never reach its real store, whether they have `timetier_store` or not.
 
 Each test here runs pytest on a small application. Its real store is a local one with kept data.
 """
@@ -97,9 +97,7 @@ def real_store(project: Project) -> Iterator[None]:
         assert posts.timeline("ann") == before
 
 
-def test_handles_from_import_reach_each_tests_store_and_the_real_one_only_in_other_tests(
-    project: Project, real_store: None
-) -> None:
+def test_handles_from_import_reach_each_tests_store_and_none_in_other_tests(project: Project, real_store: None) -> None:
     project.check("""
         import concurrent.futures, os, pytest, timetier
         import app
@@ -108,7 +106,9 @@ def test_handles_from_import_reach_each_tests_store_and_the_real_one_only_in_oth
         append = posts.asynchronous.append
 
         def test_before():
-            assert [item.value for item in posts.iterate("ann")] == ["real"]
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
+                app.erase()
+            store.close()
 
         def test_first(timetier_store):
             timetier_store.set_policy("likes", timestamp_unit="ms")
@@ -132,7 +132,8 @@ def test_handles_from_import_reach_each_tests_store_and_the_real_one_only_in_oth
                 assert next(changes).value == "test"
 
         def test_after():
-            assert [item.value for item in posts.iterate("ann")] == ["real"]
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
+                app.erase()
             assert os.environ["TIMETIER_DATA"].endswith("real")
     """)
 
@@ -184,27 +185,21 @@ def test_fixtures_that_end_after_ctrl_c_still_have_the_tests_store(project: Proj
 
 
 @pytest.mark.full
-def test_what_a_test_leaves_or_an_import_opens_does_not_cross_over(project: Project, real_store: None) -> None:
+def test_what_a_test_leaves_does_not_cross_over(project: Project, real_store: None) -> None:
     project.check("""
         import pytest, timetier
         import app
 
-        consumer = app.posts.consume("indexer")
-        watch = app.posts.watch("ann", timeout_s=5)
         left = []
 
         def test_with(timetier_store):
-            for real in (consumer, watch):
-                with pytest.raises(timetier.InvalidRequest, match="belongs to another store"):
-                    next(real)
             left.append(timetier.connect().table("posts"))
             left.append(app.posts.watch("ann"))
 
         def test_without():
-            with pytest.raises(timetier.Unavailable, match="opened in a test"):
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
                 left[0].delete_timeline("ann")
             assert list(left[1]) == []
-            assert next(consumer).owner == "ann"
     """)
 
 
@@ -224,7 +219,8 @@ def test_an_asynchronous_store_from_import_follows_the_tests(project: Project, r
 
         def test_before():
             assert isinstance(store, timetier.AsyncStore)
-            assert run(values(posts)) == ["real"]
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
+                run(erase("ann"))
 
         def test_first(timetier_store):
             async def main():
@@ -247,7 +243,8 @@ def test_an_asynchronous_store_from_import_follows_the_tests(project: Project, r
             assert run(values(posts)) == []
 
         def test_after():
-            assert run(values(posts)) == ["real"]
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
+                run(values(posts))
             run(store.close())
             run.__self__.close()
     """)
@@ -289,15 +286,49 @@ def test_child_processes_reach_the_tests_store_whatever_the_environment_names(pr
         assert real.tables() == []
 
 
-def test_collection_needs_no_store_and_other_tests_get_the_usual_error(project: Project) -> None:
+def test_a_test_without_the_fixture_reaches_no_store_unless_it_names_one(project: Project, real_store: None) -> None:
     project.check("""
-        import pytest, timetier
+        import asyncio, atexit, concurrent.futures, contextlib, os, subprocess, sys, pytest, timetier
         import app
 
+        def refused(call):
+            with pytest.raises(timetier.InvalidRequest, match="the fixture timetier_store"):
+                call()
+
+        refused(app.erase)
+
+        @atexit.register
+        def flush():
+            with contextlib.suppress(timetier.TimeTierError):
+                app.erase()
+
+        def erase_in_a_program(**variables):
+            command = [sys.executable, "-c", "import app; app.erase()"]
+            return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True).stderr
+
         def test_without():
-            for call in (timetier.connect, app.erase):
-                with pytest.raises(timetier.Unavailable, match="no local cluster is running"):
-                    call()
+            refused(timetier.connect)
+            refused(lambda: timetier.connect(namespace="shop"))
+            refused(lambda: asyncio.run(timetier.connect_async()))
+            with concurrent.futures.ThreadPoolExecutor() as pool:
+                pool.submit(refused, app.erase).result()
+            assert "the fixture timetier_store" in erase_in_a_program()
+
+        def test_with(timetier_store):
+            app.erase()
+
+        def test_with_a_store_of_its_own():
+            with timetier.local(config={"buckets": 64}) as own:
+                own.table("posts").append("ann", b"test")
+                assert erase_in_a_program(TIMETIER_DATA=str(own.folder)) == ""
+                with timetier.connect(own.gateway().url, token=own.gateway().token) as named:
+                    assert named.table("posts").count("ann") == 0
+    """)
+
+
+def test_collection_needs_no_store(project: Project) -> None:
+    project.check("""
+        import app
 
         def test_with(timetier_store):
             app.erase()
@@ -388,6 +419,12 @@ def test_a_temporary_cluster_serves_the_tests_without_the_fixture(project: Proje
             app.erase()
             with timetier.connect() as found:
                 assert found.table("posts").count("ann") == 0
+
+        def test_a_task_finds_it(cluster):
+            import ray
+
+            count = ray.remote(lambda: timetier.connect().table("posts").count("ann"))
+            assert ray.get(count.remote()) == 1
 
         def test_without_again(cluster):
             assert app.posts.count("ann") == 1
