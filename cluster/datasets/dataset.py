@@ -26,6 +26,7 @@ from ..blocks.block import SCHEMA, decode_block
 from ..blocks.ipc_file import head_of, message_of, tail_of
 from ..errors import InvalidRequest
 from ..placement.topology import TablePolicy
+from .arrow_threads import called_by_arrow, end_scans_at_exit
 from .live_blocks import Fragment, LiveBlock, visible_rows
 
 _UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}
@@ -133,6 +134,7 @@ class VirtualFiles(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is un
     """A virtual file system of `count` files, which `create` makes when they are opened. `kept`: see `_SEEN_FILES`."""
 
     def __init__(self, name: str, count: int, create: Callable[[int], pa.Buffer], kept: int) -> None:
+        end_scans_at_exit()
         self._name = name
         self._count = count
         self._create = create
@@ -143,6 +145,7 @@ class VirtualFiles(fs.FileSystemHandler):  # type: ignore[misc]  # pyarrow is un
     def path(self, at: int) -> str:
         return f"{self._name}/{at:07d}.arrow"
 
+    @called_by_arrow()
     def open_input_file(self, path: str) -> pa.NativeFile:
         at = self._number(path)
         if at < 0:

@@ -18,6 +18,7 @@ import pyarrow.dataset as ds
 import pyarrow.fs as fs
 
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP
+from .arrow_threads import pulled_by_arrow
 from .dataset import VirtualFiles
 from .large_values import has_heads
 from .whole_table import Selection
@@ -51,7 +52,7 @@ class TableDataset(ds.FileSystemDataset):  # type: ignore[misc]  # pyarrow is un
         rows, condition = self._rows, self._rows.meeting(filter)
         # Arrow reads this once. It repeats only a scan of files, which would have to be copied whole before the first
         # row, and DuckDB comes this way too.
-        batches = rows.candidates(columns, condition)
+        batches = pulled_by_arrow(rows.candidates(columns, condition))
         return ds.Scanner.from_batches(batches, schema=self.schema, columns=columns, filter=condition, **options)
 
     def count_rows(self, filter: ds.Expression | None = None, **options: Any) -> int:

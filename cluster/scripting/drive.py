@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import math
 import threading
 from collections.abc import Callable, Coroutine
@@ -19,6 +20,7 @@ from .effects import Call, CallFailed, Script, Sleep
 
 T = TypeVar("T")
 
+_WAKE_S = 0.25  # an exit can interrupt a thread only between two waits (`datasets/arrow_threads.py`)
 _LOOP_TURNS_S = 10.0  # a loop that is blocked for this long is assumed to wait for its own caller
 
 OnPingReply = Callable[[float], None]
@@ -240,12 +242,18 @@ def run_from_thread(
     except RuntimeError:  # the loop is closed
         coroutine.close()
         raise InvalidRequest("the store's event loop is closed: connect again") from None
-    if not begun.wait(patience_s):
+    try:
+        if not any(begun.wait(min(patience_s, _WAKE_S)) for _ in range(math.ceil(patience_s / _WAKE_S))):
+            raise InvalidRequest(
+                "the store's event loop is blocked, probably by this call: call it by `await asyncio.to_thread(...)`"
+            )
+        result = asyncio.run_coroutine_threadsafe(coroutine, loop)
+    except BaseException:
         coroutine.close()
-        raise InvalidRequest(
-            "the store's event loop is blocked, probably by this call: call it by `await asyncio.to_thread(...)`"
-        )
-    return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+        raise
+    while not concurrent.futures.wait([result], _WAKE_S).done and not result.cancelled():
+        pass
+    return result.result()
 
 
 async def drive(
