@@ -16,7 +16,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | FENCED | | OutdatedGuard; so is STALE for a guarded request, in place of the retry |
 | MISPLACED | fetch the topology, retry after a pause | the same |
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
-| TOO_FAR_AHEAD, TOO_FAR_BEHIND | | like INVALID |
+| TOO_FAR_AHEAD, TOO_FAR_BEHIND, IN_THE_WAY | | like INVALID |
 | EXPIRED | | like INVALID, but Expired |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
@@ -41,7 +41,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ...errors import Corrupt, Expired, InvalidRequest, KeyReused, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
-from ...keys import bucket_of, split_timeline
+from ...keys import bucket_of, split_item_key, split_timeline
 from ...messages import (
     CONFLICT,
     CORRUPT,
@@ -51,6 +51,7 @@ from ...messages import (
     EXPIRED,
     FENCED,
     FULL,
+    IN_THE_WAY,
     INVALID,
     KEY_REUSED,
     MISPLACED,
@@ -395,10 +396,13 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             deque(map(results.__setitem__, indices, versions), maxlen=0)  # a loop that runs in C
             self.view.remember_all(picked(self.timelines, indices), versions)
             return True
-        for index, outcome, version in zip(indices, answer.refusals or answer.outcomes, versions, strict=True):
+        outcomes = answer.refusals or answer.outcomes
+        for place, (index, outcome, version) in enumerate(zip(indices, outcomes, versions, strict=True)):
             if outcome == OK:
                 results[index] = version
                 self.view.remember(self.timelines[index], version)
+            elif outcome == IN_THE_WAY:
+                self.reject(index, self._in_the_way(self.timelines[index], answer.appended[place][0]))
             else:
                 self._not_ok(node, index, outcome, version)
         return True
@@ -507,6 +511,18 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
         else:
             what = describe_timeline(self.timelines[index])
             self.results[index] = OutcomeUnknown(f"{what}: the store {why}: read before you retry")
+
+    def _in_the_way(self, timeline: bytes, key: bytes) -> InvalidRequest:
+        """Return the error for an append that would get the time of an item far ahead."""
+        policy = self.view.routing.topology.policy(split_timeline(timeline)[1].decode())
+        timestamp, item_id = split_item_key(key)
+        date = "" if policy is None else f" ({instant(timestamp * 1_000_000 // policy.per_second)})"
+        return InvalidRequest(
+            f"{describe_timeline(timeline)}: nothing was appended, since it would be dated like the item with "
+            f"timestamp={timestamp}{date} and id={item_id!r}, which is over a week ahead of the store's clock. Delete "
+            "that item if its time is a mistake; else give the append a timestamp",
+            reason="item ahead",
+        )
 
     def _out_of_bounds(self, timeline: bytes, outcome: int, limit: int) -> InvalidRequest:
         """Return the error for a time that a table does not take. The date in it shows if a clock is wrong."""

@@ -9,6 +9,10 @@ mixed request. There an append goes after the items of the timeline and the puts
 is later, since clocks differ; it is never below the retention horizon. Deleted items give no time, however many they
 are.
 
+**Items far ahead.** One mistyped year would date all later appends. So an append is refused that would follow an item
+over a week ahead, if a caller has dated it: it was that far ahead when it was written, too. A clock that was wrong
+leaves items that were not. Those that follow them were, so their ids end with `.c`, and they block nothing either.
+
 **Id.** `~` and the number of the entry; the request's place in the entry and the item's place in the request follow
 unless both are 0. Each number has a letter for its number of digits before it, so that ids sort as numbers do: `~b42`,
 `~b42a0a1`, `~b42a1`, `~c100`. As the number of an entry never returns, nothing that was appended is ever replaced. If
@@ -27,23 +31,26 @@ the request names itself is left out, and so are the spans that the entry delete
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cache
 from itertools import chain, compress, islice
+from typing import Annotated
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
-from ...messages import ERASE, PUT, WIPE, Ballot
+from ...messages import ERASE, ITEMS_AHEAD, PUT, WIPE, Ballot
 from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex
-from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix
+from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix, written_of
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
 
 MARK = b"~"
 TIMESTAMP_BYTES, UNIT_BYTES = 8, 4  # length of a time in a request: a timestamp, or the units per second of the clock
 MOST_PER_SECOND = 1_000_000_000
+MOST_AHEAD_US = 7 * 86_400_000_000
+FOLLOWS_CLOCK: Annotated[bytes, ITEMS_AHEAD] = b".c"
 _END = item_key(0)[TIMESTAMP_BYTES:]  # of an item key
 _FEW_INSTANTS, _ROWS_PER_SCAN = 16, 10
 _HIDDEN_ROWS = 2_000  # hidden rows that one slice of a search passes
@@ -52,6 +59,13 @@ _SEARCHED_ROWS = 10_000  # rows of a timeline that are searched for items of whi
 
 class StillSearching(Exception):
     """The newest item lies below more deleted ones than one step scans. The next search resumes from there."""
+
+
+class ItemInTheWay(Exception):
+    """An append would follow the item with this `key`, which a caller has dated far ahead."""
+
+    def __init__(self, key: bytes) -> None:
+        self.key = key
 
 
 def is_time(time: bytes) -> bool:
@@ -116,16 +130,20 @@ def id_behind(last: bytes, own: bytes) -> bytes:
 
 
 class Appends:
-    """Gives the items of append requests their keys, for all timelines of one replica."""
+    """Gives the items of append requests their keys, for all timelines of one replica.
+
+    `has_times`: whether the timestamps of a timeline are times; set by its node, for each new topology.
+    """
 
     def __init__(self, core: Core, links: LinkIndex) -> None:
         self._core = core
         self._links = links
+        self.has_times: Callable[[bytes], bool] = lambda _timeline: True
 
     def place(self, timeline: Timeline, ballot: Ballot, waiters: Sequence[Waiter]) -> None:
         """Set the keys of append requests that are about to be proposed, together, for entry chosen+1 at `ballot`.
 
-        Raises StillSearching, as do `key_for` and `keys_for`.
+        Raises StillSearching or ItemInTheWay, as do `key_for` and `keys_for`.
         """
         entry = timeline.chosen + 1
         kinds = waiters[0].kinds if waiters[0].is_mixed else b""
@@ -159,7 +177,7 @@ class Appends:
         newest, last = self._newest(timeline, min(map(min, times)))
         given = {_timestamp_of(time, 0) for request in requests for time in request if len(time) == TIMESTAMP_BYTES}
         lasts = self._last_ids(timeline, {timestamp for timestamp in given if timestamp < newest})
-        lasts[newest] = last
+        lasts[newest], stored = last, newest
         named = _named_keys(requests[0]) if kinds else set()
         columns = []
         for place, (request, timestamps) in enumerate(zip(requests, times, strict=True)):
@@ -168,18 +186,25 @@ class Appends:
                 if kinds and not is_time(time):
                     keys.append(time)
                     if kinds[number] == WIPE:
-                        newest, lasts = MIN_TIMESTAMP - 1, {MIN_TIMESTAMP - 1: b""}
+                        newest = stored = MIN_TIMESTAMP - 1
+                        lasts = {newest: b""}
                     elif kinds[number] == PUT:
                         timestamp, own = split_item_key(time)
                         newest, lasts[timestamp] = max(newest, timestamp), max(lasts.get(timestamp, b""), own)
                     continue
-                if len(time) == UNIT_BYTES:
-                    timestamp = max(timestamp, newest, horizon)
+                ending = b""
+                if len(time) == UNIT_BYTES and (newest > timestamp or horizon > timestamp):
+                    timestamp = max(newest, horizon)
+                    if timestamp > _timestamp_of(time, now_us + MOST_AHEAD_US) and self.has_times(timeline.key):
+                        ending = FOLLOWS_CLOCK
+                        is_in_the_way = newest > horizon and not lasts[newest].endswith(ending)
+                        if is_in_the_way and (newest > stored or not self._was_present(timeline, newest, time)):
+                            raise ItemInTheWay(item_key(newest, lasts[newest]))
                 plain, last = append_id(entry, place, number), lasts.get(timestamp, b"")
-                own = id_behind(last, plain)
+                own = id_behind(last, plain + ending)
                 is_named = bool(named) and item_key(timestamp, own) in named
                 if timestamp <= sunk or own <= last or is_named:  # among ids from elsewhere
-                    own = id_behind(last, unique_id(plain, random_bits()))
+                    own = id_behind(last, unique_id(plain, random_bits()) + ending)
                     if own <= last and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
                         timestamp, last = timestamp + 1, b""  # no id is left at the newest instant
                 lasts[timestamp] = max(own, last)
@@ -187,6 +212,13 @@ class Appends:
                 keys.append(item_key(timestamp, own))
             columns.append(keys)
         return columns, (newest, lasts[newest])
+
+    def _was_present(self, timeline: Timeline, timestamp: int, unit: bytes) -> bool:
+        """Return whether the first items of an instant were written when the store's clock was near it, or later."""
+        prefix = rows_prefix(timeline.key)
+        rows = self._core.engine.scan(prefix + timestamp_floor(timestamp), prefix + timestamp_floor(timestamp + 1))
+        written = [written_of(row) for _, row in islice(rows, _ROWS_PER_SCAN) if kind_of(row) == PUT]
+        return bool(written) and timestamp <= _timestamp_of(unit, max(written) + MOST_AHEAD_US)
 
     def _horizon_and_newest_sunk(self, timeline: Timeline) -> tuple[int, int]:
         """Return the timeline's retention horizon, and a timestamp that none of its items in blocks exceeds."""

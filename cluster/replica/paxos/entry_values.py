@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import repeat
 
 from ...messages import (
@@ -11,6 +12,7 @@ from ...messages import (
     ERASE,
     FENCED,
     FULL,
+    IN_THE_WAY,
     INVALID,
     KEY_REUSED,
     NO_BALLOT,
@@ -32,7 +34,7 @@ from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
 from .answers import Answers
-from .appends import StillSearching, appended_keys
+from .appends import ItemInTheWay, StillSearching, appended_keys
 from .item_counts import CountedPart, records_after
 from .late_retries import check_archive, is_unchecked
 from .shortening import Shortening
@@ -91,9 +93,11 @@ class EntryValues:
             return None
         if taken[0].times is not None:
             try:
-                self.answers.appends.place(timeline, ballot, taken)
+                taken = self._placed(timeline, ballot, taken)
             except StillSearching:
                 self._postpone(timeline, now + _SEARCH_PAUSE_S)
+                return None
+            if not taken:
                 return None
         self.core.counters.add("entries_proposed")
         self.core.counters.add("requests_proposed", len(taken))
@@ -104,6 +108,24 @@ class EntryValues:
         if taken[0].alias:
             ids += listed_aliases(waiter.alias for waiter in taken)
         return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped)
+
+    def _placed(self, timeline: Timeline, ballot: Ballot, taken: list[Waiter]) -> list[Waiter]:
+        """Give appends their keys, and return those that enter the entry. Refuse those with an item in their way."""
+        with suppress(ItemInTheWay):
+            self.answers.appends.place(timeline, ballot, taken)
+            return taken
+        for waiter in taken:  # singly, since the item of another request in this entry may never be chosen
+            try:
+                self.answers.appends.place(timeline, ballot, [waiter])
+                return [waiter]
+            except ItemInTheWay as found:
+                if not waiter.confirmed:
+                    break  # a Prepare follows: this replica may be behind, and lack the deletion of that item
+                for job, index in waiter.jobs:
+                    if job.appended is not None:
+                        job.appended[index] = [found.key]
+                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else IN_THE_WAY, timeline.chosen)
+        return []
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
         """Return the queued requests that may enter entry chosen+1, in order; answer and drop the others.

@@ -52,6 +52,11 @@ class TimeBounds:
                     found[index] = OutOfBounds(TOO_FAR_BEHIND, now - policy.max_behind)
         return found
 
+    def has_times(self, timeline: bytes) -> bool:
+        """Return whether the timestamps of a timeline are times."""
+        policy = self._policy_of(timeline)
+        return policy is None or policy.has_times
+
     def _policy_of(self, timeline: bytes) -> TablePolicy | None:
         """Return None for the store's own timelines, and for an invalid key, which `Intake` refuses."""
         try:

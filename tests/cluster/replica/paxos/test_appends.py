@@ -32,7 +32,7 @@ from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.timelines.deleted_spans import span_key
 
-LATER = 10**15
+LATER = 10**11  # a day ahead
 
 
 def keys_of(group: ScriptedGroup, number: int, message: Write) -> list[bytes]:
