@@ -31,6 +31,7 @@ Name = Annotated[str, Meta(max_length=64)]
 Owner = Annotated[bytes, Meta(min_length=1, max_length=MAX_OWNER_BYTES)]
 Partition = Annotated[int, Meta(ge=0, lt=PARTITIONS)]
 Ticket = Annotated[bytes, Meta(max_length=16)]
+SweepState = Annotated[bytes, Meta(max_length=2_048)]
 FEW = Meta(max_length=MOST_AT_ONCE)
 
 _GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -85,6 +86,7 @@ class Lease(Struct):
     - `is_orphaned`: some of the partitions come from a dead worker. `is_balanced`: no partition is about to move.
     - `is_extended`: the cluster accepts all fields of `Renewal` and `Progress`.
     - `buckets`: the cluster's number of buckets, which is needed to compute an owner's partition.
+    - `has_sweeps`: the cluster hands out the deletions that have left the log: see `Wanted`.
     """
 
     generation: str
@@ -101,6 +103,7 @@ class Lease(Struct):
     is_orphaned: bool = False
     is_balanced: bool = True
     buckets: int = 0
+    has_sweeps: bool = False
 
 
 class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -109,6 +112,7 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     Only if the lease `is_extended`: `held_s`, for how long a worker has held the owner's work, or 0 if that has ended.
     `part`: how much of the version after `done` is done, as 8 bytes that identify its changes and 4 that count them.
     `ticket`: its place among the waiting owners, as 8 bytes of the `claim` and 8 of a count. The highest is kept.
+    Only if it `has_sweeps`: `sweep`, that of the portion that is done.
     """
 
     owner: Owner = field(name="owner_base64")
@@ -118,12 +122,14 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     held_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     part: Annotated[bytes, Meta(max_length=12)] | None = field(default=None, name="part_base64")
     ticket: Ticket | None = field(default=None, name="ticket_base64")
+    sweep: SweepState | None = field(default=None, name="sweep_base64")
 
 
 class Noted(Struct):
     """An owner that has to reach the version `wanted`. After `failures`, it pauses for `pause_s` more.
 
-    `held_s`, `part`, `ticket`: see `Progress`. `tried_us`: when it last had a turn without raising its position, or 0.
+    `held_s`, `part`, `ticket`, `sweep`: see `Progress`.
+    `tried_us`: when it last had a turn without raising its position, or 0.
     """
 
     owner: bytes = field(name="owner_base64")
@@ -134,6 +140,7 @@ class Noted(Struct):
     part: bytes = field(default=b"", name="part_base64")
     tried_us: int = 0
     ticket: bytes = field(default=b"", name="ticket_base64")
+    sweep: bytes = field(default=b"", name="sweep_base64")
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
@@ -150,11 +157,17 @@ class NotesPage(Struct):
     rest: list[NotesPlace]
 
 
-class Wanted(Struct, forbid_unknown_fields=True):
-    """An owner, and a version that its timeline has reached."""
+class Wanted(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """An owner, and a version that its timeline has reached.
+
+    Only if the lease `has_sweeps`: `sweep`, the last one that was saved for the owner, or empty. Without it, deletions
+    that have left the log are not handed out. `was_tried`: a worker may have had changes beyond the owner's position.
+    """
 
     owner: Owner = field(name="owner_base64")
     version: Number
+    sweep: SweepState | None = field(default=None, name="sweep_base64")
+    was_tried: bool = False
 
 
 SLOW = "its items could not be read at once"  # an `OwnerChanges.problem`. Workers compare it, so it must not change
@@ -163,9 +176,10 @@ SLOW = "its items could not be read at once"  # an `OwnerChanges.problem`. Worke
 class OwnerChanges(NamedTuple):
     """The `changes` of an `owner` after its `position`, up to `version`. The two are equal if it is not behind.
 
-    `missed_deletions`: the log does not reach back to the position, so these are the items that still exist.
-    `is_long`: there are too many items to tell which: see `consumers/backlogs.py`. `problem`: why it can't be read now.
-    `done_us`: when the position was stored, or 0.
+    `missed_deletions`: deletions have left the log, and the changes stand for them (`consumers/sweeps.py`). For a
+    caller without sweeps, they are the items that still exist. `sweep`: to be saved when the changes are done, even if
+    the version is the position. `is_long`: there are too many items to tell which: see `consumers/backlogs.py`.
+    `problem`: why it can't be read now. `done_us`: when the position was stored, or 0.
     """
 
     owner: bytes
@@ -176,6 +190,7 @@ class OwnerChanges(NamedTuple):
     is_long: bool = False
     problem: str = ""
     done_us: int = 0
+    sweep: bytes = b""
 
     @property
     def is_work(self) -> bool:
@@ -215,6 +230,11 @@ class GroupCalls(Protocol):
 
     async def save(self, generation: str, progress: list[Progress]) -> None:
         """Raise positions, and write pending entries. One is removed when the position has reached it."""
+
+
+def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:
+    """Return the portion of an owner that can't be read now."""
+    return OwnerChanges(owner, position, position, [], problem=problem)
 
 
 def checked_group(name: object) -> str:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from .base import Message, Part
 
+DELETION_SUMMARIES = Gate(7)  # see `messages/deletion_summary.py`
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
 
 
@@ -48,7 +52,8 @@ class TimelineChanges(Part):
     `outcome`: OK: the next entries, in order, maybe not all; STALE: the log begins after version `version`, later than
     the watcher needs; MISPLACED: the replica does not serve the timeline. Except for OK, the node no longer counts it
     among the watched ones. `horizon`: items below it have expired, and maybe more; the entries still have them. None:
-    it may be changing. `puts`: in the place of `entries`, see `AskEntries`.
+    it may be changing. `puts`: in the place of `entries`, see `AskEntries`. `deletions`: with STALE, an encoded
+    `DeletionSummary` of all that the replica has after the version that was asked for.
     """
 
     timeline: bytes
@@ -57,6 +62,7 @@ class TimelineChanges(Part):
     entries: list[WatchedEntry]
     horizon: int | None = MIN_TIMESTAMP
     puts: SinglePuts | None = None
+    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""
 
 
 class WatchedChanges(Message):
@@ -74,12 +80,14 @@ class AskEntries(Message):
     """Request for the chosen entries of `timelines` after their `versions` (int64), without waiting for any.
 
     `only_times`: the first entry of each is enough, without its items. `in_columns`: the caller knows `puts`.
+    `with_deletions`: it wants `deletions`.
     """
 
     timelines: list[bytes]
     versions: bytes
     only_times: bool = False
     in_columns: bool = False
+    with_deletions: Annotated[bool, DELETION_SUMMARIES] = False
 
 
 class FoundEntries(Message):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from ..timelines.deleted_spans import DeletedSpans
 from .base import Ballot, Life, Message, Part, SplitCall
+from .changes import DELETION_SUMMARIES
 
 
 class Value(Part, gc=False):
@@ -174,6 +177,7 @@ class State(_Peer):
     deleted_spans: DeletedSpans = ()
     forgotten: int = 0  # the greatest stamp of the request ids that the sender has removed (`request_stamps.py`)
     receipts: CopiedReceipts | None = None  # in the first piece
+    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""  # a `DeletionSummary`, in the last piece
 
 
 SingleMessage = Prepare | Promise | Accept | Accepted | Nack | Chosen | Fetch | Entries | State

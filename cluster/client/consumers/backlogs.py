@@ -79,7 +79,7 @@ class Backlog:
         queries = ReadQueries([self._timeline] * len(taken), [entry.key for entry in taken])
         found = (await self._store.read_all_items(queries)).items if taken else []
         items = [item for item, entry in zip(found, taken, strict=True) if item and item.version == entry.version]
-        return OwnerChanges(self._owner, position, version, as_changes(self._owner, items), missed_deletions=True)
+        return OwnerChanges(self._owner, position, version, as_changes(self._owner, items))
 
     async def _collect_keys(self, most: int) -> None:
         """Find the keys of the next items."""

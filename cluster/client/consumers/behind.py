@@ -26,6 +26,7 @@ from ...support.backoff import doubled_s
 from ...timelines.partitions import partition_of
 from ..group_calls import Lease, Noted, OwnerChanges, Progress, digest_of
 from .portions import PORTION_BYTES
+from .sweeps import Sweep
 
 OWNERS_A_READ = 1_000
 READY_OWNERS, READY_BYTES = 1_000, 2 * PORTION_BYTES  # no more is read while so much waits for the application
@@ -71,6 +72,11 @@ class Owner:
     part: bytes = b""  # see `Progress`
     tried_us: int = 0  # see `Noted`
     ticket: bytes = b""
+    sweep: bytes = b""  # see `Progress`
+
+    def advance(self, progress: Progress) -> None:
+        """Continue after some changes that are done."""
+        self.failures, self.part, self.sweep = 0, progress.part or b"", progress.sweep or b""
 
 
 class Ready(NamedTuple):
@@ -123,11 +129,10 @@ class OwnersBehind:
         return sum(self._counts[: Stage.IN_FLIGHT]) > FEW_OWNERS
 
     def partition_of(self, owner: bytes) -> int:
-        return partition_of(timeline_key(self._table, owner, self.lease.buckets or 1))
+        return partition_of(timeline_key(self._table, owner, self.lease.buckets))
 
     def partitions_of(self, owners: Iterable[bytes]) -> list[int]:
-        """Return the partitions in which some owners may be. A gateway of an earlier release does not tell which."""
-        return sorted(set(map(self.partition_of, owners))) if self.lease.buckets else self.lease.partitions
+        return sorted(set(map(self.partition_of, owners)))
 
     def waiting_partitions(self) -> list[int]:
         return self.partitions_of(name for name, owner in self.owners.items() if owner.stage <= Stage.READY)
@@ -192,7 +197,7 @@ class OwnersBehind:
 
     def _must_park(self, name: bytes) -> object:
         is_held = self.held and digest_of(name) in self.held
-        return is_held or (self.unloaded and self.unloaded.intersection(self.partitions_of([name])))
+        return is_held or (self.unloaded and self.partition_of(name) in self.unloaded)
 
     def unpark(self) -> list[Owner]:
         """Return the owners whose pending entries can be read now. Call `resume` for each."""
@@ -206,7 +211,7 @@ class OwnersBehind:
         if entry is not None:
             owner.is_suspect, owner.part, owner.tried_us = entry.held_s > 0, entry.part, entry.tried_us
             owner.failures = entry.failures + owner.is_suspect
-            owner.ticket = entry.ticket
+            owner.ticket, owner.sweep = entry.ticket, entry.sweep
         if entry is not None and (entry.pause_s or owner.is_suspect):
             self._pause(owner, now + entry.pause_s)
         else:
@@ -265,11 +270,13 @@ class OwnersBehind:
     def arrived(self, owner: Owner, portion: OwnerChanges, now: float) -> bool:
         """Take in a portion. Return True if it has nothing to hand out: then save its version, and call `ended`."""
         owner.is_slow = False
+        if portion.sweep:
+            owner.wanted = max(owner.wanted, Sweep.decode(portion.sweep).through)
         if portion.is_long:
             self._move(owner, Stage.APART)
             return False
         owner.problems = 0
-        if portion.version <= portion.position:
+        if portion.version <= portion.position and not portion.changes and portion.sweep in (b"", owner.sweep):
             self.ended(owner, portion.position)
         elif portion.is_work:
             size = sum([len(change.value) + 100 for change in portion.changes])

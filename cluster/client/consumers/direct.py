@@ -14,13 +14,13 @@ from ...timelines.chunks import is_whole
 from ...timelines.packed_items import Item
 from ...timelines.partitions import set_of
 from ..catalog.table_changes import ChangesPage
-from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
+from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted, unreadable
 from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..watch_marks import WatchMark
 from .erased_owners import without_erased
 from .groups import Group
-from .portions import PORTION_BYTES, bytes_of, find_unreadable, later_spans, read_beyond_logs, read_portions, unreadable
+from .portions import PORTION_BYTES, Beyond, bytes_of, find_unreadable, later_spans, read_beyond_logs, read_portions
 from .positions import STATE_TABLE, OtherGeneration, Place
 
 T = TypeVar("T")
@@ -70,37 +70,40 @@ class DirectGroup:
         return await self._run(self._group.positions.pending(generation, places))
 
     async def read(self, generation: str, owners: list[Wanted], is_urgent: bool = False) -> list[OwnerChanges]:
-        wanted = {asked.owner: asked.version for asked in owners}
+        wanted = {asked.owner: asked for asked in owners}
         places, problems = await self._run(self._group.positions.read(generation, list(wanted)))
         current = [unreadable(owner, 0, problem) for owner, problem in problems.items()]
-        current += [OwnerChanges(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner]]
-        behind = [place for place in places if place.position < wanted[place.owner]]
+        current += [OwnerChanges(owner, at, at, []) for owner, _, at, _ in places if at >= wanted[owner].version]
+        behind = [place for place in places if place.position < wanted[place.owner].version]
         if behind:
-            portions, beyond = await self._run(read_portions(self._store.view, behind))
+            portions, beyond = await self._run(read_portions(self._store.view, behind, wanted))
             if beyond:
                 portions += await self._beyond_logs(beyond, PORTION_BYTES - sum(map(bytes_of, portions)), is_urgent)
             current += await self._whole_portions(portions, is_urgent)
-        return await self._run(without_erased(self._store.view, self._group.table, self._group.name, current))
+        group, has_sweeps = self._group, all(asked.sweep is not None for asked in owners)
+        return await self._run(
+            without_erased(self._store.view, group.table, group.name, current, has_sweeps=has_sweeps)
+        )
 
-    async def _beyond_logs(self, places: list[Place], room: int, is_urgent: bool) -> list[OwnerChanges]:
+    async def _beyond_logs(self, owners: list[Beyond], room: int, is_urgent: bool) -> list[OwnerChanges]:
         """Return portions of about `room` bytes. After a failure the others share one time-out, however many."""
         view, portions = self._store.view, list[OwnerChanges]()
-        while places and room > 0:
+        while owners and room > 0:
             try:
                 async with asyncio.timeout(PATIENCE_S if is_urgent else None):
-                    some = await self._run(read_beyond_logs(view, places[:_PAGES_AT_ONCE]))
+                    some = await self._run(read_beyond_logs(view, owners[:_PAGES_AT_ONCE]))
             except TimeoutError:
                 break
             portions += some
-            places, room = places[_PAGES_AT_ONCE:], room - sum(map(bytes_of, some))
-            if places and any(portion.problem for portion in some):
+            owners, room = owners[_PAGES_AT_ONCE:], room - sum(map(bytes_of, some))
+            if owners and any(portion.problem for portion in some):
                 if is_urgent:
                     break
-                failed, places = await self._run(find_unreadable(view, places))
+                failed, owners = await self._run(find_unreadable(view, owners))
                 portions += failed
         else:
             return portions
-        return portions + [unreadable(place.owner, place.position, SLOW) for place in places]
+        return portions + [unreadable(place.owner, place.position, SLOW) for place, *_ in owners]
 
     async def _whole_portions(self, portions: list[OwnerChanges], is_urgent: bool) -> list[OwnerChanges]:
         """Return as many portions as fit, with whole values. The parts of these may have sunk."""

@@ -28,12 +28,14 @@ from ...placement.bucket_timelines import timeline_in_bucket
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script
 from ...scripting.view import View
-from ..group_calls import OwnerChanges, digest_of
+from ..group_calls import OwnerChanges, digest_of, unreadable
 from ..spans import TimelineSpan, read_span
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
+from .positions import Place
+from .sweeps import Sweep, Sweeping, all_times, clearing, next_gaps
 
 _OWNER = b"erased"
 HAS_ALL_KEY = item_key(1)
@@ -73,9 +75,11 @@ def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) ->
         yield from write_one(view, request, view.settings.timeout_s)
 
 
-def without_erased(view: View, table: str, group: str, portions: list[OwnerChanges]) -> Script[list[OwnerChanges]]:
+def without_erased(
+    view: View, table: str, group: str, portions: list[OwnerChanges], *, has_sweeps: bool = True
+) -> Script[list[OwnerChanges]]:
     """Return the portions without erased values, and with no work for owners erased before the group was created."""
-    records = yield from _find_records(view, table, [portion.owner for portion in portions if portion.is_work])
+    records = yield from _find_records(view, table, [one.owner for one in portions if one.is_work or one.sweep])
     if not records:
         return portions
     checked = list(portions)
@@ -83,12 +87,15 @@ def without_erased(view: View, table: str, group: str, portions: list[OwnerChang
         if (record := records.get(portion.owner)) is None:
             continue
         if isinstance(record, TimeTierError):
-            checked[at] = OwnerChanges(portion.owner, portion.position, portion.position, [], problem=record.message)
+            checked[at] = unreadable(portion.owner, portion.position, record.message)
             continue
-        if portion.version < record.version:
-            portion = yield from _after_erasure(view, table, portion, record.version)
-        is_empty = portion.version == record.version and not (portion.position or portion.changes or portion.is_long)
-        checked[at] = portion._replace(missed_deletions=False) if is_empty and group not in record.groups else portion
+        told = max(portion.position, Sweep.decode(portion.sweep).cleared) if portion.sweep else portion.version
+        if told < record.version:
+            portion = yield from _after_erasure(view, table, portion, record.version, has_sweeps)
+        has_items = portion.is_long or any(change.kind != "clear" for change in portion.changes)
+        if portion.version == record.version and not (portion.position or has_items or group in record.groups):
+            portion = portion._replace(changes=[], missed_deletions=False)
+        checked[at] = portion
     return checked
 
 
@@ -128,7 +135,9 @@ def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dic
     return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
 
 
-def _after_erasure(view: View, table: str, portion: OwnerChanges, erased: int) -> Script[OwnerChanges]:
+def _after_erasure(
+    view: View, table: str, portion: OwnerChanges, erased: int, has_sweeps: bool
+) -> Script[OwnerChanges]:
     """Replace a portion from before the version `erased` by one whose items come from strong reads.
 
     The record alone must hide nothing: after a restore from survivors, its version may be given to another write.
@@ -136,11 +145,17 @@ def _after_erasure(view: View, table: str, portion: OwnerChanges, erased: int) -
     timeline = timeline_key(table.encode(), portion.owner, view.routing.topology.buckets)
     pages = yield from read_pages(view, ReadQueries([timeline], [b""], [1]), view.settings.timeout_s, own=True)
     if pages.errors:
-        return OwnerChanges(portion.owner, portion.position, portion.position, [], problem=pages.errors[0].message)
+        return unreadable(portion.owner, portion.position, pages.errors[0].message)
     if pages.versions[0] < erased:
         return portion
     has_items = bool(pages.items[0] or pages.more[0])
-    return portion._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
+    if not has_sweeps:
+        return portion._replace(version=pages.versions[0], changes=[], missed_deletions=True, is_long=has_items)
+    place = Place(portion.owner, timeline, portion.position, portion.done_us)
+    if not (has_items and portion.position):
+        return clearing(place, Sweep(pages.versions[0], erased), has_items=has_items)
+    sweep = Sweep(pages.versions[0], erased, (all_times(erased, is_whole=True),))  # gaps, which spare what is done
+    return (yield from next_gaps(view, [Sweeping(place, sweep)]))[0]
 
 
 def record_id(table: str, owner: bytes) -> bytes:

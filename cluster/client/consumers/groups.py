@@ -24,6 +24,7 @@ import msgspec
 from ...errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
 from ...keys import bucket_of, item_key, timeline_key
 from ...messages import DELETE, PUT
+from ...messages.changes import DELETION_SUMMARIES
 from ...scripting.effects import Script, Sleep
 from ...scripting.health.outages import Outages
 from ...scripting.view import View
@@ -96,7 +97,7 @@ class Group:
         self._list_key = item_key(0, path)
 
     def read(self, *, for_lease: bool = False) -> Script[GroupState]:
-        """Return the state of the group. Raises InvalidRequest during an upgrade from a release without groups.
+        """Return the state of the group.
 
         `for_lease`: a bell that is not at hand counts as 0, and a list that is not as having the group.
         """
@@ -183,6 +184,7 @@ class Group:
                 yield Sleep(view.back_off_s(conflicts))
                 continue
             lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
+            lease.has_sweeps = DELETION_SUMMARIES.is_open(view.routing.topology.cluster_version)
             if membership.arrangement() != before and (yield from self._notify_if_at_hand()) == state.rebalance + 1:
                 lease.rebalance += 1  # nobody else has notified meanwhile
             return lease

@@ -1,18 +1,21 @@
 """Reads what owners have got after their positions. *Pure* (scripts, see `effects.py`).
 
 A chosen entry is final, so one replica that has it is enough. Where no log reaches back to a position, the items take
-its place: each knows the version that wrote it, in every tier.
+its place: each knows the version that wrote it, in every tier. `sweeps.py` hands out the deletions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from itertools import count, repeat
+from operator import attrgetter
+from typing import NamedTuple
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
 from ...keys import (
+    MAX_TIMESTAMP,
     MIN_TIMESTAMP,
     bucket_of,
     split_item_keys,
@@ -34,6 +37,7 @@ from ...messages import (
     WatchedEntry,
     pack_i64,
 )
+from ...messages.deletion_summary import DeletionSummary
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import CallFailed, Script, reason_of
 from ...scripting.view import View
@@ -44,28 +48,46 @@ from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
 from ..changes import Change
 from ..columns import has_head
-from ..group_calls import OwnerChanges
+from ..group_calls import OwnerChanges, Wanted, unreadable
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
 from ..watches.watch import changes_of
 from .positions import Place
+from .sweeps import Sweep, Sweeping, clearing, joined_times, new_sweep, next_gaps
 
 PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
+_GAP_BYTES = 200
 _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
 
 
-def unreadable(owner: bytes, position: int, problem: str) -> OwnerChanges:
-    """Return the portion of an owner that can't be read now."""
-    return OwnerChanges(owner, position, position, [], problem=problem)
+class Beyond(NamedTuple):
+    """An owner whose changes come from its items, up to the version `last` at most.
+
+    `sweep`: None if nothing was deleted. `must_clear`: its "clear" has not been handed out. Without `knows_deletions`
+    the caller has no sweeps.
+    """
+
+    place: Place
+    last: int = MAX_TIMESTAMP
+    sweep: Sweep | None = None
+    must_clear: bool = False
+    knows_deletions: bool = True
 
 
-def read_portions(view: View, places: Sequence[Place]) -> Script[tuple[list[OwnerChanges], list[Place]]]:
-    """Return the next portions from the logs, and the places that are beyond theirs. The cold tier is not needed.
+def read_portions(
+    view: View, places: Sequence[Place], asked: Mapping[bytes, Wanted]
+) -> Script[tuple[list[OwnerChanges], list[Beyond]]]:
+    """Return the next portions from the logs, and the owners that are beyond theirs. The cold tier is not needed.
 
     It covers as many owners as fit, and one at least. All must be behind. Large values are heads.
     """
-    found, problems = yield from read_entries(view, places)
+    begun = {place: Sweep.decode(state) for place in places if (state := asked[place.owner].sweep)}
+    beyond = [Beyond(place, sweep.through, sweep) for place, sweep in begun.items() if sweep.through > place.position]
+    if swept := {owner.place for owner in beyond}:
+        places = [place for place in places if place not in swept]
+    with_deletions = any(asked[place.owner].sweep is not None for place in places)
+    found, problems = yield from read_entries(view, places, with_deletions=with_deletions)
     logged = [(place, log) for place in places if (log := found.get(place.timeline)) and log.outcome != STALE]
     horizons = yield from _horizons(view, [log for _, log in logged])
     portions = []
@@ -74,7 +96,8 @@ def read_portions(view: View, places: Sequence[Place]) -> Script[tuple[list[Owne
             portions.append(unreadable(place.owner, place.position, horizon))
         else:
             portions.append(_from_log(place, entries, horizon))
-    beyond = [place for place in places if (log := found.get(place.timeline)) and log.outcome == STALE]
+    stale = [(place, log) for place in places if (log := found.get(place.timeline)) and log.outcome == STALE]
+    beyond += [_beyond(place, log, asked[place.owner]) for place, log in stale]
     if problems:
         # After a crash no replica may know that the next entry was chosen. A strong read finds out.
         queries = ReadQueries(list(problems), [_NO_ITEMS] * len(problems), [1] * len(problems))
@@ -83,18 +106,34 @@ def read_portions(view: View, places: Sequence[Place]) -> Script[tuple[list[Owne
     return portions, beyond
 
 
+def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> Beyond:
+    if asked.sweep is None or not log.deletions:
+        return Beyond(place, knows_deletions=False)
+    summary = DeletionSummary.decode(log.deletions)
+    sweep = new_sweep(summary, place.position, was_tried=asked.was_tried)
+    return Beyond(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
+
+
+def _knowledge(log: TimelineChanges) -> tuple[bool, int, int]:
+    """Rank the answers of replicas: by entries, and else by what they know of deletions."""
+    summary = DeletionSummary.decode(log.deletions)
+    return log.outcome != STALE, -summary.unknown, summary.through
+
+
 def bytes_of(portion: OwnerChanges) -> int:
-    """Return the size of the whole values of a portion."""
+    """Return the size of the whole values of a portion, or of the bounds of its gaps."""
+    if portion.sweep and portion.missed_deletions:
+        return sum(_GAP_BYTES + 2 * len(change.id) for change in portion.changes)
     values = [change.value for change in portion.changes]
     return sum(map(length_of, values) if has_head(values) else map(len, values))
 
 
 def read_entries(
-    view: View, places: Sequence[Place], *, only_times: bool = False
+    view: View, places: Sequence[Place], *, only_times: bool = False, with_deletions: bool = False
 ) -> Script[tuple[dict[bytes, TimelineChanges], dict[bytes, str]]]:
     """Return by timeline its next entries, or none if no log has them any more; and why the others can't be read.
 
-    A timeline is in neither if the answer had no room for it. `only_times`: see `AskEntries`.
+    A timeline is in neither if the answer had no room for it. The options are those of `AskEntries`.
     """
     found: dict[bytes, TimelineChanges] = {}
     problems: dict[bytes, str] = {}
@@ -112,7 +151,9 @@ def read_entries(
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        answers = yield [patient_call(view, node, _query(its, only_times)) for node, its in asked.items()]
+        answers = yield [
+            patient_call(view, node, _query(its, only_times, with_deletions)) for node, its in asked.items()
+        ]
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
             if not isinstance(answer, FoundEntries):
@@ -123,7 +164,8 @@ def read_entries(
                 continue
             for place, log in zip(its, answer.timelines, strict=False):
                 if log.entries or log.puts or log.outcome == STALE:
-                    found[place.timeline] = log
+                    earlier = found.get(place.timeline)
+                    found[place.timeline] = log if earlier is None else max(log, earlier, key=_knowledge)
                 if not (log.entries or log.puts):
                     why = "has a timeline in quarantine" if log.outcome == QUARANTINED else "lacks a version so far"
                     problems.setdefault(place.timeline, f"{node} {why}")
@@ -134,9 +176,9 @@ def read_entries(
     return found, {timeline: problem for timeline, problem in problems.items() if timeline not in found}
 
 
-def _query(places: Sequence[Place], only_times: bool) -> AskEntries:
+def _query(places: Sequence[Place], only_times: bool, with_deletions: bool) -> AskEntries:
     positions = pack_i64([place.position for place in places])
-    return AskEntries([place.timeline for place in places], positions, only_times, not only_times)
+    return AskEntries([place.timeline for place in places], positions, only_times, not only_times, with_deletions)
 
 
 def _horizons(view: View, found: Sequence[TimelineChanges]) -> Script[dict[int, int | str]]:
@@ -185,34 +227,41 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChange
     return OwnerChanges(place.owner, place.position, version, changes, done_us=place.done_us)
 
 
-def _first_pages(places: Sequence[Place]) -> ReadQueries:
-    return ReadQueries([place.timeline for place in places], [b""] * len(places), [_SHORT_ITEMS] * len(places))
+def _first_pages(owners: Sequence[Beyond]) -> ReadQueries:
+    return ReadQueries([owner.place.timeline for owner in owners], [b""] * len(owners), [_SHORT_ITEMS] * len(owners))
 
 
-def find_unreadable(view: View, places: Sequence[Place]) -> Script[tuple[list[OwnerChanges], list[Place]]]:
+def find_unreadable(view: View, owners: Sequence[Beyond]) -> Script[tuple[list[OwnerChanges], list[Beyond]]]:
     """Return the portions of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
-    pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True, values=False)
+    pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True, values=False)
+    places = [owner.place for owner in owners]
     failed = [unreadable(places[at].owner, places[at].position, error.message) for at, error in pages.errors.items()]
-    return failed, [place for at, place in enumerate(places) if at not in pages.errors]
+    return failed, [owner for at, owner in enumerate(owners) if at not in pages.errors]
 
 
-def read_beyond_logs(view: View, places: Sequence[Place]) -> Script[list[OwnerChanges]]:
+def read_beyond_logs(view: View, owners: Sequence[Beyond]) -> Script[list[OwnerChanges]]:
     """Return the next portions of a few owners from their items, in any tier. Large values are heads."""
-    pages = yield from read_pages(view, _first_pages(places), view.settings.timeout_s, own=True)
-    portions = []
-    for index, (place, version, items) in enumerate(zip(places, pages.versions, pages.items, strict=True)):
+    pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True)
+    portions, sweeping = [], []
+    for index, (owner, version, items) in enumerate(zip(owners, pages.versions, pages.items, strict=True)):
+        place, sweep, has_more = owner.place, owner.sweep, bool(pages.more[index])
         if index in pages.errors:
             portions.append(unreadable(place.owner, place.position, pages.errors[index].message))
-            continue
-        later = sorted(
-            (item for item in reversed(items) if item.version > place.position), key=lambda item: item.version
-        )
-        is_long = bool(pages.more[index]) or sum([length_of(item.value) for item in later]) > PORTION_BYTES
-        changes = [] if is_long else as_changes(place.owner, later)
-        portions.append(
-            OwnerChanges(place.owner, place.position, version, changes, True, is_long, done_us=place.done_us)
-        )
-    return portions
+        elif sweep and owner.must_clear:
+            portions.append(clearing(place, sweep, has_items=bool(items) or has_more))
+        elif sweep and sweep.is_unfinished:
+            sweeping.append(Sweeping(place, sweep, None if has_more else items[::-1]))
+        else:
+            portions.append(_from_items(owner, min(version, owner.last), items, has_more))
+    return portions + (yield from next_gaps(view, sweeping))
+
+
+def _from_items(owner: Beyond, version: int, newest: Sequence[Item], has_more: bool) -> OwnerChanges:
+    name, _, position, done_us = owner.place
+    later = sorted((item for item in reversed(newest) if position < item.version <= version), key=attrgetter("version"))
+    is_long = has_more or sum([length_of(item.value) for item in later]) > PORTION_BYTES
+    changes, sweep = [] if is_long else as_changes(name, later), owner.sweep.encode() if owner.sweep else b""
+    return OwnerChanges(name, position, version, changes, not owner.knows_deletions, is_long, "", done_us, sweep)
 
 
 def as_changes(owner: bytes, items: Sequence[Item]) -> list[Change]:
@@ -244,7 +293,7 @@ def later_spans(view: View, place: Place, version: int) -> Script[list[tuple[int
     spans += [
         (link.window_start, link.window_end - 1) for link in links if link.needed_version(owner_hash) > place.position
     ]
-    return _joined(spans)
+    return joined_times(spans)
 
 
 def _spans_of_rows(view: View, place: Place, version: int) -> Script[list[tuple[int, int]]]:
@@ -261,14 +310,3 @@ def _spans_of_rows(view: View, place: Place, version: int) -> Script[list[tuple[
             if not (cursor := answer.next):
                 return spans
     raise Unavailable(f"no replica lists the rows of a timeline ({reason})")
-
-
-def _joined(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Return spans that neither overlap nor touch, ascending."""
-    joined: list[tuple[int, int]] = []
-    for first, last in sorted(spans):
-        if joined and first <= joined[-1][1] + 1:
-            first, earlier_last = joined.pop()
-            last = max(last, earlier_last)
-        joined.append((first, last))
-    return joined

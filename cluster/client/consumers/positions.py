@@ -17,13 +17,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from itertools import starmap
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from ...errors import TimeTierError, VersionConflict
 from ...keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
 from ...messages import DELETE, PUT, WIPE
+from ...messages.changes import DELETION_SUMMARIES
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
@@ -52,8 +53,8 @@ class PartitionRecord(msgspec.Struct, array_like=True, frozen=True):
 class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     """The `owner` has to reach the version `wanted`. It has had `failures` in a row, the last one at `failed_us`.
 
-    `taken_us`: since when a worker holds its work, or 0. It stays if that worker dies. `part`, `ticket`: see
-    `Progress`.
+    `taken_us`: since when a worker holds its work, or 0. It stays if that worker dies. `part`, `ticket`,
+    `sweep`: see `Progress`.
     """
 
     owner: bytes
@@ -63,6 +64,7 @@ class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     taken_us: int = 0
     part: bytes = b""
     ticket: bytes = b""
+    sweep: Annotated[bytes, DELETION_SUMMARIES] = b""
 
 
 class OtherGeneration(Exception):
@@ -206,10 +208,9 @@ class Positions:
         now_s = self._view.wall_s()
         held_s = max(0.001, now_s - pending.taken_us / 1e6) if pending.taken_us else 0.0
         pause_s = max(0.0, retry_pause_s(pending.failures + bool(held_s)) - abs(now_s - pending.failed_us / 1e6))
-        tried_us = pending.failed_us if pending.failures or pending.part else 0
-        return Noted(
-            pending.owner, pending.wanted, pending.failures, pause_s, held_s, pending.part, tried_us, pending.ticket
-        )
+        tried_us = pending.failed_us if pending.failures or pending.part or pending.sweep else 0
+        rest = pending.part, tried_us, pending.ticket, pending.sweep
+        return Noted(pending.owner, pending.wanted, pending.failures, pause_s, held_s, *rest)
 
     # ------------------------------------------------------------ writing
 
@@ -294,12 +295,14 @@ class Positions:
         if wanted <= position:
             return Standing(position, standing.done_us, None)
         now_us, is_further = int(self._view.wall_s() * 1e6), position > standing.position
-        part = b"" if pending is None or is_further else pending.part
+        part, sweep = (b"", b"") if pending is None or is_further else (pending.part, pending.sweep)
+        if progress.sweep and progress.done == position and progress.sweep != sweep:
+            part, sweep, is_further = progress.part or b"", progress.sweep, True
         if progress.part and progress.done == position and (progress.part > part or progress.part[:8] != part[:8]):
             part, is_further = progress.part, True
         ticket = max(progress.ticket or b"", pending.ticket if pending else b"")
         if pending is None or progress.failures > pending.failures or is_further:
-            pending = PendingEntry(progress.owner, wanted, progress.failures, now_us, part=part)
+            pending = PendingEntry(progress.owner, wanted, progress.failures, now_us, part=part, sweep=sweep)
         if (held_s := progress.held_s) is not None:
             pending = msgspec.structs.replace(pending, taken_us=now_us - int(held_s * 1e6) if held_s else 0)
         return Standing(position, standing.done_us, msgspec.structs.replace(pending, wanted=wanted, ticket=ticket))

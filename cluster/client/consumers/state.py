@@ -30,11 +30,13 @@ from ..group_calls import (
     Progress,
     Renewal,
     Start,
+    Wanted,
     digest_of,
     retry_pause_s,
 )
 from .behind import Owner, OwnersBehind
 from .membership import SILENCE
+from .sweeps import Sweep, progress_to
 
 RENEWALS = 1 / 6  # of `takeover_s`, between two of them
 MOST_UNSAVED = 2 * MOST_AT_ONCE
@@ -79,8 +81,27 @@ class Delivery:
     is_overdue: bool = False
     on_drop: object = None  # while it is open: a weak reference that ends it if the application drops its work
 
+    @property
+    def wanted(self) -> int:
+        """The version up to which the owner is known to be behind."""
+        return max(self.portion.version, Sweep.decode(self.portion.sweep).through)
+
     def progress(self, count: int) -> Progress:
         """Return what to save when that many changes of the portion are done."""
+        portion, changes = self.portion, self.portion.changes
+        if not portion.sweep:
+            return self._progress_of_versions(count)
+        if portion.missed_deletions and count < len(changes):
+            progress = Progress(portion.owner, portion.position, sweep=progress_to(portion, count))
+        else:
+            progress = self._progress_of_versions(count)
+            progress.sweep = portion.sweep
+        progress.wanted = self.wanted
+        if progress.done == portion.position and progress.part is None and not (changes and changes[0].kind == "clear"):
+            progress.part = self.owner.part  # gaps spare the items that are done
+        return progress
+
+    def _progress_of_versions(self, count: int) -> Progress:
         owner, _, version, changes = self.portion[:4]
         if count == len(changes):
             return Progress(owner, version)
@@ -182,14 +203,14 @@ class WorkerState:
     def _mark(self, delivery: Delivery, now: float) -> None:
         if self.lease.is_extended and delivery.mark is None:
             owner, held_s = delivery.owner, now - delivery.taken_at + _LEAST_HELD_S
-            progress = Progress(owner.name, wanted=delivery.portion.version, failures=owner.failures, held_s=held_s)
+            progress = Progress(owner.name, wanted=delivery.wanted, failures=owner.failures, held_s=held_s)
             delivery.mark = self._submit(delivery.behind, progress)
 
     def advance(self, delivery: Delivery, count: int, now: float) -> Save:
         """Record that a delivery is done up to an index of its portion. It stays open."""
         progress = delivery.progress(count)
         if delivery in self.open:
-            delivery.owner.failures, delivery.owner.part = 0, progress.part or b""
+            delivery.owner.advance(progress)
             progress.held_s = now - delivery.taken_at + _LEAST_HELD_S
         return self._submit(delivery.behind, progress)
 
@@ -207,13 +228,20 @@ class WorkerState:
         owner = delivery.owner
         if outcome is Outcome.DONE:
             progress = delivery.progress(delivery.end)
-            owner.failures, owner.part = 0, progress.part or b""
+            owner.advance(progress)
         else:
-            progress = Progress(owner.name, wanted=delivery.portion.version)
+            progress = Progress(owner.name, wanted=delivery.wanted)
             if outcome is Outcome.FAILED:
                 progress.failures = owner.failures = owner.failures + 1
         progress.held_s, progress.ticket = 0.0, owner.ticket
         return self._submit(delivery.behind, progress, delivery)
+
+    def asking_for(self, owner: Owner) -> Wanted:
+        """Return what to send for an owner's next portion."""
+        if not self.lease.has_sweeps:
+            return Wanted(owner.name, owner.wanted)
+        was_tried = bool(owner.failures or owner.part or self.behind.lease.is_orphaned)
+        return Wanted(owner.name, owner.wanted, owner.sweep, was_tried)
 
     def skip(self, owner: Owner, portion: OwnerChanges, now: float) -> None:
         """Save the position after a portion that has nothing to hand out."""

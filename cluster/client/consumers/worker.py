@@ -17,7 +17,7 @@ from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
 from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges, Wanted
+from ..group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges
 from ..store_interface import TableStore
 from .backlogs import Backlog
 from .behind import MOST_OWNERS, Owner, OwnersBehind
@@ -379,7 +379,7 @@ class Worker:
 
     async def _read(self, behind: OwnersBehind, owners: list[Owner]) -> None:
         asked = {owner.name: owner for owner in owners}
-        wanted, is_urgent = [Wanted(owner.name, owner.wanted) for owner in owners], not owners[0].is_slow
+        wanted, is_urgent = list(map(self._state.asking_for, owners)), not owners[0].is_slow
         try:
             portions = await self._calls.read(behind.lease.generation, wanted, is_urgent)
         except VersionConflict:
@@ -410,7 +410,7 @@ class Worker:
                 overdue.cancel()
         if not backlog.covers(portion.version):
             del behind.backlogs[owner.name]
-        self._arrived(behind, owner, portion._replace(done_us=long.done_us))
+        self._arrived(behind, owner, long._replace(version=portion.version, changes=portion.changes, is_long=False))
 
     def _pass_backlogs(self, behind: OwnersBehind) -> None:
         behind.pass_backlogs()

@@ -60,9 +60,10 @@ class WorkBody(Strict):
 class Portion(Struct):
     """The `changes` of an owner after its `position`, up to `version`. The two are equal if it is not behind.
 
-    With `missed_deletions`, the log does not reach back to the position, and these are the items that still exist. If
-    that `is_long`, read them yourself, between the times from `getLaterSpans`. With a `problem`, ask again later.
-    `done_us`: when the position was stored, or 0.
+    Where the log does not reach back to the position, the deletions come first, with `missed_deletions`, and then the
+    items that still exist. If that `is_long`, read them yourself, between the times from `getLaterSpans`. Save the
+    `sweep` with your progress, even if the version is the position. If you have asked without one, only the items come,
+    with `missed_deletions`. With a `problem`, ask again later. `done_us`: when the position was stored, or 0.
     """
 
     owner: bytes = field(name="owner_base64")
@@ -73,6 +74,7 @@ class Portion(Struct):
     is_long: bool
     problem: str
     done_us: int = 0
+    sweep: bytes = field(default=b"", name="sweep_base64")
 
 
 class Portions(Struct):
@@ -132,7 +134,7 @@ def _change_as_json(change: Change) -> events.Change:
 def portion_of(found: Portion) -> calls.OwnerChanges:
     """Invert `portion_as_json`."""
     changes = [change_of(found.owner, change) for change in found.changes]
-    flags = found.missed_deletions, found.is_long, found.problem, found.done_us
+    flags = found.missed_deletions, found.is_long, found.problem, found.done_us, found.sweep
     return calls.OwnerChanges(found.owner, found.position, found.version, changes, *flags)
 
 

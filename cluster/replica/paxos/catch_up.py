@@ -18,6 +18,7 @@ from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.held_tails import TRANSFER_TAILS
+from ..state.past_deletions import has_summary, summary_to
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
     VERSION_BYTES,
@@ -82,7 +83,10 @@ class CatchUp:
         names, rows, following = self._piece(timeline, version, cursor)
         size = sum(map(len, names)) + sum(map(len, rows))
         needs = 0 if is_system(key) else self.core.timeline(system_timeline(bucket_of(key))).chosen
-        ids = [] if following else self.recent_ids(timeline, version)
+        recent = [] if following else self.recent_records(timeline, version)
+        ids = [(entry, record.request_ids) for entry, record in recent]
+        tells_deletions = not following and has_summary(self.core, timeline)
+        deletions = summary_to(self.core, timeline, version, last=recent) if tells_deletions else b""
         left_out = [] if following else self.core.ids.older(timeline, version)
         exact = version == timeline.chosen
         if following:
@@ -109,6 +113,7 @@ class CatchUp:
                 timeline.deleted_spans,
                 max(timeline.forgotten, last_stamp(request_id for _, some in left_out for request_id in some)),
                 receipts,
+                deletions,
             ),
             timeline.last_write_batch,
         )
@@ -135,10 +140,6 @@ class CatchUp:
             else:
                 size += len(row) // _PASSED_PER_SENT
         return names, rows, b""
-
-    def recent_ids(self, timeline: Timeline, version: int) -> list[tuple[int, list[bytes]]]:
-        """Return the request ids of the last entries up to `version`, by entry."""
-        return [(entry, record.request_ids) for entry, record in self.recent_records(timeline, version)]
 
     def recent_records(self, timeline: Timeline, version: int) -> list[tuple[int, Record]]:
         """Return the last entries up to `version`, with their numbers."""

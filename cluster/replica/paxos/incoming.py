@@ -84,7 +84,7 @@ class IncomingStates:
             incoming.expected, timeline.asked_until = piece.next, now + timeout_s
             self.request(timeline, incoming, now)
         else:
-            incoming.complete = True
+            incoming.complete, incoming.deletions = True, piece.deletions
             incoming.ballot, incoming.origin, incoming.request_ids = piece.ballot, piece.origin, piece.request_ids
             incoming.wiped, incoming.deleted_spans, incoming.forgotten = (
                 piece.wiped,

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT
+from ...messages.deletion_summary import later_summary
 from ...timelines.deleted_spans import joined
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.link_directory import head_key
+from ..state.past_deletions import has_summary
 from ..state.rows import ids_record, log_key, rows_prefix, task_key
 from ..state.sink_bounds import table_prefix
 from ..state.timeline import IncomingState, Timeline
@@ -42,6 +44,8 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
     elif incoming.wiped != timeline.wiped or incoming.deleted_spans != timeline.deleted_spans:
         _add_task(core, key, incoming.version)
     timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
+    if has_summary(core, timeline):
+        timeline.deletions = later_summary(timeline.deletions, incoming.deletions)
     timeline.checked = 0
     timeline.written = max(timeline.written, now_us)
     timeline.floor = max(timeline.floor, incoming.version)

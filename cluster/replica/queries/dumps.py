@@ -25,6 +25,7 @@ from ...timelines.heads import MARKER
 from ..state.core import Core
 from ..state.held_tails import BACKUP
 from ..state.needs import ScanNeeds
+from ..state.past_deletions import has_summary, summary_to
 from ..state.row_kinds import META, end_of
 from ..state.rows import VERSION_BYTES, prefix_end
 from ..state.timeline import Timeline
@@ -267,10 +268,15 @@ class _Piece:
         return timeline.chosen if self._at < 0 else self._at
 
     def _without_rows(self, timeline: Timeline, version: int) -> TimelineState:
-        """Begin the state. The first piece has the request ids of the last entries."""
+        """Begin the state. The first piece has the request ids of the last entries, and the summary of deletions."""
         oldest = max(timeline.log_low, version - self._core.settings.request_id_entries + 1, 1)
-        ids = [] if self._row_cursor else self._rows.request_ids(self._key, range(oldest, version + 1))
+        last = [] if self._row_cursor else self._rows.records(self._key, range(oldest, version + 1))
+        ids = [(entry, record.request_ids) for entry, record in last]
         self.state = TimelineState(self._key, version, timeline.wiped, ids, 0, False, [], [], timeline.deleted_spans)
+        if not (self._row_cursor or self._is_alone) and has_summary(
+            self._core, timeline
+        ):  # a survivor may lack entries
+            self.state.deletions = summary_to(self._core, timeline, version, last=last)
         self.size = self.state.nbytes()
         return self.state
 

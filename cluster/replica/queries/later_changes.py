@@ -24,6 +24,7 @@ from ...messages.changes import SinglePuts
 from ...timelines.fences import NO_ITEM_KEY
 from ..state.core import Core
 from ..state.engine import Seek
+from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
 from .slices import Slices
@@ -32,6 +33,7 @@ from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, ho
 STEPS_PER_ANSWER = 16
 BYTES_PER_ANSWER = 4 << 20
 SLICES_PER_ANSWER = 80
+_RECORDS_AN_ENTRY = 4  # scanning so many costs as much as reading an entry with its items
 _LEAST_SCANNED = 2  # entries: a single one is found sooner by its key
 
 
@@ -65,7 +67,12 @@ def _add_slice(
             elif message.in_columns and bucket_of(key) in core.owned:
                 changes = _single_puts(core, step, seek, key, version)
             changes = changes or step.read(key, version) or TimelineChanges(key, OK, version, [])
-            found.append(changes if message.only_times else _unless_wiped(core, changes, version))
+            changes = changes if message.only_times else _unless_wiped(core, changes, version)
+            if message.with_deletions and changes.outcome == STALE:
+                timeline = core.timeline(key)
+                changes.deletions = summary_to(core, timeline, timeline.chosen, after=version)
+                step.entries += max(0, timeline.chosen - max(version, timeline.log_low)) // _RECORDS_AN_ENTRY
+            found.append(changes)
         except Unavailable:
             found.append(TimelineChanges(key, QUARANTINED, version, []))
         core.subject = b""

@@ -18,7 +18,7 @@ from ...timelines.deleted_spans import is_deleted, last_version
 from ..state.core import Core
 from ..state.engine import NAME, VALUE, RowsUnreadable
 from ..state.row_kinds import ITEM, LOG
-from ..state.rows import VERSION_BYTES, decode_record, log_entry, log_key, prefix_end, version_of
+from ..state.rows import VERSION_BYTES, Record, decode_record, log_entry, log_key, prefix_end, version_of
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices
 
@@ -228,14 +228,14 @@ class VisibleRows:
         rows, _ = self._read(ITEM, key, prefix, prefix_end(prefix), 1)
         return rows[0] if rows else None
 
-    def request_ids(self, key: bytes, entries: range) -> list[tuple[int, list[bytes]]]:
-        """Return those of some entries that the log has, each with its request ids."""
-        found: list[tuple[int, list[bytes]]] = []
+    def records(self, key: bytes, entries: range) -> list[tuple[int, Record]]:
+        """Return those of some entries that the log has, each with its record."""
+        found: list[tuple[int, Record]] = []
         while entries:
             low, high = log_key(key, entries.start), log_key(key, entries.stop)
             rows, has_more = self._read(LOG, key, low, high, len(entries))
             numbers = entries if len(rows) == len(entries) else [log_entry(name) for name, _ in rows]
-            found += zip(numbers, [decode_record(row).request_ids for _, row in rows], strict=True)
+            found += zip(numbers, [decode_record(row) for _, row in rows], strict=True)
             entries = range(numbers[-1] + 1 if has_more else entries.stop, entries.stop)
         return found
 

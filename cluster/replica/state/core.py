@@ -29,6 +29,7 @@ class Core(ReplicaState):
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
+        self.summarizes_deletions = False  # whether `DELETION_SUMMARIES` is open
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)
         self.expiry = Expiry(self, self.sink_bounds)

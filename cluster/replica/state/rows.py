@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from typing import Annotated
 
 import msgspec
 
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value, life_of, round_of
+from ...messages.changes import DELETION_SUMMARIES
 from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
 from ...timelines.request_stamps import LAST_STAMP
 from .row_kinds import FACT, ITEM, LOG, META, TASK
@@ -20,6 +22,8 @@ _U64 = struct.Struct(">Q")
 _META = struct.Struct("<11q")
 _MORE = struct.Struct("<cqqq")  # follows unless its numbers are all 0, as in folders of formats 2 and 3
 _MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no deleted spans
+_SUMMARY: Annotated[struct.Struct, DELETION_SUMMARIES] = struct.Struct(">cH")  # a tag, and the length of `deletions`
+_SUMMARY_TAG = b"\xc5"  # begins bytes in MessagePack, so no deleted spans
 _SHORT = struct.Struct("<q")  # begins the meta row of a timeline without a log: `chosen`, negated
 _ROW_HEAD = struct.Struct("<qB")
 ROW_HEAD_BYTES = _ROW_HEAD.size
@@ -67,6 +71,7 @@ class TimelineMeta(msgspec.Struct):
 
     `checked`, `forgotten`: see `upkeep/old_entries.py`. `written`: no write is later whose record is gone, or has
     too early a time (microseconds, 0 if unknown).
+    `deletions`: an encoded `DeletionSummary`, see `past_deletions.py`.
     A meta row of a timeline without records is stored in a short form, with `origin`.
 
     `ballot`, `origin`: of entry `chosen`. `stamp`: no request id in the log up to there has a greater one. These three
@@ -89,13 +94,16 @@ class TimelineMeta(msgspec.Struct):
     origin: Life = NO_LIFE
     ballot: Ballot = NO_BALLOT
     stamp: int = LAST_STAMP
+    deletions: bytes = b""
 
     def encode(self) -> bytes:
         assert self.promised_entry >= 0 and self.stamp >= 0, "The layout of a meta row"  # a sign tells the two apart
         if 0 < self.chosen == self.floor < self.log_low:
             promised = self.promised if self.promised_entry == self.log_low else None
             rest = self.wiped, self.checked, self.forgotten, self.written, self.origin, promised, self.deleted_spans
-            return _SHORT.pack(-self.chosen) + _record_encoder.encode(rest)
+            return _SHORT.pack(-self.chosen) + _record_encoder.encode(
+                (*rest, self.deletions) if self.deletions else rest
+            )
         entry, (number, life) = self.promised_entry, self.promised
         if not entry and self.log_low <= self.chosen and life_of(self.ballot) == self.origin and _fits(self.ballot):
             entry, (number, life) = -1 - self.stamp, self.ballot
@@ -103,18 +111,20 @@ class TimelineMeta(msgspec.Struct):
         row = _META.pack(self.chosen, self.floor, self.log_low, self.wiped, entry, number, *life, *log)
         if self.checked or self.forgotten or self.written:
             row += _MORE.pack(_MORE_TAG, self.checked, self.forgotten, self.written)
+        if self.deletions:
+            row += _SUMMARY.pack(_SUMMARY_TAG, len(self.deletions)) + self.deletions
         return row + encode_spans(self.deleted_spans) if self.deleted_spans else row
 
     @classmethod
     def decode(cls, row: bytes) -> TimelineMeta:
         if row[_SHORT.size - 1] & 0x80:
             chosen = -_SHORT.unpack_from(row)[0]
-            wiped, checked, forgotten, written, origin, promised, deleted_spans = _short_decoder.decode(
-                row[_SHORT.size :]
-            )
-            entry = 0 if promised is None else chosen + 1
-            rest = deleted_spans, checked, forgotten, written, origin
-            return cls(chosen, chosen, chosen + 1, wiped, entry, promised or NO_BALLOT, chosen + 1, 0, *rest)
+            short = _short_decoder.decode(row[_SHORT.size :])
+            entry, promised = (0, NO_BALLOT) if short.promised is None else (chosen + 1, short.promised)
+            rest = short.deleted_spans, short.checked, short.forgotten, short.written, short.origin
+            meta = cls(chosen, chosen, chosen + 1, short.wiped, entry, promised, chosen + 1, 0, *rest)
+            meta.deletions = short.deletions
+            return meta
         chosen, floor, log_low, wiped, entry, number, replica, incarnation, boot, split, size = _META.unpack_from(row)
         meta = cls(chosen, floor, log_low, wiped, entry, (number, (replica, incarnation, boot)), split, size)
         if entry < 0:
@@ -124,11 +134,27 @@ class TimelineMeta(msgspec.Struct):
             if row.startswith(_MORE_TAG, end):
                 _, meta.checked, meta.forgotten, meta.written = _MORE.unpack_from(row, end)
                 end += _MORE.size
+            if row.startswith(_SUMMARY_TAG, end):
+                start, end = end + _SUMMARY.size, _summary_end(row, end)
+                meta.deletions = row[start:end]
             meta.deleted_spans = decode_spans(row[end:])
         return meta
 
 
-_short_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int, Life, Ballot | None, DeletedSpans])
+class _ShortMeta(msgspec.Struct, array_like=True, gc=False):
+    """What follows `chosen` in the meta row of a timeline without records."""
+
+    wiped: int
+    checked: int
+    forgotten: int
+    written: int
+    origin: Life
+    promised: Ballot | None
+    deleted_spans: DeletedSpans
+    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""
+
+
+_short_decoder = msgspec.msgpack.Decoder(_ShortMeta)
 _record_encoder = msgspec.msgpack.Encoder()
 _record_decoder = msgspec.msgpack.Decoder(Record)
 
@@ -148,10 +174,17 @@ def _fits(ballot: Ballot) -> bool:
     return min(round_of(ballot), *life_of(ballot)) >= 0 and max(round_of(ballot), *life_of(ballot)) < 1 << 63
 
 
+def _summary_end(row: bytes, start: int) -> int:
+    """Return where the summary of deletions ends in a meta row, given where its tag is."""
+    return start + _SUMMARY.size + int.from_bytes(row[start + 1 : start + _SUMMARY.size])
+
+
 def is_plain_meta(row: bytes) -> bool:
     """Return whether a meta row has the ballot of its last entry, and neither a promise nor deleted spans."""
-    if len(row) != _META.size and not (len(row) == _META.size + _MORE.size and row.startswith(_MORE_TAG, _META.size)):
-        return False
+    if len(row) != (end := _META.size):
+        end += _MORE.size * row.startswith(_MORE_TAG, end)
+        if len(row) != (_summary_end(row, end) if row.startswith(_SUMMARY_TAG, end) else end):
+            return False
     chosen, _, _, _, entry, *_ = _META.unpack_from(row)
     return bool(chosen > 0 > entry)
 

@@ -46,6 +46,7 @@ from ..state.engine import NAME, Engine
 from ..state.link_index import NO_ENTRY, LinkIndex
 from ..state.needs import ScanNeeds
 from ..state.oldest_rows import oldest_rows
+from ..state.past_deletions import with_records
 from ..state.row_kinds import EXPIRY, ITEM, TASK, end_of
 from ..state.rows import (
     ROW_HEAD_BYTES,
@@ -458,6 +459,9 @@ class Maintenance:
         records, first_kept = self._next_to_trim(timeline, first_kept, superseded)
         self.core.is_half_written = True
         self.core.archive.add(timeline, list(records.values()), first_kept - 1)
+        timeline.deletions = with_records(
+            self.core, timeline, zip(map(log_entry, records), records.values(), strict=True)
+        )
         for name, record in records.items():
             leaves_tombstone = DELETE in record.kinds and is_system(key)  # for `old_entries.py`, as no sink takes it
             if record.keys and log_entry(name) == timeline.checked + 1 and not leaves_tombstone:

@@ -6,8 +6,9 @@ Each timeline that has changed is *visited* when the change is old (`trim_queue.
    last entry for which that is done;
 2. drops old tombstones and deleted spans below all live items, unless blocks hold items of the timeline. `wiped` takes
    their place: it also hides the rows of a block that was read before the deletions, and is linked later;
-3. deletes the old log records up to `floor`. They hold only request ids; `forgotten` keeps their greatest stamp
-   (`request_stamps.py`). In a purge, the young records of a deleted timeline lose their item keys;
+3. deletes the old log records up to `floor`. `forgotten` keeps the greatest stamp of their request ids
+   (`request_stamps.py`), and `deletions` where they have deleted (`past_deletions.py`). In a purge, the young records
+   of a deleted timeline lose their item keys;
 4. settles an old entry that is still open.
 
 So an entry stays available to watchers as long as all its items, and those of later entries, exist. A timeline without
@@ -29,11 +30,13 @@ from itertools import groupby
 from ...errors import ProtocolError
 from ...keys import bucket_of, is_system, split_timeline, timeline_hash
 from ...messages import DELETE, PUT
+from ...messages.deletion_summary import later_summary
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.engine import NAME, VALUE
 from ..state.link_index import LinkIndex
 from ..state.needs import TIMELINES_AT_ONCE, Need, Part
+from ..state.past_deletions import can_condense, condense, with_records
 from ..state.request_ids import FEW_ENTRIES
 from ..state.rows import (
     VERSION_BYTES,
@@ -74,6 +77,7 @@ class _Old:
     forgotten: int
     written: int
     deletes: bool = False
+    summary: bytes = b""  # of deletions, with these records
 
 
 class OldEntries:
@@ -193,6 +197,7 @@ class OldEntries:
                 yield from self._drop_deletions(timeline, old.last, old.written)
                 timeline = self._ahead.timeline(key)
             self._delete_records(timeline, old)
+            self._condense_summary(timeline)
         if self.is_hurried:
             timeline = yield from self._empty_wiped(timeline)
         record = timeline.record
@@ -412,7 +417,7 @@ class OldEntries:
         key, end = timeline.key, min(timeline.floor, timeline.checked)
         old = _Old(timeline.log_low - 1, 0, timeline.written)
         while records := self._records(key, old.last + 1, end):
-            old.last = records[-1][0]
+            old.last, old.summary = records[-1][0], with_records(self._core, timeline, records, old.summary)
             for _, record in records:
                 old.forgotten = max(old.forgotten, last_stamp(record.request_ids))
                 old.written = last_write(old.written, record, self._core.wall_us())
@@ -430,6 +435,7 @@ class OldEntries:
             if with_keys := [(entry, record) for entry, record in records if record.keys]:
                 for _, record in with_keys:
                     timeline.written = last_write(timeline.written, record, self._core.wall_us())
+                timeline.deletions = with_records(self._core, timeline, records)
                 self._core.save_meta(timeline)
                 for entry, record in with_keys:
                     self._core.replace_row(log_key(key, entry), without_keys(record))
@@ -438,10 +444,18 @@ class OldEntries:
                 timeline = self._ahead.timeline(key)
         return timeline
 
+    def _condense_summary(self, timeline: Timeline) -> None:
+        if timeline.log_low > timeline.chosen and not timeline.deleted_spans and can_condense(timeline):
+            prefix = rows_prefix(timeline.key)
+            if next(iter(self._core.engine.scan(prefix, prefix_end(prefix))), None) is None:
+                condense(timeline)
+                self._core.save_meta(timeline)
+
     def _delete_records(self, timeline: Timeline, old: _Old) -> None:
         doomed = [log_key(timeline.key, entry) for entry in range(timeline.log_low, old.last + 1)]
         if not doomed:
             return
+        timeline.deletions = later_summary(timeline.deletions, old.summary)
         forget_records(self._core, timeline, old.last, old.forgotten, old.written)
         self._write(timeline, doomed)
         self._core.counters.add("old_entries_deleted", len(doomed))

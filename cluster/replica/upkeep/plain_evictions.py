@@ -19,6 +19,7 @@ from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.engine import Seek
 from ..state.oldest_rows import OldRows
+from ..state.past_deletions import can_condense, with_records
 from ..state.row_kinds import LOG
 from ..state.rows import Record, decode_record, log_key, prefix_end, rows_prefix, version_of, written_of
 from .old_entries import forget_records
@@ -82,7 +83,9 @@ class PlainEvictions:
         """Return the log records up to `floor` by name, if a visit would only delete them; else None."""
         core, timeline, key = self._core, old.timeline, old.timeline.key
         count = max(0, floor + 1 - timeline.log_low)
-        may_have_deletions = timeline.deleted_spans or (old.has_more and floor == timeline.chosen)
+        may_have_deletions = (
+            timeline.deleted_spans or (old.has_more and floor == timeline.chosen) or can_condense(timeline)
+        )
         is_in_use = key in core.held_versions or key == core.trim_queue.visiting
         if timeline.checked < floor or may_have_deletions or is_in_use or count > _RECORDS_A_ROW * len(old.rows):
             return None
@@ -102,6 +105,7 @@ class PlainEvictions:
             core.trim_queue.note(timeline.key)
         elif records:
             stamp = last_stamp([request_id for record in records.values() for request_id in record.request_ids])
+            timeline.deletions = with_records(core, timeline, enumerate(records.values(), timeline.log_low))
             forget_records(core, timeline, floor, stamp, max([record.written for record in records.values()]))
             core.counters.add("old_entries_deleted", len(records))
         core.save_meta(timeline)

@@ -325,7 +325,7 @@ BUGS = [
         [
             Edit(
                 "CatchUp._send_state",
-                "ids = [] if following else self.recent_ids(timeline, version)",
+                "ids = [(entry, record.request_ids) for entry, record in recent]",
                 "ids = [(version, [])]",
             )
         ],

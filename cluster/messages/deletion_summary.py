@@ -1,0 +1,138 @@
+"""Where a timeline has had deletions, in a few bytes that outlast its log (*pure*).
+
+A consumer that is further behind than the log learns from this whether it has missed a deletion, and where to look
+(`client/consumers/sweeps.py`). A summary may claim too much, never too little. It names times, but no ids.
+
+Entries are added in order. Those that were never added count as *unknown*: so a log that is lost in any way, or that a
+release before 0.9 has cut, makes a consumer do more, and never lets it miss a deletion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from heapq import nlargest
+from itertools import pairwise
+from operator import attrgetter
+
+import msgspec
+
+from ..keys import split_item_key
+from ..timelines.deleted_spans import DeletedSpan, bound_position, span_of
+from ..timelines.fences import NO_ITEM_KEY
+from .base import DELETE, ERASE, PUT, WIPE
+
+MOST_SPANS = 16
+
+Entry = tuple[int, bytes, Sequence[bytes]]
+"""Version, kinds and keys of a chosen entry. It has no keys if they are no longer known."""
+
+
+class DeletedTimes(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
+    """Entries up to `version` have deleted items from the time `first` to `first + width`: all, if it `is_whole`."""
+
+    version: int
+    first: int
+    width: int = 0
+    is_whole: bool = False
+
+    @property
+    def last(self) -> int:
+        return self.first + self.width
+
+
+class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The deletions of the entries up to `through`. Versions are 0 for none.
+
+    `cleared`: the last entry that has deleted the whole timeline. `spans`: the deletions since then. `unknown`: the
+    last entry since then that may have deleted anything.
+    """
+
+    through: int = 0
+    spans: list[DeletedTimes] = []
+    cleared: int = 0
+    unknown: int = 0
+
+    def encode(self) -> bytes:
+        return _encoder.encode(self)
+
+    @staticmethod
+    def decode(encoded: bytes) -> DeletionSummary:
+        """Invert `encode`. b"" stands for a summary of no entries."""
+        return _decoder.decode(encoded) if encoded else DeletionSummary()
+
+    def add(self, entries: Iterable[Entry]) -> None:
+        """Add entries in ascending order. Those that it has already are left out."""
+        instants: dict[int, int] = {}  # the last version that has deleted a single item, by its time
+        for version, kinds, keys in entries:
+            if version <= self.through:
+                continue
+            self.skip_to(version - 1 if keys else version)
+            self.through = version
+            if kinds.count(PUT) == len(kinds):
+                continue
+            if WIPE in kinds:  # what else it deletes was older, and is gone anyway
+                self.cleared, self.unknown, self.spans, instants = version, 0, [], {}
+                continue
+            for kind, key in zip(kinds, keys, strict=True):
+                if kind == ERASE:
+                    self._add_span(_times_of_range(version, *span_of(key)))
+                elif kind == DELETE and key != NO_ITEM_KEY:
+                    instants[split_item_key(key)[0]] = version
+        for span in _clustered(instants) if instants else ():
+            self._add_span(span)
+
+    def skip_to(self, version: int) -> None:
+        """Add the entries up to a version as unknown."""
+        if version > self.through:
+            self.through = self.unknown = version
+
+    def condense(self) -> None:
+        """Make one span of all."""
+        if len(self.spans) > 1:
+            self.spans = [_hull(self.spans)]
+
+    def _add_span(self, span: DeletedTimes) -> None:
+        """Add a span. If that makes too many, join the two neighbours that give the narrowest one."""
+        spans = [other for other in self.spans if not _replaces(span, other)]
+        spans.append(span)
+        if len(spans) > MOST_SPANS:
+            spans.sort(key=attrgetter("first"))
+            widths = [max(one.last, other.last) - one.first for one, other in pairwise(spans)]
+            at = widths.index(min(widths))
+            spans[at : at + 2] = [_hull(spans[at : at + 2])]
+        self.spans = spans
+
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(DeletionSummary)
+
+
+def later_summary(one: bytes, other: bytes) -> bytes:
+    """Return that of two encoded summaries of a timeline which has more entries."""
+    if not (one and other):
+        return one or other
+    return max(one, other, key=lambda encoded: DeletionSummary.decode(encoded).through)
+
+
+def _times_of_range(version: int, low: bytes, high: bytes) -> DeletedTimes:
+    first, last = DeletedSpan(low, high, version).instants
+    has_ids = any(position and position[1] for position in map(bound_position, (low, high)))
+    return DeletedTimes(version, first, max(0, last - first), not has_ids and first <= last)
+
+
+def _clustered(instants: dict[int, int]) -> list[DeletedTimes]:
+    """Return at most `MOST_SPANS` spans for some times with their versions, divided where these are furthest apart."""
+    times = sorted(instants)
+    cuts = nlargest(MOST_SPANS - 1, range(1, len(times)), key=lambda at: times[at] - times[at - 1])
+    clusters = [times[low:high] for low, high in pairwise([0, *sorted(cuts), len(times)])]
+    return [DeletedTimes(max(map(instants.__getitem__, its)), its[0], its[-1] - its[0]) for its in clusters]
+
+
+def _replaces(span: DeletedTimes, other: DeletedTimes) -> bool:
+    covers = span.first <= other.first and other.last <= span.last
+    return covers and span.version >= other.version and span.is_whole >= other.is_whole
+
+
+def _hull(spans: Sequence[DeletedTimes]) -> DeletedTimes:
+    first = min(span.first for span in spans)
+    return DeletedTimes(max(span.version for span in spans), first, max(span.last for span in spans) - first)

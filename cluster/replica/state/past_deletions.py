@@ -1,0 +1,69 @@
+"""Keeps a timeline's `DeletionSummary`, and completes it from the log (*pure*).
+
+The summary is part of the meta row. Records are added when they lose their keys, so no write pays for it. A
+timeline without rows keeps a single span, so that its size stays within the bound of "Flat storage".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from ...keys import is_system
+from ...messages import PUT
+from ...messages.deletion_summary import DeletionSummary, Entry
+from ...timelines.fences import is_expiry
+from .core import Core
+from .rows import Record, decode_record, log_entry, log_key
+from .timeline import Timeline
+
+_Entry = tuple[int, Record]  # a chosen record with its version
+_TWO_SPANS_BYTES = 8  # a summary with two is longer
+_NO_DELETION = bytes((PUT,))
+
+
+def has_summary(core: Core, timeline: Timeline) -> bool:
+    """Return whether a timeline's summary is stored and sent. Nobody consumes the links of a bucket."""
+    return core.summarizes_deletions and not is_system(timeline.key)
+
+
+def with_records(core: Core, timeline: Timeline, records: Iterable[_Entry], earlier: bytes = b"") -> bytes:
+    """Return a timeline's summary with some records, which are about to go. `earlier`: the last result, if any."""
+    if not has_summary(core, timeline):
+        return timeline.deletions
+    summary = DeletionSummary.decode(earlier or timeline.deletions)
+    summary.add(_entries(records))
+    return summary.encode()
+
+
+def summary_to(core: Core, timeline: Timeline, version: int, *, after: int = 0, last: Sequence[_Entry] = ()) -> bytes:
+    """Return the summary up to a version from the floor on. It may lack the entries up to `after`.
+
+    `last`: the records up to that version that the caller has read already.
+    """
+    summary = DeletionSummary.decode(timeline.deletions)
+    summary.through = max(summary.through, after)
+    first, end = max(summary.through + 1, timeline.log_low), last[0][0] if last else version + 1
+    if first < end:
+        rows = core.engine.scan(log_key(timeline.key, first), log_key(timeline.key, end))
+        summary.add(_entries((log_entry(name), decode_record(row)) for name, row in rows))
+    summary.add(_entries(last))
+    summary.skip_to(version)
+    return summary.encode()
+
+
+def can_condense(timeline: Timeline) -> bool:
+    """Return whether a summary has more spans than a timeline without rows may keep."""
+    return len(timeline.deletions) > _TWO_SPANS_BYTES and len(DeletionSummary.decode(timeline.deletions).spans) > 1
+
+
+def condense(timeline: Timeline) -> None:
+    """Reduce a timeline's summary to one span."""
+    summary = DeletionSummary.decode(timeline.deletions)
+    summary.condense()
+    timeline.deletions = summary.encode()
+
+
+def _entries(records: Iterable[_Entry]) -> Iterator[Entry]:
+    for version, record in records:
+        only_expires = record.request_ids and is_expiry(record.request_ids[0])
+        yield (version, _NO_DELETION, [b""]) if only_expires else (version, record.kinds, record.keys)
