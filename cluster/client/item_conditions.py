@@ -110,7 +110,7 @@ async def _attempt_once(
         return attempt, version
 
     request.by_item = True
-    key.applied_to([request])
+    key.applied_to([request], store.view.routing.topology)
     is_in_doubt = False
     try:
         if key.refusal is not None:

@@ -1,14 +1,16 @@
 """Writes with an idempotency key, which any client may repeat. Replicas remember them: `replica/state/receipts.py`.
 
-The request id is a hash of the key, its scope and all that the call writes. So all attempts have the same id, and the
-log of each timeline decides which of them is applied. Another call with that key is simply another write.
+Each request has a *tag*: a hash of the key and its scope, and one of what the request writes. A replica that finds the
+key in a receipt gives the first answer if the content is the same, and else refuses. So the log of each timeline
+decides which attempt is applied.
 
-What a call writes may differ between its attempts: by the table's unit, and by the order of sets and dicts. Then it has
-an *alias* too, a second id that depends on neither (`call_digests.py`), and replicas recognise it by either one. The
-alias does not replace the id, because that is all that a client of cluster version 2 sends.
+The request id is a hash of the key, its scope and the whole call. If the call's bytes depend on the table's unit, or on
+the order of sets and dicts, it also has an *alias* that does not (`call_digests.py`). A receipt with either answers the
+request, whatever its tag. Release 0.8 knows calls only by these two, so they are what its clients and receipts share
+with this one.
 
-The alias of a `OnceKey` is a hash of the key alone. So the first call with it answers all others, and a replica that
-finds the alias with another id says that the call has differed.
+A `OnceKey` has no tag. Its alias is a hash of the key alone. So the first call with it answers all others, and a
+replica that finds the alias with another id says that the call has differed.
 
 An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
 effect after the caller was told that none did.
@@ -17,30 +19,37 @@ effect after the caller was told that none did.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from hashlib import sha256
+from itertools import repeat
 from typing import Any, Self
 from uuid import UUID
 
 import msgspec
 from msgspec.structs import replace
+from xxhash import xxh32_digest
 
-from ..errors import InvalidRequest, ItemExists, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
+from ..errors import InvalidRequest, ItemExists, KeyReused, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ..keys import MAX_VALUE_BYTES
-from ..messages import APPEND, DELETE, ONLY_REPLAY
-from ..timelines.fences import NO_ITEM_KEY
+from ..messages import APPEND, DELETE, ONLY_REPLAY, PUT
+from ..placement.topology import Topology
+from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
-from ..timelines.request_stamps import KEYED
+from ..timelines.holds import Hold
+from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, TAGS_AND_HOLDS, without_tag
 from .times import MICROSECONDS
 from .transport.batch import version_conflict
 from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
 
 Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
+ReadVersion = Callable[[bytes], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
 _HASH_BYTES = 16 - len(KEYED)
 _USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
+_PUT = bytes((PUT,))
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -50,10 +59,12 @@ class IdempotencyKey(str):
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
     of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
+    `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets.
     """
 
     scope = ""
     origin = b""
+    hold_in: Callable[[int], Hold] | None = None
     is_first = False
     refusal: TimeTierError | None = None
     digest = b""
@@ -83,19 +94,29 @@ class IdempotencyKey(str):
         call = self.scope, self.to_bytes(), content
         return KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
 
-    def applied_to(self, requests: Sequence[WriteRequest]) -> Sequence[WriteRequest]:
-        """Give the requests of a call, at most one for each timeline, their id. Large values may be heads already."""
+    def applied_to(self, requests: Sequence[WriteRequest], topology: Topology) -> Sequence[WriteRequest]:
+        """Give the requests of a call, at most one for each timeline, their ids. Large values may be heads already."""
         request_id = self._id_for(requests)
         alias = self._alias_for(requests)
+        is_open = TAGS_AND_HOLDS.is_open(topology.cluster_version)
+        last_ids = self._last_ids(requests, topology.buckets) if is_open else []
         if type(requests) is PlainPuts and self.refusal is None and not alias:
-            requests.request_id = request_id
+            requests.request_id, requests.tags = request_id, last_ids
             return requests
         each = list(requests)
-        for request in each:
-            request.request_id, request.alias = request_id, alias
+        for request, last in zip(each, last_ids or repeat(b""), strict=False):
+            request.request_id, request.alias = request_id, alias + last
             if self.refusal is not None:
                 request.if_version = ONLY_REPLAY
         return each
+
+    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
+        """Return for each request what follows its alias; [] for nothing."""
+        start = (TAG + sha256(_encode((self.scope, self.to_bytes()))).digest())[:TAG_KEY_BYTES]
+        if type(requests) is PlainPuts:
+            pairs = zip(requests.keys, _shortened_all(requests.values), strict=True)
+            return [start + xxh32_digest(key + value) for key, value in pairs]
+        return [start + xxh32_digest(_content_for_timeline(request)) for request in requests]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self.request_id_for(_content_of(requests))
@@ -111,10 +132,7 @@ class IdempotencyKey(str):
             return self.request_id_for(("call", self.digest, appends))
         if type(requests) is PlainPuts or not any(APPEND in one.kinds and _has_other_unit(one) for one in requests):
             return b""
-        usual = [
-            replace(one, keys=[_USUAL_UNIT if len(key) == len(_USUAL_UNIT) else key for key in one.keys])
-            for one in requests
-        ]
+        usual = [replace(one, keys=_in_usual_unit(one.keys)) for one in requests]
         return self.request_id_for(_content_of(usual))
 
     def note_answer(self, *, differed: bool) -> None:
@@ -161,6 +179,9 @@ class OnceKey(IdempotencyKey):
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self._of_group().request_id_for("once")
 
+    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
+        return [] if self.hold_in is None else [self.hold_in(buckets).listed()] * len(requests)
+
     def _of_group(self) -> IdempotencyKey:
         return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
 
@@ -171,11 +192,11 @@ class OnceKey(IdempotencyKey):
 def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
     """Return the error of a keyed write of which an earlier attempt may have been applied, or may still be.
 
-    Only the timeline's log speaks for all attempts. It has the receipt of an `ItemExists`, and it never returns to a
-    version that it has passed. But it may yet reach an `if_version` that lies ahead.
+    Only the timeline's log speaks for all attempts. It has the receipts behind `ItemExists` and `KeyReused`, and it
+    never returns to a version that it has passed. But it may yet reach an `if_version` that lies ahead.
     """
     is_passed = isinstance(error, VersionConflict) and error.version > if_version
-    if is_passed or isinstance(error, ItemExists | OutcomeUnknown):
+    if is_passed or isinstance(error, ItemExists | KeyReused | OutcomeUnknown):
         return error
     advice = "The write may or may not have been applied: read before you retry"
     return OutcomeUnknown(f"{_cause_in(error)}. {advice}", **_group_in(error))
@@ -203,8 +224,23 @@ def _content_of(requests: Sequence[WriteRequest]) -> object:
     else:
         conditions, counts, kinds, keys, values = mutations_in(requests, range(len(requests)))
         columns = timelines_in(requests), conditions, counts, kinds, keys
-    values = [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
-    return columns, values, first.keep_last, first.by_item
+    return columns, _shortened_all(values), first.keep_last, first.by_item
+
+
+def _content_for_timeline(request: WriteRequest) -> bytes:
+    """Return what a tag is made from, which must stay the same too. A version as a condition is no part of it."""
+    values, asks_for_item = _shortened_all(request.values), request.by_item and request.if_version < 0
+    if request.kinds == _PUT and not asks_for_item:
+        return request.keys[0] + values[0]
+    return _encode((request.kinds, _in_usual_unit(request.keys), values, request.keep_last, asks_for_item))
+
+
+def _in_usual_unit(keys: list[bytes]) -> list[bytes]:
+    return [_USUAL_UNIT if len(key) == len(_USUAL_UNIT) else key for key in keys]
+
+
+def _shortened_all(values: list[bytes]) -> list[bytes]:
+    return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
 
 
 def shortened(value: bytes) -> bytes:
@@ -221,16 +257,27 @@ def nothing_instead_of(request: WriteRequest) -> WriteRequest:
     )
 
 
-async def write_one_once(write: WriteOne, request: WriteRequest, key: IdempotencyKey) -> int:
-    """Apply a request under a key, by a function that sends requests. Return its version, or raise its error."""
-    (attempt,) = key.applied_to([request])
+async def write_one_once(
+    write: WriteOne, read_version: ReadVersion, topology: Topology, request: WriteRequest, key: IdempotencyKey
+) -> int:
+    """Apply a request under a key, by a function that sends requests. Return its version, or raise its error.
+
+    `read_version`: a strong read, whose result `write` then passes on as seen.
+    """
+    (attempt,) = key.applied_to([request], topology)
     is_in_doubt = False
     try:
         try:
             version = await write(attempt)
         except UnsureConflict:
             is_in_doubt = True
-            version = await write(attempt := nothing_instead_of(request))
+            attempt = nothing_instead_of(request)
+            attempt.alias = without_tag(attempt.alias)  # it ends this call, and leaves the key to one that succeeds
+            version = await write(attempt)
+        except VersionConflict as conflict:
+            if key.is_first or not attempt.alias or conflict.version <= attempt.if_version:
+                raise
+            version = await _later_answer(conflict, write, read_version, attempt)
     except TimeTierError as error:
         raise after_doubt(key.error_for(error)) if is_in_doubt else key.error_for(error) from None
     key.note_answer(differed=attempt.differed)
@@ -239,14 +286,39 @@ async def write_one_once(write: WriteOne, request: WriteRequest, key: Idempotenc
     return version
 
 
-async def write_all_once(write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey) -> Outcomes:
+async def _later_answer(
+    conflict: VersionConflict, write: WriteOne, read_version: ReadVersion, request: WriteRequest
+) -> int:
+    """Return the answer of a call that has used the key after the version of a conflict. Without one, raise that.
+
+    A replica that lags can tell that a condition has failed for good, and still lack such a receipt.
+    """
+    current = await read_version(request.timeline)
+    if current > conflict.version:
+        # It can't be applied any more, so no value has to travel again.
+        request.values, request.guard, request.known_size_bytes = [b""] * len(request.keys), NO_GUARD, -1
+        try:
+            return await write(request)
+        except VersionConflict as again:
+            if again.version < current:
+                request.if_version = ONLY_REPLAY  # which a majority decides, at the price of a Prepare
+                with suppress(VersionConflict):
+                    return await write(request)
+    raise conflict
+
+
+async def write_all_once(
+    write: WriteAll, topology: Topology, requests: Sequence[WriteRequest], key: IdempotencyKey
+) -> Outcomes:
     """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
     try:
-        outcomes = await write(attempts := key.applied_to(requests))
+        outcomes = await write(attempts := key.applied_to(requests, topology))
     except TimeTierError as error:
         raise key.error_for(error) from None
     key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))
     outcomes = [one if isinstance(one, int) else key.error_for(one) for one in outcomes]
     if key.refusal is not None and all(one is key.refusal for one in outcomes):
         raise key.refusal
+    if isinstance(first := outcomes[0], KeyReused) and all(isinstance(one, KeyReused) for one in outcomes):
+        raise first
     return outcomes

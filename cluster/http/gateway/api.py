@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ...client.consumers.work_keys import table_of
+from ...client.consumers.work_keys import take_origin
 from ...client.keyed_writes import OnceKey
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
@@ -180,9 +180,8 @@ class Api:
         digest = parse_digest(headers.get(DIGEST_HEADER))
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
         if request.key is not None and ORIGIN_HEADER in headers:
-            is_worker = rights.has_table(table_of(headers[ORIGIN_HEADER])) and "consume" in rights.verbs
-            if is_worker:
-                request.key.origin = bytes.fromhex(headers[ORIGIN_HEADER])
+            may_consume = "consume" in rights.verbs
+            take_origin(request.key, headers[ORIGIN_HEADER], lambda table: may_consume and rights.has_table(table))
 
         if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
             await self._table_limit.admit(request.table_name)
