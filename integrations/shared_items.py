@@ -76,7 +76,7 @@ class _Known:
             if len(batch) >= _NEW_PIECES:
                 return None
             key = item[0], _PIECE + secrets.token_urlsafe(12).encode()
-            batch.put(key[0], piece, id=key[1])
+            batch.put(key, piece)
             self.add(key, piece, item)
             return key
 
@@ -84,7 +84,7 @@ class _Known:
             self.places.clear()
             self.holders.clear()
         for key, value in sorted(dict(rows).items()):
-            batch.put(key[0], cut(value, partial(keep, key)) if _is_for_cutting(key, value) else value, id=key[1])
+            batch.put(key, cut(value, partial(keep, key)) if _is_for_cutting(key, value) else value)
         return batch
 
 

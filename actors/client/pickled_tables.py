@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ...cluster.client import pickling
 from ...cluster.client.arguments import table_bytes, timeline_of
@@ -14,16 +14,28 @@ from ...cluster.client.changes import BaseWatch, Change
 from ...cluster.client.store_interface import UNKNOWN_BUCKETS, TableStore
 from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
 from ...cluster.client.table import AsyncTable
+from ...cluster.client.table_unit import TablePolicies
 from ...cluster.client.timestamp_units import Warned
 from ...cluster.client.typed.codec import Codec, codec_of
 from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
 from ...cluster.placement.topology import TablePolicy
+from ...cluster.version import CLUSTER_VERSION
 from ..runtime.blocking_calls import in_thread
 from ..runtime.ray_session import RayLocation
 from .connection import ClusterLocation
 
 # `write` reads its data on the caller's loop. Like `iterate` and `consume` it then makes some of these calls.
 _CALLS = {name: call for name, call in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction) if name != "write"}
+
+
+class _PickledPolicy(NamedTuple):
+    """The `TablePolicies` of a store that has not connected yet."""
+
+    pickled: TablePolicy
+    cluster_version: int = CLUSTER_VERSION
+
+    def policy(self, table: str) -> TablePolicy:
+        return self.pickled
 
 
 class UnpickledStore:
@@ -40,13 +52,18 @@ class UnpickledStore:
         self.place = place
         self.cluster_id = cluster_id
         self.warned = Warned()
-        self._policy = policy
+        self._policy = _PickledPolicy(policy)
         self._connected: Store | None = None
+
+    @property
+    def policies(self) -> TablePolicies:
+        """See `TableStore.policies`."""
+        return self._policy if self._connected is None else self._connected._store.policies
 
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
         """Return the table that was pickled, without connecting."""
         codec = codec_of(name, values, bad_values)
-        table = AsyncTable[Any](cast(TableStore, self), name, table_bytes(name), self._policy, codec)
+        table = AsyncTable[Any](cast(TableStore, self), name, table_bytes(name), self._policy.pickled, codec)
         for one in filter(None, (table, table.plain)):
             vars(one).update({call: partial(self._run, name, one.codec, method) for call, method in _CALLS.items()})
         return table

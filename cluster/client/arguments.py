@@ -8,7 +8,7 @@ encoded would fail all of them. An iterable is read only up to the limits of a c
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -41,6 +41,7 @@ from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_key
 from .bounds import Place, time_and_id
 from .columns import item_columns, put_columns, timeline_keys_of
+from .table_unit import TableUnit, are_plain
 from .times import MICROSECONDS, Time, checked_timestamp
 from .transport.read_requests import ReadQueries
 from .transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
@@ -50,18 +51,20 @@ T = TypeVar("T")
 
 MAX_LIMIT = 10_000
 _AHEAD = 16  # items read from an iterable at once: up to this many large values may be read beyond the limit
+_ANY_MICROSECONDS = TableUnit("", MICROSECONDS)
 _value_of = operator.itemgetter(2)
 
 
 class GroupedWrites(NamedTuple):
     """Writes of many items: one atomic request per timeline, and for each item the index of its request.
 
-    `span`: least and greatest timestamp, if they are known.
+    `span`: least and greatest timestamp, if they are known. `refusal`: of the first bare number in another unit.
     """
 
     requests: Sequence[WriteRequest]
     places: list[int]
     span: tuple[int, int] | None = None
+    refusal: Rejected | None = None
 
     def conditional(self, if_version: int) -> list[WriteRequest]:
         """Return the request, if any, with a condition on the version. Raises InvalidRequest if there are several."""
@@ -210,14 +213,14 @@ def append_request(
     )
 
 
-def append_requests(table: bytes, buckets: int, per_second: int, items: Iterable[AppendLike[Any]]) -> GroupedWrites:
+def append_requests(table: bytes, buckets: int, unit: TableUnit, items: Iterable[AppendLike[Any]]) -> GroupedWrites:
     """Create requests that append many items, those of one timeline in order. Raises InvalidRequest or TooLarge."""
-    grouping = _AppendGrouping(table, buckets, APPEND)
+    grouping = _AppendGrouping(table, buckets, APPEND, unit)
     for item in _iterator("items", items):
         try:
             owner, value, *rest = _parts(item, 3)
             (timestamp,) = rest or (None,)
-            grouping.add(owner, append_time(timestamp, per_second), check_value(value))
+            grouping.add(owner, append_time(timestamp, unit.per_second), check_value(value), timestamp)
         except (TypeError, ValueError):
             wanted = "pass (owner, value) or (owner, value, timestamp)"
             raise grouping.with_position(InvalidRequest(f"{_short_repr(item)}: {wanted}")) from None
@@ -254,15 +257,15 @@ def _lost_key(version: int) -> OutcomeUnknown:
 
 
 def put_requests(
-    table: bytes, buckets: int, items: Iterable[PutLike[Any]], per_second: int = MICROSECONDS
+    table: bytes, buckets: int, items: Iterable[PutLike[Any]], unit: TableUnit = _ANY_MICROSECONDS
 ) -> GroupedWrites:
     """Create requests for many items; of two with one key the later wins. Raises InvalidRequest or TooLarge."""
     each = _iterator("items", items)
     first = list(islice(each, MAX_BATCH_ITEMS + 1)) if isinstance(items, (list, tuple)) else _read_ahead(each)
-    plain = _plain_puts(table, buckets, first)
+    plain = _plain_puts(table, buckets, first, unit)
     if plain is not None:
         return plain
-    grouping = _Grouping(table, buckets, PUT)
+    grouping, per_second = _Grouping(table, buckets, PUT, unit), unit.per_second
     for item in chain(first, each):
         try:
             if type(item) is tuple and len(item) == 3:
@@ -273,7 +276,7 @@ def put_requests(
                 key = checked_key(timestamp, item_id, per_second)
             if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
                 value = check_value(value)
-            grouping.add(owner, key, value)
+            grouping.add(owner, key, value, timestamp)
         except TypeError:
             raise grouping.with_position(
                 InvalidRequest(f"{_short_repr(item)}: pass Put(owner, timestamp, value, id=b'')")
@@ -299,7 +302,7 @@ def _read_ahead(items: Iterator[Any]) -> list[Any]:
     return found
 
 
-def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> GroupedWrites | None:
+def _plain_puts(table: bytes, buckets: int, items: list[Any], unit: TableUnit) -> GroupedWrites | None:
     """Create the requests column by column, which is faster, for items without ids in different timelines.
 
     Return None if any item does not qualify, or if there are more than a call takes.
@@ -317,18 +320,23 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any]) -> GroupedWrites |
     size += count * MIN_ITEM_KEY_BYTES
     if largest > MAX_VALUE_BYTES or size + count * MAX_OWNER_BYTES > MAX_BATCH_BYTES or len(set(timelines)) < count:
         return None
-    return GroupedWrites(PlainPuts(timelines, keys, values, size), list(range(count)), span)
+    if not are_plain(*span, unit.per_second) and any(unit.refusal("timestamp", item[1]) for item in items):
+        return None
+    return GroupedWrites(PlainPuts(timelines, keys, values, size, unit=unit), list(range(count)), span)
 
 
 def delete_requests(
-    table: bytes, buckets: int, addresses: Iterable[AddressLike], per_second: int = MICROSECONDS
+    table: bytes, buckets: int, addresses: Iterable[AddressLike], unit: TableUnit = _ANY_MICROSECONDS
 ) -> GroupedWrites:
     """Create requests that delete many items. Raises InvalidRequest or TooLarge."""
-    grouping = _Grouping(table, buckets, DELETE)
+    grouping = _Grouping(table, buckets, DELETE, unit)
     for address in _iterator("keys", addresses):
         owner, timestamp, item_id = _unpack(len(grouping.places), address)
+        is_position = not isinstance(address, Sized) or len(address) == 3
         try:
-            grouping.add(owner, checked_key(timestamp, item_id, per_second), b"")
+            grouping.add(
+                owner, checked_key(timestamp, item_id, unit.per_second), b"", None if is_position else timestamp
+            )
         except Rejected as error:
             raise grouping.with_position(error) from None
     return grouping.writes()
@@ -423,7 +431,7 @@ class _Grouping:
     In large calls most timelines have only one item, so only those with more get a dictionary.
     """
 
-    def __init__(self, table: bytes, buckets: int, kind: int) -> None:
+    def __init__(self, table: bytes, buckets: int, kind: int, unit: TableUnit) -> None:
         self.places: list[int] = []
         self._table = table
         self._buckets = buckets
@@ -433,9 +441,13 @@ class _Grouping:
         self._request_of_timeline: dict[bytes, int] = {}
         self._several: dict[int, dict[bytes, bytes]] = {}  # items of the timelines that have more than one
         self._size_bytes = 0
+        self._unit = unit
+        self._refusal: Rejected | None = None
 
-    def add(self, owner: Identifier, key: bytes, value: bytes) -> None:
-        """Add a mutation. Raises InvalidRequest or TooLarge, for the owner or for the limits of a call."""
+    def add(self, owner: Identifier, key: bytes, value: bytes, given: Any) -> None:
+        """Add a mutation, whose time was `given`. Raises InvalidRequest or TooLarge, for the owner or the call."""
+        if self._refusal is None and (refusal := self._unit.refusal("timestamp", given)) is not None:
+            self._refusal = self.with_position(refusal)
         count = len(self.places)
         if count >= MAX_BATCH_ITEMS:
             _check_count(count + 1)
@@ -455,7 +467,9 @@ class _Grouping:
         self.places.append(place)
         if place == len(self._requests):
             size += REQUEST_BYTES + len(timeline)
-            self._requests.append(WriteRequest(timeline, self._kind, [key], [value], known_size_bytes=size))
+            self._requests.append(
+                WriteRequest(timeline, self._kind, [key], [value], known_size_bytes=size, unit=self._unit)
+            )
             return
         request = self._requests[place]
         request.known_size_bytes += size
@@ -478,7 +492,7 @@ class _Grouping:
             request = self._requests[place]
             request.kinds = self._kind * len(column)
             request.keys, request.values = [*column], [*column.values()]
-        return GroupedWrites(self._requests, self.places)
+        return GroupedWrites(self._requests, self.places, refusal=self._refusal)
 
 
 class _AppendGrouping(_Grouping):

@@ -11,7 +11,8 @@ from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from .arguments import append_time, checked_key
-from .bounds import Bound, Place, after_key, before_key, lies_outside, refuse_digits
+from .bounds import Bound, Place, lies_outside, span_to_delete
+from .table_unit import TableUnit
 from .times import Time
 from .transport.write_requests import WriteRequest
 from .types import Appended
@@ -23,9 +24,10 @@ class Operation(NamedTuple):
     kind: Literal["put", "append", "delete", "delete_range", "clear"]
     timestamp: Place | None = None
     value: Any = b""
-    id: Identifier = b""
+    id: Identifier | None = b""
     after: Bound | None = None
     before: Bound | None = None
+    since: Bound | None = None
 
 
 class Applied(NamedTuple):
@@ -39,7 +41,7 @@ class Batch(Generic[V]):
     """Writes for `Table.apply`, which checks them. Each method adds one, and returns the batch.
 
     A batch belongs to no table or owner, and can be applied many times. `Batch[str]()` tells type checkers that its
-    values are not bytes. `timestamp`, `value`, `id`, `after` and `before` are as in the calls of a table.
+    values are not bytes. `timestamp`, `value`, `id` and the bounds are as in the calls of a table.
 
     >>> len(Batch().delete_range(before="2024-05-01").put(0, b"summary").append(b"hello"))
     3
@@ -62,13 +64,15 @@ class Batch(Generic[V]):
         """
         return self._add(Operation("append", timestamp, value))
 
-    def delete(self, timestamp: Place, *, id: Identifier = b"") -> Self:
+    def delete(self, timestamp: Place, *, id: Identifier | None = None) -> Self:
         """Delete one item, if it exists."""
         return self._add(Operation("delete", timestamp, id=id))
 
-    def delete_range(self, *, after: Bound | None = None, before: Bound | None = None) -> Self:
+    def delete_range(
+        self, *, since: Bound | None = None, after: Bound | None = None, before: Bound | None = None
+    ) -> Self:
         """Delete all items of a span, as `Table.delete_range` does."""
-        return self._add(Operation("delete_range", after=after, before=before))
+        return self._add(Operation("delete_range", after=after, before=before, since=since))
 
     def clear(self) -> Self:
         """Delete all items."""
@@ -79,7 +83,7 @@ class Batch(Generic[V]):
         return self
 
 
-def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_second: int) -> WriteRequest:
+def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, unit: TableUnit) -> WriteRequest:
     """Create the request of a batch; it has no keys if there is nothing to write. Raises InvalidRequest or TooLarge."""
     if not isinstance(batch, Batch):
         raise InvalidRequest(f"batch is a {type(batch).__name__}: pass a timetier.Batch")
@@ -88,10 +92,9 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_secon
     kinds, keys, values, size = bytearray(), [], [], 0
     for position, operation in enumerate(batch.operations):
         try:
-            mutation = _mutation(operation, per_second)
+            mutation = _mutation(operation, unit)
         except Rejected as error:
-            where = f"operation {position}"
-            raise type(error)(f"{where}: {error.message}", **error.fields | {"position": where}) from None
+            raise _with_position(position, error) from None
         if mutation is not None:
             kind, key, value = mutation
             kinds.append(kind)
@@ -102,27 +105,39 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, per_secon
                 raise TooLarge(f"the batch has more than {MAX_CALL_BYTES} bytes: split it", limit=MAX_CALL_BYTES)
     if kinds.count(ERASE) > MAX_BATCH_SPANS:
         raise TooLarge(f"the batch deletes more than {MAX_BATCH_SPANS} spans: split it", limit=MAX_BATCH_SPANS)
-    return WriteRequest(timeline, bytes(kinds), keys, values, if_version)
+    return WriteRequest(timeline, bytes(kinds), keys, values, if_version, unit=unit)
 
 
-def _mutation(operation: Operation, per_second: int) -> tuple[int, bytes, bytes] | None:
+def batch_refusal(batch: Batch[Any], unit: TableUnit) -> Rejected | None:
+    """Return the error for the first item of a valid batch whose time is a bare number in another unit."""
+    for position, operation in enumerate(batch.operations):
+        is_position = operation.kind == "delete" and operation.id is not None
+        if not is_position and (refusal := unit.refusal("timestamp", operation.timestamp)) is not None:
+            return _with_position(position, refusal)
+    return None
+
+
+def _with_position(position: int, error: Rejected) -> Rejected:
+    where = f"operation {position}"
+    return type(error)(f"{where}: {error.message}", **error.fields | {"position": where})
+
+
+def _mutation(operation: Operation, unit: TableUnit) -> tuple[int, bytes, bytes] | None:
     """Return kind, key and value; None for a span in which no item can be."""
-    kind, timestamp, value, item_id, after, before = operation
+    kind, timestamp, value, item_id, after, before, since = operation
     if kind == "clear":
         return WIPE, b"", b""
     if kind == "append":
-        return APPEND, append_time(cast("Time | None", timestamp), per_second), check_value(value)
+        return APPEND, append_time(cast("Time | None", timestamp), unit.per_second), check_value(value)
     if kind == "delete_range":
-        refuse_digits(after, before)
-        low, high = after_key(after, per_second), before_key(before, per_second)
-        if after is None and before is None:
-            raise InvalidRequest("pass after or before; clear deletes a whole timeline")
-        if high and low >= high:
-            raise InvalidRequest(f"after={after!r} and before={before!r}: there is nothing between them")
+        if since is None and after is None and before is None:
+            raise InvalidRequest("pass since, after or before; clear deletes a whole timeline")
+        low, high = span_to_delete(unit, since, after, before)
         if not (low or high):  # dates beyond the table's range, which no request over HTTP can name
             return WIPE, b"", b""
         return None if lies_outside(low, high) else (ERASE, span_key(low, high), b"")
-    key = checked_key(timestamp, item_id, per_second)  # type: ignore[arg-type]  # it refuses None
+    item_id = b"" if kind == "delete" and item_id is None else item_id
+    key = checked_key(timestamp, item_id, unit.per_second)  # type: ignore[arg-type]  # it refuses None
     return {"put": PUT, "delete": DELETE}[kind], key, check_value(value)
 
 

@@ -1,8 +1,11 @@
 """Bounds of spans as callers give them: times, items and page tokens (*pure*).
 
-`before` and `after` are exclusive. A time excludes all items of its instant, an item or a token only itself. The token
-of a feed also has the owner of its last item, since items of several timelines may have the same key; it begins with
-`~`, so that it can't be mistaken for the token of a page.
+`before` and `after` are exclusive. A time excludes all items of its instant, an item or a token only itself. `since` is
+inclusive: it takes exactly what the same bound as `before` leaves out, so that spans add up. With `after` too, both
+hold. A bare date as `after` means `since` in reads, for nobody means to skip only the items of its midnight.
+
+The token of a feed also has the owner of its last item, since items of several timelines may have the same key; it
+begins with `~`, so that it can't be mistaken for the token of a page.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from ..keys import (
     owner_bytes,
     timestamp_floor,
 )
-from .times import TIMES, Time, checked_timestamp, is_digits, timestamp_of
+from .table_unit import TableUnit
+from .times import TIMES, Time, checked_timestamp, is_bare_date, is_digits, timestamp_of
 
 
 class ItemLike(Protocol):
@@ -70,17 +74,52 @@ def time_and_id(place: Any, item_id: Identifier) -> tuple[Time, Identifier]:
     return time, own_id
 
 
-def refuse_digits(after: Any, before: Any) -> None:
-    """Raise InvalidRequest if a bound of a span that is to be deleted is a number as text.
+def span_to_read(
+    unit: TableUnit, since: Bound | None, after: Bound | None, before: Bound | None
+) -> tuple[bytes, bytes]:
+    """Return the span low <= item key < high of a call's bounds (b"" = none). Raises InvalidRequest or TooLarge."""
+    if since is None and after is None and before is None:
+        return b"", b""
+    per_second = unit.per_second
+    span = max(since_key(since, per_second), after_key(after, per_second)), before_key(before, per_second)
+    _check_units(unit, since, after, before)
+    return span
 
-    It may be a date, or in another unit. A read can afford to misunderstand that, and a deletion of many items can't.
-    """
-    for name, bound in (("after", after), ("before", before)):
+
+def upper_key(unit: TableUnit, before: Bound | None) -> bytes:
+    """Return the upper end of `span_to_read`."""
+    key = before_key(before, unit.per_second)
+    unit.check("before", before)
+    return key
+
+
+def span_to_delete(
+    unit: TableUnit, since: Bound | None, after: Bound | None, before: Bound | None
+) -> tuple[bytes, bytes]:
+    """Like `span_to_read`, but refuse what a read can afford to misunderstand, and a deletion of many items can't."""
+    bounds: dict[str, Any] = {"since": since, "after": after, "before": before}
+    for name, bound in bounds.items():
         time = bound.timestamp if _is_item_like(bound) else bound[0] if _is_pair(bound) else bound
-        if is_digits(time):
+        if is_digits(time):  # they may be a date
             given = f"{name}={time!r}"
             message = f"{given}: a range to delete takes no digits as text. Pass {TIMES}"
             raise InvalidRequest(message, reason="not a bound", given=given)
+    low, high = span_to_read(unit._replace(checks_all=unit.checks_deleted_spans), since, after, before)
+    if is_bare_date(after):
+        raise InvalidRequest(
+            f"after={after!r} is a date without a time of day: pass it as `since` to delete from the start of that "
+            "day on, or pass the next day as `since` to keep that day"
+        )
+    if high and low >= high:
+        named = " and ".join(f"{name}={bound!r}" for name, bound in bounds.items() if bound is not None)
+        raise InvalidRequest(f"{named}: there is nothing between them")
+    return low, high
+
+
+def _check_units(unit: TableUnit, since: Bound | None, after: Bound | None, before: Bound | None) -> None:
+    unit.check("since", since)
+    unit.check("after", after)
+    unit.check("before", before)
 
 
 def before_key(before: Bound | None, per_second: int) -> bytes:
@@ -100,10 +139,22 @@ def after_key(after: Bound | None, per_second: int) -> bytes:
     """Return the least item key above a bound, b"" for none. Raises InvalidRequest or TooLarge."""
     if after is None:
         return b""
+    if type(after) is not int and is_bare_date(after):
+        return since_key(after, per_second, "after")
     resolved = _key_or_timestamp("after", after, per_second, round_up=False)
     if isinstance(resolved, bytes):
         return resolved + b"\x00"
     return b"" if resolved < MIN_TIMESTAMP else timestamp_floor(resolved + 1)
+
+
+def since_key(since: Bound | None, per_second: int, name: str = "since") -> bytes:
+    """Return the least item key that is not below a bound, b"" for none. Raises InvalidRequest or TooLarge."""
+    if since is None:
+        return b""
+    resolved = _key_or_timestamp(name, since, per_second, round_up=True)
+    if isinstance(resolved, bytes):
+        return resolved
+    return b"" if resolved <= MIN_TIMESTAMP else timestamp_floor(resolved)
 
 
 def lies_outside(after: bytes, before: bytes) -> bool:
@@ -118,14 +169,24 @@ def is_one_bound(bound: Any) -> bool:
     return _is_pair(bound) and not isinstance(tuple(bound)[1], str | int)  # those would be a second bound
 
 
-def feed_position(before: Bound | None, per_second: int) -> FeedPosition:
-    """Return the position below which a feed begins. Raises InvalidRequest or TooLarge."""
-    return _with_owner("before", before, per_second) or FeedPosition(before_key(before, per_second))
+def feed_span(
+    unit: TableUnit, since: Bound | None, after: Bound | None, before: Bound | None
+) -> tuple[FeedPosition, FeedPosition]:
+    """Return the positions above which a feed ends, and below which it begins. Raises InvalidRequest or TooLarge."""
+    per_second = unit.per_second
+    start = _with_owner("before", before, per_second) or FeedPosition(before_key(before, per_second))
+    end = _with_owner("after", after, per_second) or FeedPosition(after_key(after, per_second))
+    if since is not None:
+        key, owner = _with_owner("since", since, per_second) or FeedPosition(since_key(since, per_second))
+        end = max(end, FeedPosition(key, _owner_below(owner)), key=lambda one: (one.key, len(one.owner), one.owner))
+    _check_units(unit, since, after, before)
+    return end, start
 
 
-def feed_end(after: Bound | None, per_second: int) -> FeedPosition:
-    """Return the position above which a feed ends. Raises InvalidRequest or TooLarge."""
-    return _with_owner("after", after, per_second) or FeedPosition(after_key(after, per_second))
+def _owner_below(owner: bytes) -> bytes:
+    """Return the owner that comes right below another in a feed, where they sort by length first; b"" for none."""
+    number = int.from_bytes(owner, "big")
+    return (number - 1).to_bytes(len(owner), "big") if number else b"\xff" * (len(owner) - 1)
 
 
 def feed_token(key: bytes, owner: bytes) -> str:

@@ -21,6 +21,7 @@ from ..support.backoff import Backoff
 from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .owner_sort import NoTemporarySpace, OwnerSort
 from .row_sources import RowReader, has_known_end, parts_of
+from .table_unit import TableUnit
 from .types import Put
 
 BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds
@@ -44,6 +45,8 @@ class BulkWrite:
     idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole. The attempts
     of a call with the caller's key agree on the size of each batch (`batch_sizes.py`). `sort`: see `AsyncTable.write`.
     """
+
+    _unit: TableUnit  # at the start of the call: rows are converted long before they are sent
 
     def __init__(
         self, table: Any, key: str | UUID | None = None, *, ordered: bool = True, sort: bool | None = None
@@ -73,6 +76,7 @@ class BulkWrite:
 
     def blocking(self, data: Any, run: Callable[[Coroutine[Any, Any, None]], None]) -> int:
         """Read the data in the caller's thread, to which it may be bound, and `run` each write."""
+        self._unit = self._table._unit
         with closing(self._in_order_of_writing(data)) as items:
             while self._fill(items):
                 run(self._flush())
@@ -81,6 +85,7 @@ class BulkWrite:
 
     async def on_loop(self, data: Any) -> int:
         """Read the data in threads, except for the steps of an asynchronous iterable and its single rows."""
+        self._unit = await self._table._present_unit()
         if not isinstance(data, AsyncIterable):
             items = self._in_order_of_writing(data)
             try:
@@ -131,10 +136,9 @@ class BulkWrite:
             yield item
 
     def _items(self, data: Any) -> Iterator[Put]:
-        per_second = self._table.policy.per_second
         try:
             for part in parts_of(data):
-                yield from self._reader.items_of(part, per_second)
+                yield from self._reader.items_of(part, self._unit)
         except Exception as error:
             self._failure = error
 
@@ -193,7 +197,7 @@ class BulkWrite:
             key.is_first = self._has_own_key  # no other call has it, and `is_in_doubt` speaks for the attempts here
         while pending:
             try:
-                await self._table.put_many(pending, idempotency_key=key)
+                await self._table._put_converted(pending, self._unit, key)
                 break
             except TimeTierError as error:
                 if may_split and is_refused_by_proxy(error):

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from ..errors import InvalidRequest
 from ..support.arrow_cells import decoded, period_starts, period_unit
+from .table_unit import other_unit
 from .times import Instant
 from .types import Put
 
@@ -32,7 +33,8 @@ ChooseColumns = Callable[[list[Any]], Sequence[str]]
 def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
     """Yield the cells of each row, None for missing ones. Large values are copied one by one.
 
-    Times become timestamps in the unit `per_second`, or an `Instant` for None. Raises InvalidRequest.
+    Times become timestamps in the unit `per_second`, or an `Instant` for None. So does one whose timestamp would be
+    refused as a bare number. Raises InvalidRequest.
     """
     if getattr(data, "ndim", 2) != 2:
         raise _no_columns(data)
@@ -87,16 +89,19 @@ def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int | None) -> I
         if field.name == "timestamp" and pa.types.is_timestamp(column.type):
             # In every zone they count from 1970 in UTC. Python's integers don't overflow.
             unit, counts = _PER_SECOND[column.type.unit], column.cast(pa.int64()).to_pylist()
-            if per_second is None:
-                yield from (None if count is None else Instant(count * _PER_SECOND["ns"] // unit) for count in counts)
-            else:
-                yield from (None if count is None else count * per_second // unit for count in counts)
+            yield from (None if count is None else _time(count, unit, per_second) for count in counts)
         else:
             yield from _plain_cells(column)
     except InvalidRequest:
         raise
     except (pa.ArrowNotImplementedError, ValueError, OverflowError) as error:
         raise InvalidRequest(f"column {field.name!r} of type {field.type} can't be read: {error}") from None
+
+
+def _time(count: int, unit: int, per_second: int | None) -> int | Instant:
+    if per_second is not None and other_unit(timestamp := count * per_second // unit, per_second) is None:
+        return timestamp
+    return Instant(count * _PER_SECOND["ns"] // unit)
 
 
 def _plain_cells(column: pa.Array) -> Iterable[Any]:

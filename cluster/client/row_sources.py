@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import reprlib
 import warnings
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from numbers import Integral
 from typing import Any, cast
 
@@ -16,7 +16,9 @@ from ..keys import check_id, check_value, owner_bytes
 from ..support.identifiers import identifier_bytes
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import is_in_chunks
+from .bounds import time_and_id
 from .chunk_joining import LACKS_CHUNKS, ChunkJoiner
+from .table_unit import TableUnit
 from .times import checked_timestamp
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
@@ -39,16 +41,23 @@ class RowReader:
         self._has_warned = False
         self._joiner = ChunkJoiner[Put]()
 
-    def items_of(self, data: Any, per_second: int) -> Iterator[Put]:
+    def items_of(self, data: Any, unit: TableUnit) -> Iterator[Put]:
         """Yield the checked items of a row or a frame. Raises Rejected."""
         data = _with_names(data)
         if isinstance(data, tuple | list) and len(data) in (3, 4):
             self._warn_of_order(data)
             value = data[2] if self._encoding is None else self._encoding.encode(data[2])
-            if item := self._whole(self._checked(per_second, data[0], data[1], value, *data[3:]), per_second):
+            if item := self._whole(self._checked(unit, data[0], data[1], value, *data[3:]), unit.per_second):
                 yield item
             return
-        for row in _rows(data, None if self._keeps_dates else per_second):
+
+        def choose(names: Collection[Any]) -> tuple[str, ...]:
+            nonlocal unit
+            if "version" in names:  # they are stored items, as from a dataset
+                unit = unit.unchecked
+            return _columns(names)
+
+        for row in _rows(data, choose, None if self._keeps_dates else unit.per_second):
             for name, cell in zip(Put._fields, row, strict=False):
                 if cell is None:
                     raise InvalidRequest(f"{name} is null: fill it in, or leave that row out")
@@ -57,7 +66,7 @@ class RowReader:
                 value = value.encode() if isinstance(value, str) else value
             except UnicodeEncodeError:
                 raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
-            if item := self._whole(self._checked(per_second, owner, timestamp, value, *rest), per_second):
+            if item := self._whole(self._checked(unit, owner, timestamp, value, *rest), unit.per_second):
                 if self._encoding is not None:
                     self._encoding.check_stored(item.value)
                 yield item
@@ -78,10 +87,14 @@ class RowReader:
         joined = self._joiner.add(owner_bytes(item.owner), timestamp, item_id, item.value, item)
         return None if joined is None else joined[0]._replace(value=joined[1])
 
-    def _checked(self, per_second: int, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
-        owner, timestamp = owner_bytes(_identifier(owner, "owner")), checked_timestamp(time, per_second)
+    def _checked(self, unit: TableUnit, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
+        owner, item_id, given = owner_bytes(_identifier(owner, "owner")), _identifier(item_id, "id"), time
+        if type(time) is not int:
+            time, item_id = time_and_id(time, item_id)
+        timestamp = checked_timestamp(time, unit.per_second)
+        unit.check("timestamp", given)
         is_kept = self._keeps_dates and not isinstance(time, Integral)
-        return Put(owner, time if is_kept else timestamp, check_value(value), check_id(_identifier(item_id, "id")))
+        return Put(owner, time if is_kept else timestamp, check_value(value), check_id(item_id))
 
     def _warn_of_order(self, row: Sequence[Any]) -> None:
         """Warn once of a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
@@ -141,16 +154,18 @@ def _identifier(cell: Any, name: str) -> Any:
         raise InvalidRequest(f"{name}={cell!r} is {error}: pass integers or text") from None
 
 
-def _rows(data: Any, per_second: int | None) -> Iterator[tuple[Any, ...]]:
+def _rows(
+    data: Any, choose: Callable[[Collection[Any]], Sequence[str]], per_second: int | None
+) -> Iterator[tuple[Any, ...]]:
     """Yield cells in the order of `Put`."""
     if isinstance(data, Mapping):
-        yield tuple([data[name] for name in _columns(data)])
+        yield tuple([data[name] for name in choose(data)])
         return
     if not hasattr(data, "__arrow_c_stream__"):
         raise InvalidRequest(f"{reprlib.repr(data)}: pass (owner, timestamp, value), a Put, a dict or a frame")
     from .frames import rows_of_frame
 
-    yield from rows_of_frame(data, _columns, per_second)
+    yield from rows_of_frame(data, choose, per_second)
 
 
 def _columns(names: Collection[Any]) -> tuple[str, ...]:

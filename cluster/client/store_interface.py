@@ -28,6 +28,7 @@ from .catalog.table_listing import TableFacts
 from .changes import BaseWatch
 from .group_calls import GroupCalls
 from .keyed_writes import IdempotencyKey
+from .table_unit import TablePolicies
 from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
@@ -252,6 +253,11 @@ class TableStore(Protocol):
     @abstractmethod
     def cluster_id(self) -> str:
         """The id of the cluster."""
+
+    @property
+    @abstractmethod
+    def policies(self) -> TablePolicies:
+        """The policies of the tables, as far as they are known. Any thread may read them."""
 
     @property
     @abstractmethod

@@ -383,7 +383,7 @@ class Table(Generic[V]):
 
     @property
     def policy(self) -> TablePolicy:
-        """The table's policy. Its `per_second` is the unit of timestamps: 1,000,000 for microseconds."""
+        """The table's present policy. Its `per_second` is the unit of timestamps: 1,000,000 for microseconds."""
         return self._table.policy
 
     def __repr__(self) -> str:
@@ -466,7 +466,7 @@ class Table(Generic[V]):
         owner: Identifier,
         timestamp: Place,
         *,
-        id: Identifier = b"",
+        id: Identifier | None = None,
         if_version: int | str | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> int:
@@ -476,7 +476,12 @@ class Table(Generic[V]):
 
     @documented_by(AsyncTable.pop)
     def pop(
-        self, owner: Identifier, timestamp: Place, *, id: Identifier = b"", idempotency_key: str | UUID | None = None
+        self,
+        owner: Identifier,
+        timestamp: Place,
+        *,
+        id: Identifier | None = None,
+        idempotency_key: str | UUID | None = None,
     ) -> Item[V] | None:
         return self.store.run(self._table.pop(owner, timestamp, id=id, idempotency_key=idempotency_key))
 
@@ -503,6 +508,7 @@ class Table(Generic[V]):
         self,
         owner: Identifier,
         *,
+        since: Bound | None = None,
         after: Bound | None = None,
         before: Bound | None = None,
         keep_last: int | None = None,
@@ -512,6 +518,7 @@ class Table(Generic[V]):
         return self.store.run(
             self._table.delete_range(
                 owner,
+                since=since,
                 after=after,
                 before=before,
                 keep_last=keep_last,
@@ -547,17 +554,20 @@ class Table(Generic[V]):
         owner: Identifier,
         *,
         limit: int = 20,
+        since: Bound | None = None,
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
     ) -> Page[V]:
         return self.store.run(
-            self._table.timeline(owner, limit=limit, before=before, after=after, oldest_first=oldest_first)
+            self._table.timeline(owner, limit=limit, since=since, before=before, after=after, oldest_first=oldest_first)
         )
 
     @documented_by(AsyncTable.count)
-    def count(self, owner: Identifier, *, before: Bound | None = None, after: Bound | None = None) -> int:
-        return self.store.run(self._table.count(owner, before=before, after=after))
+    def count(
+        self, owner: Identifier, *, since: Bound | None = None, before: Bound | None = None, after: Bound | None = None
+    ) -> int:
+        return self.store.run(self._table.count(owner, since=since, before=before, after=after))
 
     @documented_by(AsyncTable.timelines)
     def timelines(
@@ -571,6 +581,7 @@ class Table(Generic[V]):
         owners: Iterable[Identifier],
         *,
         limit: int = ...,
+        since: Bound | None = ...,
         before: Bound | None = ...,
         after: Bound | None = ...,
         partial: Literal[False] = ...,
@@ -581,6 +592,7 @@ class Table(Generic[V]):
         owners: Iterable[Identifier],
         *,
         limit: int = ...,
+        since: Bound | None = ...,
         before: Bound | None = ...,
         after: Bound | None = ...,
         partial: Literal[True],
@@ -591,6 +603,7 @@ class Table(Generic[V]):
         owners: Iterable[Identifier],
         *,
         limit: int = ...,
+        since: Bound | None = ...,
         before: Bound | None = ...,
         after: Bound | None = ...,
         partial: bool,
@@ -601,11 +614,14 @@ class Table(Generic[V]):
         owners: Iterable[Identifier],
         *,
         limit: int = 20,
+        since: Bound | None = None,
         before: Bound | None = None,
         after: Bound | None = None,
         partial: bool = False,
     ) -> Feed[V] | PartialFeed[V]:
-        return self.store.run(self._table.feed(owners, limit=limit, before=before, after=after, partial=partial))
+        return self.store.run(
+            self._table.feed(owners, limit=limit, since=since, before=before, after=after, partial=partial)
+        )
 
     @documented_by(AsyncTable.iterate)
     def iterate(
@@ -613,6 +629,7 @@ class Table(Generic[V]):
         owner: Identifier,
         *,
         limit_per_page: int = 1_000,
+        since: Bound | None = None,
         before: Bound | None = None,
         after: Bound | None = None,
         oldest_first: bool = False,
@@ -621,7 +638,9 @@ class Table(Generic[V]):
         codec = self._table.codec
         stored: Table[Any] = Table(self.store, self._table.plain or self._table)
         while True:
-            page = stored.timeline(owner, limit=limit_per_page, before=before, after=after, oldest_first=oldest_first)
+            page = stored.timeline(
+                owner, limit=limit_per_page, since=since, before=before, after=after, oldest_first=oldest_first
+            )
             yield from page.items if codec is None else codec.decode_all(owner, page.items)
             if page.next is None:
                 return

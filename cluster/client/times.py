@@ -1,7 +1,7 @@
 """Times as callers give them, converted to timestamps in the unit of a table (*pure*).
 
-A `datetime` needs a time zone: Python takes one without as local time, pandas as UTC, so either guess would be hours
-off for some callers. Dates, texts and NumPy's times have no such convention, and are taken as UTC.
+A `datetime` needs a time zone, as does text with a time of day: Python takes one without as local time, pandas as UTC,
+so either guess would be hours off for some callers. Dates and NumPy's times can't have a zone, and are taken as UTC.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import InvalidRequest
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP
-from ..support.iso_times import EXAMPLES, NS_PER_SECOND, datetime_ns, iso_ns
+from ..support.iso_times import EXAMPLES, NS_PER_SECOND, datetime_ns, is_iso_date, iso_ns
 from ..support.lazy_numpy import is_numpy, np
 
 if TYPE_CHECKING:
@@ -87,6 +87,15 @@ def timestamp_of(time: Any, per_second: int, name: str, *, round_up: bool = Fals
 def is_digits(time: object) -> bool:
     """Return whether a time is a number as text, which is how `to_json` gives timestamps."""
     return isinstance(time, str) and _DIGITS.fullmatch(time) is not None
+
+
+def is_bare_date(time: Any) -> bool:
+    """Return whether a time is a date without a time of day."""
+    if isinstance(time, str):
+        return is_iso_date(time)
+    if isinstance(time, datetime.date):
+        return not isinstance(time, datetime.datetime)
+    return is_numpy(time, "datetime64") and np.datetime_data(time.dtype)[0] in ("Y", "M", "W", "D")
 
 
 def _number_in(digits: str, per_second: int, name: str) -> int:

@@ -1,8 +1,8 @@
 """Dates and times in ISO 8601, as calls and commands take them (*pure*).
 
-A text without a time zone is in UTC, as in files that are loaded and in all that the commands print; a date is its
-midnight. No such text is a page token: each token has an `A` before its last character. Digits alone (20240115) are not
-a date, since commands take them as a timestamp.
+A date is its midnight in UTC. A time of day needs a zone: `datetime.now().isoformat()` is local time and the logs of
+servers are in UTC, so either guess would be hours off for some callers. No such text is a page token: each token has an
+`A` before its last character. Digits alone (20240115) are not a date, since commands take them as a timestamp.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _MICROSECOND = timedelta(microseconds=1)
 _ISO = re.compile(
     r"(?P<date>\d{4}-\d\d-\d\d|\d{8}(?=[Tt]))"
     r"(?:[Tt ](?P<clock>\d\d(?::?\d\d(?::?\d\d(?:[.,](?=\d))?)?)?)(?P<fraction>(?<=[.,])\d+)?"
-    r" ?(?:[Zz]|UTC|(?P<offset>[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
+    r" ?(?P<zone>[Zz]|UTC|(?P<offset>[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
     re.ASCII,
 )
 
@@ -28,7 +28,7 @@ _ISO = re.compile(
 def iso_ns(text: str, name: str) -> int | None:
     """Return a date or time as nanoseconds since 1970, None if the text has another form.
 
-    `name`: of the argument. Raises InvalidRequest if the calendar has no such time.
+    `name`: of the argument. Raises InvalidRequest if the calendar has no such time, or the time has no zone.
 
     >>> iso_ns("1970-01-02", "before"), iso_ns("1970-01-01T01:00:00.000000005+01:00", "before")
     (86400000000000, 5)
@@ -42,7 +42,16 @@ def iso_ns(text: str, name: str) -> int | None:
     except ValueError as error:
         problem = f"{text!r} is not a valid time: {error}"
         raise InvalidRequest(f"{name}={problem}", problem=problem) from None
+    if found["clock"] and not found["zone"]:
+        problem = f"{text!r} has no time zone: pass {text.rstrip()}Z for UTC, or add an offset such as +01:00"
+        raise InvalidRequest(f"{name}={problem}", problem=problem)
     return datetime_ns(whole) + int((found["fraction"] or "")[:9].ljust(9, "0"))  # `datetime` stops at microseconds
+
+
+def is_iso_date(text: str) -> bool:
+    """Return whether a text is a date without a time of day."""
+    found = _ISO.fullmatch(text)
+    return found is not None and not found["clock"]
 
 
 def datetime_ns(time: datetime) -> int:

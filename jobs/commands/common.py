@@ -62,7 +62,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 table_option = click.option(
     "--table", required=True, envvar="TIMETIER_TABLE", help="Name of the table; or set $TIMETIER_TABLE."
 )
-yes_option = click.option("--yes", is_flag=True, help="Don't ask when a timestamp seems to be in the wrong unit.")
+yes_option = click.option("--yes", is_flag=True, hidden=True, expose_value=False)  # release 0.8 asked about units
 
 
 class ByteRate(click.FloatRange):
@@ -305,17 +305,6 @@ def note(text: str) -> None:
 def warn(text: str) -> None:
     """Print a line to stderr that begins with the program's name."""
     note(f"timetier: {one_line(text, sys.stderr)}")
-
-
-def confirm_units(unit_warnings: list[str], question: str, *, yes: bool, as_json: bool) -> None:
-    """Print warnings about units, if there are any, and ask whether to go on. Raises Abort or UsageError if not."""
-    if not unit_warnings:
-        return
-    if as_json and not yes:
-        raise click.UsageError(f"{unit_warnings[0]}. To use it as it is, --json requires --yes")
-    note("\n".join(f"timetier: {warning}" for warning in unit_warnings))
-    if not yes:
-        click.confirm(f"{question} (--yes skips this question)", abort=True, err=True)
 
 
 def value_fields(value: bytes) -> dict[str, str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from typing import IO, TYPE_CHECKING, Any
 
 import click
@@ -15,7 +14,6 @@ from .common import (
     ClusterOptions,
     bytes_text,
     cluster_options,
-    confirm_units,
     note,
     one_line,
     results,
@@ -61,8 +59,8 @@ def put(
     """Write one item to the timeline of an owner.
 
     TIMESTAMP, like every time that a command takes, is an integer in the table's unit (microseconds since 1970 by
-    default), or an ISO date or time such as 2024-01-15 or 2024-01-15T09:30:00+01:00; without a time zone it is UTC.
-    Put `--` before a negative one. Prints the new version of the timeline.
+    default), or an ISO date or time such as 2024-01-15 or 2024-01-15T09:30:00+01:00. A date is in UTC, and a time
+    of day needs a zone. Put `--` before a negative one. Prints the new version of the timeline.
     """
     if (value is None) == (source is None):
         raise click.UsageError("pass the value either as VALUE or by --file")
@@ -152,8 +150,9 @@ def timeline(
 @click.argument("owner")
 @click.argument("timestamp", type=TIME, required=False)
 @click.option("--all", "everything", is_flag=True, help="Delete the whole timeline.")
-@click.option("--after", metavar="TIME", help="Delete all items newer than this timestamp, ISO date or page token.")
-@click.option("--before", metavar="TIME", help="Delete all items older than this; with --after, those between the two.")
+@click.option("--since", metavar="TIME", help="Delete all items from this timestamp, ISO date or page token on.")
+@click.option("--after", metavar="TIME", help="Delete all items newer than this timestamp, ISO time or page token.")
+@click.option("--before", metavar="TIME", help="Delete all items older than this; with --since, those in between.")
 @click.option("--keep-last", type=int, metavar="N", help="Delete all but the newest N items.")
 @click.option("--must-exist", is_flag=True, help="If there is nothing to delete, write nothing and exit with status 1.")
 @yes_option
@@ -165,11 +164,11 @@ def delete(
     owner: str,
     timestamp: int | str | None,
     everything: bool,
+    since: str | None,
     after: str | None,
     before: str | None,
     keep_last: int | None,
     must_exist: bool,
-    yes: bool,
     item_id: str,
     if_version: int | None,
     table: str,
@@ -178,21 +177,21 @@ def delete(
     """Delete one item, a range of items, or a whole timeline.
 
     Says how many items were there just before, and prints the new version of the timeline. Finding nothing is no error.
-    It asks first if a bound seems to be in the wrong unit.
     """
     from ...cluster.client.owner_erasure import if_quick
 
-    is_span = any(option is not None for option in (after, before, keep_last))
+    is_span = any(option is not None for option in (since, after, before, keep_last))
     if [timestamp is not None, everything, is_span].count(True) != 1 or (timestamp is None and item_id):
-        raise click.UsageError("pass TIMESTAMP (and --id), or --all, or some of --after, --before and --keep-last")
+        raise click.UsageError(
+            "pass TIMESTAMP (and --id), or --all, or some of --since, --after, --before and --keep-last"
+        )
     with cluster.open() as store:
         opened, name = store.table(table), os.fsencode(owner)
-        low, high = _bound(after), _bound(before)
-        confirm_units(_unit_warnings(opened, low, high), "delete all the same?", yes=yes, as_json=cluster.as_json)
+        bounds: dict[str, Any] = {"since": _bound(since), "after": _bound(after), "before": _bound(before)}
         if timestamp is None:
-            found = store.run(if_quick(opened.asynchronous.count(name, after=low, before=high)))
+            found = store.run(if_quick(opened.asynchronous.count(name, **bounds)))
             if found is None and must_exist:  # there are many, or this raises the cause
-                found = None if opened.timeline(name, limit=1, after=low, before=high).items else 0
+                found = None if opened.timeline(name, limit=1, **bounds).items else 0
             found = None if found is None else max(0, found - (keep_last or 0))
         else:
             found = _count_item(opened, name, timestamp, os.fsencode(item_id), is_needed=must_exist)
@@ -202,9 +201,7 @@ def delete(
         if found == 0 and must_exist:
             raise InvalidRequest(nothing)
         if is_span:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "delete_range: ")  # `confirm_units` has printed it
-                version = opened.delete_range(name, after=low, before=high, keep_last=keep_last, if_version=if_version)
+            version = opened.delete_range(name, **bounds, keep_last=keep_last, if_version=if_version)
         elif timestamp is None:
             version = opened.delete_timeline(name, if_version=if_version)
         else:
@@ -243,7 +240,7 @@ def _cell(value: bytes) -> str:
 
 
 def _bound(before: str | None) -> str | int | None:
-    """Parse `--before` or `--after`: a timestamp, or else an ISO date or a page token, which the client distinguishes.
+    """Parse a bound: a timestamp, or else an ISO date or a page token, which the client distinguishes.
 
     No token looks like a number: each encodes data that ends in the bytes 00 01, so its last character is A, B, E or Q.
     """
@@ -251,16 +248,6 @@ def _bound(before: str | None) -> str | int | None:
         return None if before is None else int(before)
     except ValueError:
         return before
-
-
-def _unit_warnings(opened: Table, after: str | int | None, before: str | int | None) -> list[str]:
-    """Return a warning for each bound that seems to be in another unit than the table's."""
-    from ...cluster.client.timestamp_units import unit_warning
-
-    bounds = [(name, bound) for name, bound in (("--after", after), ("--before", before)) if isinstance(bound, int)]
-    return [
-        warning for name, at in bounds if (warning := unit_warning(name, at, opened.name, opened.policy.per_second))
-    ]
 
 
 def _rest(opened: Table, owner: bytes, page: Page) -> Page:

@@ -27,7 +27,8 @@ _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv"
 @click.argument("table")
 @click.argument("uri")
 @click.option("--owner", "owners", multiple=True, help="Only this owner; repeatable.")
-@click.option("--after", type=TIME, metavar="TIME", help="Only items newer than this timestamp or ISO date.")
+@click.option("--since", type=TIME, metavar="TIME", help="Only items from this timestamp or ISO date on.")
+@click.option("--after", type=TIME, metavar="TIME", help="Only items newer than this; a bare date counts as --since.")
 @click.option("--before", type=TIME, metavar="TIME", help="Only items older than this timestamp or ISO date.")
 @click.option(
     "--format",
@@ -41,6 +42,7 @@ def export(
     table: str,
     uri: str,
     owners: tuple[str, ...],
+    since: int | str | None,
     after: int | str | None,
     before: int | str | None,
     given_format: str | None,
@@ -79,7 +81,7 @@ def export(
     tally = Tally()
     with cluster.open() as store:
         source = store.table(table)
-        selection = _selection(source, owners, after, before)
+        selection = _selection(source, owners, since, after, before)
         access = access_to(source.asynchronous)
         store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
         order = ExportOrder(table, source.policy, selection, file_format)
@@ -113,23 +115,17 @@ def export(
     return 0
 
 
-def _selection(table: Table, owners: tuple[str, ...], after: int | str | None, before: int | str | None) -> Selection:
-    """Return what the options select. Bounds are exclusive, as in `delete`, so that both mean the same items."""
-    from ...cluster.client.times import timestamp_of
-    from ...cluster.client.timestamp_units import unit_warning
+def _selection(table: Table, owners: tuple[str, ...], *bounds: int | str | None) -> Selection:
+    """Return what the options select. The `bounds` since, after and before mean what they do in a read."""
+    from ...cluster.client.bounds import lies_outside, span_to_read
     from ...cluster.datasets.whole_table import Selection
-    from ...cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, owner_bytes
+    from ...cluster.keys import owner_bytes
+    from ...cluster.timelines.deleted_spans import DeletedSpan
 
-    per_second = table.policy.per_second
-    for name, bound in (("--after", after), ("--before", before)):
-        if isinstance(bound, int) and (warning := unit_warning(name, bound, table.name, per_second)):
-            note(f"timetier: {warning}")
-    low = timestamp_of(after, per_second, "--after")
-    high = timestamp_of(before, per_second, "--before", round_up=True)
-    oldest = MIN_TIMESTAMP if low is None else max(low + 1, MIN_TIMESTAMP)
-    newest = MAX_TIMESTAMP if high is None else min(high - 1, MAX_TIMESTAMP)
-    if oldest > newest:
-        raise click.UsageError("no time is both after --after and before --before; neither is included")
+    low, high = span_to_read(table.asynchronous._unit, *bounds)
+    if lies_outside(low, high) or b"" < high <= low:
+        raise click.UsageError("no time lies within these bounds, of which only --since is included")
+    oldest, newest = DeletedSpan(low, high, 0).instants
     return Selection(frozenset(owner_bytes(os.fsencode(owner)) for owner in owners) or None, oldest, newest)
 
 

@@ -120,4 +120,7 @@ def delete_rows(keys: Iterable[Any]) -> Iterator[Row]:
 def batch_rows(owner: Any, operations: Iterable[Any]) -> Iterator[Row]:
     """Yield the rows of `apply`."""
     for one in operations:
-        yield one.kind, owner, one.after if one.kind == "delete_range" else one.timestamp, one.value, one.id, one.before
+        time = one.after if one.kind == "delete_range" else one.timestamp
+        yield one.kind, owner, time, one.value, b"" if one.id is None else one.id, one.before
+        if one.since is not None:
+            yield "since", owner, one.since, b"", b"", None

@@ -15,6 +15,7 @@ import msgspec
 from ...errors import Rejected, VersionConflict
 from ...messages import PUT, WIPE, pack_i64, pack_u32
 from ...timelines.fences import NO_GUARD
+from ..table_unit import TableUnit
 from .lanes import ListShape
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     applied, that of the attempt that was applied.
     `by_item`, `guard`, `alias`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is
     not there. `differed`: it was answered by its alias, see `messages.Written`.
+    `unit`: in which the caller's times were converted, if it has any.
     """
 
     timeline: bytes
@@ -54,6 +56,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     if_absent: bool = False
     alias: bytes = b""
     differed: bool = False
+    unit: TableUnit | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -79,7 +82,7 @@ class PlainPuts(Sequence[WriteRequest]):
     `request_id`: of all of them, or b"". `tags`: the `alias` of each, or [].
     """
 
-    __slots__ = ("keys", "request_id", "size_bytes", "tags", "timelines", "values")
+    __slots__ = ("keys", "request_id", "size_bytes", "tags", "timelines", "unit", "values")
 
     def __init__(
         self,
@@ -89,9 +92,11 @@ class PlainPuts(Sequence[WriteRequest]):
         item_bytes: int = 0,
         request_id: bytes = b"",
         tags: list[bytes] | None = None,
+        unit: TableUnit | None = None,
     ) -> None:
         """`item_bytes`: of all keys and values, if that is known."""
         self.request_id = request_id
+        self.unit = unit
         self.tags = tags or []
         self.timelines = timelines
         self.keys = keys
@@ -113,12 +118,12 @@ class PlainPuts(Sequence[WriteRequest]):
         """Return a copy."""
         if isinstance(index, slice):
             columns = self.timelines[index], self.keys[index], self.values[index]
-            return PlainPuts(*columns, request_id=self.request_id, tags=self.tags[index])
+            return PlainPuts(*columns, request_id=self.request_id, tags=self.tags[index], unit=self.unit)
         tag = self.tags[index] if self.tags else b""
         return self._put(self.timelines[index], self.keys[index], self.values[index], tag)
 
     def _put(self, timeline: bytes, key: bytes, value: bytes, tag: bytes) -> WriteRequest:
-        return WriteRequest(timeline, _PUT, [key], [value], -1, self.request_id, alias=tag)
+        return WriteRequest(timeline, _PUT, [key], [value], -1, self.request_id, alias=tag, unit=self.unit)
 
 
 def wipe_of(timeline: bytes, if_version: int) -> WriteRequest:
@@ -194,6 +199,12 @@ def aliases_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list
     return column if any(column) else []
 
 
+def units_in(requests: Sequence[WriteRequest], indices: Sequence[int]) -> list[tuple[str, int]]:
+    """Return `Write.units` for the requests at these indices."""
+    units = [requests.unit] if type(requests) is PlainPuts else dict.fromkeys([requests[at].unit for at in indices])
+    return [(unit.table, unit.per_second) for unit in units if unit is not None]
+
+
 class WriteShape(ListShape):
     """Merges and splits calls that write (see `lanes.BatchShape`); pieces of `PlainPuts` stay in columns."""
 
@@ -201,7 +212,9 @@ class WriteShape(ListShape):
         if type(requests) is PlainPuts:
             keys, values = picked(requests.keys, indices), picked(requests.values, indices)
             tags = aliases_in(requests, indices)
-            return PlainPuts(picked(requests.timelines, indices), keys, values, 0, requests.request_id, tags)
+            return PlainPuts(
+                picked(requests.timelines, indices), keys, values, 0, requests.request_id, tags, requests.unit
+            )
         return picked(requests, indices)
 
     def errors(self, results: list[Any]) -> list[Any]:

@@ -47,7 +47,7 @@ from ..schema.idempotency_header import (
     format_key,
 )
 from ..schema.large_json import Document
-from ..schema.types import CLUSTER_HEADER, PYTHON_AGENT, VERSION_HEADER, WRITTEN_HEADER
+from ..schema.types import CLUSTER_HEADER, PYTHON_AGENT, UNIT_HEADER, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
 from .token_source import TokenSource
 
@@ -131,11 +131,13 @@ class GatewayClient:
         key: IdempotencyKey | None = None,
         waits_s: float = 0.0,
         prefer: str = "",
+        per_second: int | None = None,
     ) -> T:
         """Send a request, retrying for up to `RETRY_TIMEOUT_S`.
 
         The `effect` "drop" is a write without a response time-out. A write without a `key` gets a random one.
         `waits_s`: for how long the gateway may hold the request back. Such a call does not keep others waiting.
+        `per_second`: the unit in which its times were converted.
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
         headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"', CLUSTER_HEADER: self.cluster_id}
@@ -143,6 +145,8 @@ class GatewayClient:
             headers["Content-Type"] = "application/octet-stream"
         if prefer:
             headers["Prefer"] = prefer
+        if per_second is not None:
+            headers[UNIT_HEADER] = str(per_second)
         if if_absent:
             headers["If-None-Match"] = "*"
         if effect != "read":

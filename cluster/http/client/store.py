@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from ...client import arguments
-from ...client.bounds import FeedPosition, Place, feed_token
+from ...client.bounds import Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.catalog.owner_pages import OwnerFacts, OwnersPage
 from ...client.catalog.table_changes import ChangesPage, bad_cursor
@@ -30,7 +30,7 @@ from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
-from ...client.timestamp_units import Warned, other_unit, pass_on
+from ...client.timestamp_units import Warned, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
 from ...client.typed.codec import codec_of
@@ -98,6 +98,18 @@ async def _token_facts(gateway: GatewayClient) -> types.TokenFacts:
     return await gateway.attempt("GET", "/v1/token", types.TokenFacts, {}, b"", 2 * CONNECT_TIMEOUT_S)
 
 
+class _Policies:
+    """The `TablePolicies` of a token."""
+
+    def __init__(self, facts: types.TokenFacts) -> None:
+        self.facts = facts
+        self.cluster_version = facts.cluster_version
+
+    def policy(self, table: str) -> TablePolicy | None:
+        policy = self.facts.policies.get(table, self.facts.default_policy)
+        return None if policy is None else _policy(policy)
+
+
 @AsyncStore.register  # applications may check `isinstance(store, AsyncStore)`
 class RemoteStore(TableStore):
     """A store over HTTP. It knows no nodes, and refuses the calls that need them."""
@@ -111,7 +123,7 @@ class RemoteStore(TableStore):
         self.random = Random()
         self.workers = {}
         self._gateway = gateway
-        self._facts = facts
+        self._policies = _Policies(facts)
         gateway.cluster_id = facts.cluster_id
         self._loop = asyncio.get_running_loop()
         self._refreshing = self._loop.create_task(self._refresh())
@@ -130,6 +142,10 @@ class RemoteStore(TableStore):
     @property
     def cluster_id(self) -> str:
         return self._gateway.cluster_id  # not of later facts: a version read before a restore must not get the new id
+
+    @property
+    def policies(self) -> _Policies:
+        return self._policies
 
     @property
     def is_closed(self) -> bool:
@@ -152,14 +168,14 @@ class RemoteStore(TableStore):
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
-        raw, facts = arguments.table_bytes(name), self._facts
+        raw, facts = arguments.table_bytes(name), self._policies.facts
         if name not in facts.tables and "*" not in facts.tables:
             raise Forbidden(f"the token {facts.name!r} is not for table {name!r}, only for {', '.join(facts.tables)}")
-        policy = facts.policies.get(name, facts.default_policy)
+        policy = self._policies.policy(name)
         if policy is None:
             known = ", ".join(sorted(facts.policies)) or "none"
             raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
-        return AsyncTable(self, name, raw, _policy(policy), codec_of(name, values, bad_values))
+        return AsyncTable(self, name, raw, policy, codec_of(name, values, bad_values))
 
     async def tables(self) -> list[TableFacts]:
         found = (await self._call("GET", "/v1/tables", types.Tables)).tables
@@ -180,8 +196,7 @@ class RemoteStore(TableStore):
         dropped = await self._call("DELETE", path, types.DroppedTable, effect="drop", key=key)
         if progress is not None:
             progress(1, 1)  # a gateway reports only the end
-        with suppress(TimeTierError):
-            self._facts = await _token_facts(self._gateway)
+        await self._read_policies()
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
 
     async def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
@@ -270,13 +285,16 @@ class RemoteStore(TableStore):
         try:
             while True:
                 await asyncio.sleep(REFRESH_S)
-                with suppress(Exception):  # the application's own calls will report an outage, or a failed renewal
-                    self._facts = await _token_facts(self._gateway)
+                await self._read_policies()
         except asyncio.CancelledError:  # also happens when the event loop ends with the store still open
             saves = [worker.last_save for worker in self.workers if worker.last_save.cancelling()]
             await asyncio.gather(*saves, return_exceptions=True)
             self._gateway.close()
             raise
+
+    async def _read_policies(self) -> None:
+        with suppress(Exception):  # the application's own calls will report an outage, or a failed renewal
+            self._policies = _Policies(await _token_facts(self._gateway))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -287,14 +305,28 @@ class RemoteStore(TableStore):
         self._check_open()
         return self._gateway.call(method, path, result, body, **options)
 
+    async def _call_in(
+        self, per_second: int | None, method: str, path: str, result: type[T], body: object = None, **options: Any
+    ) -> T:
+        """Make a call whose times the table has checked and converted. The gateway refuses it if that unit is stale."""
+        try:
+            return await self._call(method, path, result, body, per_second=per_second, **options)
+        except InvalidRequest:
+            if per_second is not None:
+                await self._read_policies()
+            raise
+
+    def _unit_of_bounds(self, timeline: bytes, *bounds: bytes) -> int | None:
+        policy = self._policies.policy(split_timeline(timeline)[1].decode()) if any(bounds) else None
+        return None if policy is None else policy.per_second
+
     # ------------------------------------------------------------ writes
 
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
         if request.by_item:
-            query = {"unchanged_since": request.if_version, "any_unit": self._any_unit([request])}
-            path = _path_of_item(request.timeline, request.keys[0], **query)
+            path = _path_of_item(request.timeline, request.keys[0], unchanged_since=request.if_version)
             method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
-            written = await self._call(method, path, types.Written, value, effect="write", key=key)
+            written = await self._write(request, key, method, path, types.Written, value)
             self._forward_warnings(request, written.warnings)
             return written.version
         if _is_one_value(request):
@@ -308,31 +340,26 @@ class RemoteStore(TableStore):
             return outcome
         path = _path_of(request.timeline, "")
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
-            # The table has already warned about a wrong unit.
-            bounds = {"after": _after(span[0]), "before": _before(span[1]), "any_unit": "true"}
+            bounds = {**_lower(span[0]), "before": _before(span[1]), "any_unit": "true"}  # that one is for release 0.8
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
             if request.keep_last and key is None:
                 # Try a dry run first. With an idempotency key, even a deletion of nothing would create a version.
                 with suppress(Rejected):
-                    dry_run = self._call("DELETE", f"{path}&dry_run=true", types.Written, if_version=request.if_version)
-                    return (await dry_run).version
-        written = await self._call(
-            "DELETE", path, types.Written, effect="write", if_version=request.if_version, key=key
-        )
+                    dry_run = partial(self._call_in, request.unit and request.unit.per_second, "DELETE")
+                    return (await dry_run(f"{path}&dry_run=true", types.Written, if_version=request.if_version)).version
+        written = await self._write(request, key, "DELETE", path, types.Written, if_version=request.if_version)
         return written.version
 
     async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
-        path = _path_of_item(request.timeline, request.keys[0], any_unit=self._any_unit([request]))
-        written = await self._call(
-            "PUT", path, types.Written, request.values[0], effect="write", if_absent=True, key=key
-        )
+        path = _path_of_item(request.timeline, request.keys[0])
+        written = await self._write(request, key, "PUT", path, types.Written, request.values[0], if_absent=True)
         self._forward_warnings(request, written.warnings)
         return written.version
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
         timestamp, item_id = split_item_key(request.keys[0])
         path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
-        popped = await self._call("POST", path, types.Popped, effect="write", key=key)
+        popped = await self._write(request, key, "POST", path, types.Popped)
         return None if popped.item is None else _item(popped.item)
 
     async def agree_on_batch(
@@ -346,14 +373,13 @@ class RemoteStore(TableStore):
     async def _write_raw(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         """Put or append one value as a raw body, which the gateway passes on while it arrives."""
         timeline, (place,), (value,) = request.timeline, request.keys, request.values
-        any_unit = self._any_unit([request])
         result: Any
         if request.kinds[0] == PUT:
-            method, path, result = "PUT", _path_of_item(timeline, place, any_unit=any_unit), types.Written
+            method, path, result = "PUT", _path_of_item(timeline, place), types.Written
         else:
-            query = {"timestamp": _append_time(place), "keep_last": request.keep_last or UNSET, "any_unit": any_unit}
+            query = {"timestamp": _append_time(place), "keep_last": request.keep_last or UNSET}
             method, path, result = "POST", _path_of(timeline, "/items", **query), types.Appended
-        written = await self._call(method, path, result, value, effect="write", if_version=request.if_version, key=key)
+        written = await self._write(request, key, method, path, result, value, if_version=request.if_version)
         if isinstance(written, types.Appended):
             request.appended = [item_key(int(written.timestamp), _id(written))]
         self._forward_warnings(request, written.warnings)
@@ -361,10 +387,8 @@ class RemoteStore(TableStore):
 
     async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
-        path = _path_of(request.timeline, "/batch", any_unit="true")
-        applied = await self._call(
-            "POST", path, types.Applied, body, effect="write", if_version=request.if_version, key=key
-        )
+        path = _path_of(request.timeline, "/batch", any_unit="true")  # for release 0.8
+        applied = await self._write(request, key, "POST", path, types.Applied, body, if_version=request.if_version)
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
         self._forward_warnings(request, applied.warnings)
         return applied.version
@@ -381,10 +405,10 @@ class RemoteStore(TableStore):
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
         route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
-        path = _path(split_timeline(first.timeline)[1], route, any_unit=self._any_unit(requests))
+        path = _path(split_timeline(first.timeline)[1], route)
         result: Any = types.AppendedMany if kind == APPEND else types.Versions
         try:
-            written = await self._call("POST", path, result, body, effect="write", if_version=first.if_version, key=key)
+            written = await self._write(first, key, "POST", path, result, body, if_version=first.if_version)
             each = iter(written.items if kind == APPEND else written.versions)
             self._forward_warnings(first, written.warnings)
         except WriteManyError as error:
@@ -398,18 +422,24 @@ class RemoteStore(TableStore):
             return [await self._write_raw(first, key)]
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
 
-    def _any_unit(self, requests: Sequence[WriteRequest]) -> str | UnsetType:
-        """Return the query parameter `any_unit` for requests that are all of one kind.
-
-        The Python API warns about a suspicious unit but still writes, over HTTP as through Ray. The parameter is sent
-        only when needed, because gateways of earlier releases don't accept it on these routes.
-        """
-        table = split_timeline(requests[0].timeline)[1].decode()
-        policy = self._facts.policies.get(table, self._facts.default_policy)
-        if policy is None or table not in self.warned.tables or requests[0].kinds[0] == DELETE:
-            return UNSET
-        keys = (key for request in requests for key in request.keys if len(key) >= _TIMESTAMP_BYTES)
-        return "true" if any(other_unit(split_item_key(key)[0], policy.per_second) for key in keys) else UNSET
+    async def _write(
+        self,
+        request: WriteRequest,
+        key: IdempotencyKey | None,
+        method: str,
+        path: str,
+        result: type[T],
+        body: object = None,
+        **options: Any,
+    ) -> T:
+        """Send a write in the unit of a `request`."""
+        if key is None or key.refusal is None:
+            per_second = request.unit and request.unit.per_second
+            return await self._call_in(per_second, method, path, result, body, effect="write", key=key, **options)
+        try:  # no table has the unit 0, so the gateway only looks for the answer to an earlier attempt
+            return await self._call_in(0, method, path, result, body, effect="write", key=key, **options)
+        except InvalidRequest:
+            raise key.refusal from None
 
     def _forward_warnings(self, request: WriteRequest, warnings: types.Warnings) -> None:
         for warning in warnings or ():
@@ -447,10 +477,11 @@ class RemoteStore(TableStore):
         pairs = zip(queries.timelines, queries.keys, strict=True)
         owners = [types.PageOf(*_owner(timeline), _before(key)) for timeline, key in pairs]
         path = _path(split_timeline(queries.timelines[0])[1], "/timelines")
+        per_second = self._unit_of_bounds(queries.timelines[0], *queries.keys)
 
         async def read(part: slice) -> list[types.Page]:
             body = types.TimelinesBody(owners[part], queries.limits[0])
-            return (await self._call("POST", path, types.Pages, body)).pages
+            return (await self._call_in(per_second, "POST", path, types.Pages, body)).pages
 
         items, versions, tokens = zip(*await read_in_parts(len(owners), read, _page), strict=True)
         return ReadResults(list(versions), list(items), bytes(map(bool, tokens)))
@@ -460,22 +491,28 @@ class RemoteStore(TableStore):
 
     async def read_span(self, span: TimelineSpan, limit: int) -> Page:
         options = {"limit": limit, "oldest_first": "true" if span.oldest else UNSET}
-        path = _path_of(span.timeline, "/items", after=_after(span.after), before=_before(span.before), **options)
-        return _page(await self._call("GET", path, types.Page))
+        path = _path_of(span.timeline, "/items", **_lower(span.after), before=_before(span.before), **options)
+        return _page(
+            await self._call_in(self._unit_of_bounds(span.timeline, span.after, span.before), "GET", path, types.Page)
+        )
 
     async def count_span(self, span: TimelineSpan) -> int:
-        path = _path_of(span.timeline, "/count", after=_after(span.after), before=_before(span.before))
-        return (await self._call("GET", path, types.Count)).count
+        path = _path_of(span.timeline, "/count", **_lower(span.after), before=_before(span.before))
+        per_second = self._unit_of_bounds(span.timeline, span.after, span.before)
+        return (await self._call_in(per_second, "GET", path, types.Count)).count
 
     async def read_feed(self, query: FeedQuery) -> MergedItems:
         return await read_feed_in_parts(query, self._read_feed)
 
     async def _read_feed(self, query: FeedQuery) -> MergedItems:
         places = {split_timeline(timeline)[2]: index for index, timeline in enumerate(query.timelines)}
-        bounds = _position(query.position, _before), _position(query.end, _after)
-        body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, *bounds)
+        before = feed_token(*query.position) if query.position.owner else _before(query.position.key)
+        lower = {"after": feed_token(*query.end)} if query.end.owner else _lower(query.end.key)
+        body = types.FeedBody([types.Owner(*split(owner)) for owner in places], query.limit, before, **lower)
         body.partial = query.is_partial
-        feed = await self._call("POST", _path(split_timeline(query.timelines[0])[1], "/feed"), types.Feed, body)
+        path = _path(split_timeline(query.timelines[0])[1], "/feed")
+        per_second = self._unit_of_bounds(query.timelines[0], query.position.key, query.end.key)
+        feed = await self._call_in(per_second, "POST", path, types.Feed, body)
         rows = [(places[joined("owner", one.owner, one.owner_base64)], _item(one)) for one in feed.items]
         missing = [places[joined("owner", one.owner, one.owner_base64)] for one in feed.missing or ()]
         return MergedItems(rows, feed.next is not None, missing)
@@ -552,7 +589,7 @@ def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
         return types.AppendOperation(_append_time(key), **_value(value))
     if kind == ERASE:
         low, high = span_of(key)
-        return types.DeleteRangeOperation(_after(low), _before(high))
+        return types.DeleteRangeOperation(before=_before(high), **_lower(low))
     if kind == WIPE:
         return types.ClearOperation()
     timestamp, item_id = split_item_key(key)
@@ -605,15 +642,15 @@ def _before(key: bytes) -> str | UnsetType:
     return str(split_item_key(key)[0]) if len(key) == _TIMESTAMP_BYTES else encode_token(key)
 
 
-def _after(key: bytes) -> str | UnsetType:
-    """Invert `bounds.after_key`."""
+def _lower(key: bytes) -> dict[str, Any]:
+    """Invert `bounds.after_key`, which gateways of release 0.8 understand too, or else `bounds.since_key`."""
+    if not key:
+        return {}
     if key == timestamp_floor(MAX_TIMESTAMP + 1):
-        return str(MAX_TIMESTAMP)
-    return str(split_item_key(key)[0] - 1) if len(key) == _TIMESTAMP_BYTES else _before(key[:-1])
-
-
-def _position(position: FeedPosition, bound: Callable[[bytes], str | UnsetType]) -> str | UnsetType:
-    return feed_token(*position) if position.owner else bound(position.key)
+        return {"after": str(MAX_TIMESTAMP)}
+    if len(key) == _TIMESTAMP_BYTES:
+        return {"after": str(split_item_key(key)[0] - 1)}
+    return {"after": encode_token(key[:-1])} if key.endswith(b"\x00") else {"since": encode_token(key)}
 
 
 def _id(one: types.Item | types.Appended) -> bytes:
@@ -657,4 +694,5 @@ def _policy(policy: types.Policy) -> TablePolicy:
         idle_after=int(policy.idle_after),
         max_ahead=int(policy.max_ahead),
         max_behind=int(policy.max_behind),
+        has_times=policy.has_times,
     )

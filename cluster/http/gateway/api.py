@@ -37,6 +37,7 @@ from .rights import DerivedRights
 from .routes import ROUTES
 from .scoped import open_table
 from .table_limit import TableLimit
+from .time_checks import take_stated_unit
 from .token_cache import TokenCache
 
 if TYPE_CHECKING:
@@ -183,8 +184,10 @@ class Api:
             may_consume = "consume" in rights.verbs
             take_origin(request.key, headers[ORIGIN_HEADER], lambda table: may_consume and rights.has_table(table))
 
-        if route.changes_data and hasattr(request, "table"):  # deletions count too, because they leave rows behind
-            await self._table_limit.admit(request.table_name)
+        if hasattr(request, "table"):
+            take_stated_unit(request)
+            if route.changes_data:  # deletions count too, because they leave rows behind
+                await self._table_limit.admit(request.table_name)
         if route.body is not None:
             request.body = await read_body(call, route.body)
             await self.token_cache.revalidate(rights)  # the token may have been revoked during a slow upload

@@ -16,7 +16,7 @@ from ...client.item_conditions import pop_once
 from ...client.keyed_writes import IdempotencyKey
 from ...client.large.whole_values import PAGE_BYTES, memory_from
 from ...client.spans import TimelineSpan
-from ...client.table import AsyncTable
+from ...client.table import AsyncTable, with_unit
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page
 from ...keys import MAX_VALUE_BYTES
@@ -69,7 +69,9 @@ async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
 def counted_table(request: Request) -> AsyncTable:
     """Return the request's table with memory accounting. Use it for a single call of `timeline`, `feed` or `pop`."""
     store: Any = _CountedStore(request)
-    return AsyncTable(store, request.table_name, request.table_name.encode(), request.table.policy)
+    table = with_unit(request.table, request.table._unit)
+    table.store = store
+    return table
 
 
 class _CountedStore:
@@ -77,7 +79,7 @@ class _CountedStore:
 
     def __init__(self, request: Request) -> None:
         self._store, self._call = request.store, request.call
-        self.buckets, self.warned = request.store.buckets, request.store.warned
+        self.policies = request.store.policies
         self._size = request.call.reserved
 
     async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:

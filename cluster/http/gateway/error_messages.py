@@ -18,7 +18,7 @@ _SENTENCES = {
     "several timelines": "{condition} with items of several timelines: each has its own versions, so make one call "
     "for each",
     "two conditions": "If-None-Match with If-Match: pass one of them",
-    "no range": "pass after, before or keep_last; DELETE of the path without /items deletes a whole timeline",
+    "no range": "pass since, after, before or keep_last; DELETE of the path without /items deletes a whole timeline",
     "not a time": "{given} is not a time: pass " + _TIMES,
     "not a bound": "{given} is not a page token or a time: pass the `next` of a page, " + _TIMES,
     "not a mark": "{given}: pass a mark, a version, or nothing to begin with the next change",

@@ -14,11 +14,12 @@ from msgspec import UNSET, UnsetType
 
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
-from ...client.bounds import Bound, after_key, before_key, feed_token
+from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.columns import has_head
 from ...client.idempotency.call_digests import with_digest
 from ...client.large.whole_values import joined_bytes
 from ...client.spans import TimelineSpan, version_if_short
+from ...client.table import unless_refused
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page, to_pages
@@ -46,7 +47,7 @@ from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
 from .rights import ALL_TABLES, DerivedRights
-from .time_checks import check_appended, check_span, check_times
+from .time_checks import check_appended, check_times
 from .value_checks import check_value
 
 # The size of a result is unknown in advance, so a batch is read in pieces of at most 32 MiB: 32 rows of up to 1 MiB, or
@@ -66,6 +67,7 @@ async def get_token(request: Request) -> types.TokenFacts:
         verbs=list(rights.verbs),
         expires=rights.expires,
         cluster_id=topology.cluster_id,
+        cluster_version=topology.cluster_version,
         policies=policies,
         default_policy=default,
         now_us=time.time_ns() // 1_000,
@@ -131,15 +133,14 @@ async def get_item(request: Request) -> web.StreamResponse:
 
     With `Range`, only a part.
     """
-    return await item_response(request, request.table, (request.owner, request.timestamp, request.query.id))
+    return await item_response(request, request.table, (request.owner, request.timestamp, request.query.id or b""))
 
 
 async def get_page(request: Request) -> types.Page | web.StreamResponse:
     """Read a page of a timeline, by default newest first."""
     query = request.query
-    before, after = _span(query)
     page = await counted_table(request).timeline(
-        request.owner, limit=query.limit, before=before, after=after, oldest_first=query.oldest_first
+        request.owner, limit=query.limit, oldest_first=query.oldest_first, **_span(query)
     )
     # Items expire without a new version, so the reader may have some that are gone.
     known = await request.unchanged_since(page.version, page.version)
@@ -151,10 +152,9 @@ async def get_page(request: Request) -> types.Page | web.StreamResponse:
 
 
 async def count_items(request: Request) -> types.Count:
-    """Count the items of a timeline, or only the items between `after` and `before`."""
-    before, after = _span(request.query)
+    """Count the items of a timeline, or only those within the bounds."""
     async with scan_slot(request.call):
-        return types.Count(await request.table.count(request.owner, before=before, after=after))
+        return types.Count(await request.table.count(request.owner, **_span(request.query)))
 
 
 async def put_item(request: Request) -> types.Written:
@@ -168,7 +168,7 @@ async def put_item(request: Request) -> types.Written:
 
 
 async def _put(request: Request, value: bytes) -> types.Written:
-    item, item_id, table = (request.owner, request.timestamp, value), request.query.id, request.table
+    item, item_id, table = (request.owner, request.timestamp, value), request.query.id or b"", request.table
     if "If-None-Match" in request.call.request.headers:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
@@ -208,7 +208,7 @@ async def delete_item(request: Request) -> types.Written:
     key = request.owner, request.timestamp
     return types.Written(
         await request.table.delete(
-            *key, id=request.query.id, if_version=request.if_version, idempotency_key=request.key
+            *key, id=_given_id(request.query), if_version=request.if_version, idempotency_key=request.key
         )
     )
 
@@ -220,7 +220,7 @@ async def pop_item(request: Request) -> types.Popped:
     """
     request.rights.require(request.table_name, "read")
     table = counted_table(request)
-    item = await table.pop(request.owner, request.timestamp, id=request.query.id, idempotency_key=request.key)
+    item = await table.pop(request.owner, request.timestamp, id=_given_id(request.query), idempotency_key=request.key)
     result = types.Popped(item and results.item(item))
     await _format_values(request, [result.item])
     return result
@@ -229,47 +229,42 @@ async def pop_item(request: Request) -> types.Popped:
 async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> types.Written:
     if request.if_version is not None:
         raise InvalidRequest("If-Match with unchanged_since: pass one of them")
-    table, address = request.table, (request.owner, request.timestamp, request.query.id)
-    timeline, key = item_address(table.name.encode(), request.store.buckets, address, table.policy.per_second)
+    table, item_id = request.table, request.query.id or b""
+    unit, address = table._unit, (request.owner, request.timestamp, item_id)
+    timeline, key = item_address(table.name.encode(), request.store.buckets, address, unit.per_second)
     version = checked_if_version(request.query.unchanged_since)
-    write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True)
-    row = "put" if kind == PUT else "delete", request.owner, request.timestamp, value, request.query.id, None
+    write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True, unit=unit)
+    row = "put" if kind == PUT else "delete", request.owner, request.timestamp, value, item_id, None
     once = with_digest(request.key, table.name, [row], version, by_item=True)
+    if kind == PUT or request.query.id is UNSET:
+        once = unless_refused(once, unit.refusal("timestamp", request.timestamp))
     return types.Written(await table.store.write_one(write, once))
 
 
 async def delete_range(request: Request) -> types.Written:
     """Delete a range of a timeline's items atomically.
 
-    Pass at least one of `before`, `after` and `keep_last`.
+    Pass at least one of `since`, `before`, `after` and `keep_last`. `after` takes no date without a time of day.
     """
-    (before, after), keep = _span(request.query), request.query.keep_last or None
-    check_span(request, before, after)
+    bounds, keep = _span(request.query), request.query.keep_last or None
     if request.query.dry_run:
-        return await _dry_run(request, before, after, keep or 0)
+        return await _dry_run(request, bounds, keep or 0)
     return types.Written(
         await request.table.delete_range(
-            request.owner,
-            before=before,
-            after=after,
-            keep_last=keep,
-            if_version=request.if_version,
-            idempotency_key=request.key,
+            request.owner, **bounds, keep_last=keep, if_version=request.if_version, idempotency_key=request.key
         )
     )
 
 
-async def _dry_run(request: Request, before: Bound | None, after: Bound | None, keep: int) -> types.Written:
+async def _dry_run(request: Request, bounds: dict[str, Any], keep: int) -> types.Written:
     """Return the timeline's version if the deletion would certainly remove nothing. Otherwise raise VersionConflict.
 
     The answer reveals data, so the token needs the right to read.
     """
     request.rights.require(request.table_name, "read")
-    store, per_second = request.store, request.table.policy.per_second
+    store = request.store
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
-    span = TimelineSpan(timeline, after_key(after, per_second), before_key(before, per_second))
-    if span.before and span.after >= span.before:
-        raise InvalidRequest("there is nothing between `after` and `before`")
+    span = TimelineSpan(timeline, *span_to_delete(request.table._unit, **bounds))
     async with scan_slot(request.call):
         version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
     if version is None or request.if_version not in (None, version):
@@ -309,12 +304,10 @@ def _operation(request: Request, one: types.Operation) -> Operation:
         return Operation("append", _time(one.timestamp), _value(request, one))
     request.rights.require(request.table_name, "delete")
     if isinstance(one, types.DeleteOperation):
-        return Operation("delete", time_of(one.timestamp), id=_id(one))
+        return Operation("delete", time_of(one.timestamp), id=_given_id(one))
     if isinstance(one, types.ClearOperation):
         return Operation("clear")
-    before, after = _time(one.before), _time(one.after)
-    check_span(request, before, after)
-    return Operation("delete_range", after=after, before=before)
+    return Operation("delete_range", since=_time(one.since), after=_time(one.after), before=_time(one.before))
 
 
 # ------------------------------------------------------------ many timelines
@@ -401,7 +394,7 @@ async def get_pages(request: Request) -> types.Pages:
     store, table, owners = request.store, request.table, _owners(request, request.body.owners)
     limit = checked_limit(request.body.limit)
     pages = page_queries(table.name.encode(), store.buckets, owners, limit)
-    pages.keys = [before_key(_time(one.before), table.policy.per_second) for one in request.body.owners]
+    pages.keys = [upper_key(table._unit, _time(one.before)) for one in request.body.owners]
 
     async def read(queries: ReadQueries) -> list[Page]:
         return to_pages(await store.read_all_pages(queries, heads=True))
@@ -428,8 +421,13 @@ async def post_feed(request: Request) -> types.Feed:
 async def _feed(request: Request, owners: Sequence[bytes], asked: types.FeedQuery | types.FeedBody) -> types.Feed:
     await request.call.reserve(len(owners) * _LIST_BYTES)
     table = counted_table(request)
-    before, after, is_partial = _time(asked.before), _time(asked.after), asked.partial is True
-    feed: Any = await table.feed(owners, limit=asked.limit, before=before, after=after, partial=is_partial)
+    since, before, after, is_partial = (
+        _time(asked.since),
+        _time(asked.before),
+        _time(asked.after),
+        asked.partial is True,
+    )
+    feed: Any = await table.feed(owners, limit=asked.limit, since=since, before=before, after=after, partial=is_partial)
     items = [
         types.FeedItem(
             str(timestamp), version, written_us, *split(item_id), *results.value_fields(value), *split(owner)
@@ -549,9 +547,21 @@ def _owners(request: Request, parts: Sequence[types.Owner]) -> Sequence[bytes]:
     return request.require_owners([joined("owner", one.owner, one.owner_base64) for one in parts])
 
 
-def _keys(request: Request) -> list[tuple[bytes, int | str, bytes]]:
+def _keys(request: Request) -> list[Any]:
+    """Return owner and timestamp of each key, and the id if it has one."""
     keys = request.body.keys
-    return [(owner, time_of(key.timestamp), _id(key)) for owner, key in zip(_owners(request, keys), keys, strict=True)]
+    return [
+        (owner, time_of(key.timestamp))
+        if (item_id := _given_id(key)) is None
+        else (owner, time_of(key.timestamp), item_id)
+        for owner, key in zip(_owners(request, keys), keys, strict=True)
+    ]
+
+
+def _given_id(key: types.Key | types.DeleteOperation | types.ItemQuery) -> bytes | None:
+    if isinstance(key, types.ItemQuery):
+        return None if key.id is UNSET else key.id
+    return None if key.id is UNSET and key.id_base64 is UNSET else _id(key)
 
 
 def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
@@ -570,8 +580,12 @@ def _time(text: str | UnsetType) -> int | str | None:
     return None if text is UNSET else time_of(text)
 
 
-def _span(query: types.SpanQuery) -> tuple[Bound | None, Bound | None]:
-    return _bound("before", query.before, query.before_id), _bound("after", query.after, query.after_id)
+def _span(query: types.SpanQuery) -> dict[str, Any]:
+    return {
+        "since": _bound("since", query.since, query.since_id),
+        "before": _bound("before", query.before, query.before_id),
+        "after": _bound("after", query.after, query.after_id),
+    }
 
 
 def _bound(name: str, text: str | UnsetType, item_id: bytes | UnsetType) -> Bound | None:

@@ -44,6 +44,11 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         "description": 'The version (ETag) that the timeline must have; "0": never written.',
     },
     types.CLUSTER_HEADER: {**_TEXT, "description": _VERSIONS_OF},
+    types.UNIT_HEADER: {
+        **_TEXT,
+        "description": "The `per_second` in which a client has converted the request's times, also those of a read. "
+        "The request is refused if the table has another unit; otherwise none of its numbers is.",
+    },
     KEY_HEADER: {
         **_TEXT,
         "pattern": KEY_PATTERN,

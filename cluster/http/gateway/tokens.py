@@ -72,7 +72,7 @@ async def create_token(store: AsyncStore, rights: Rights) -> str:
                     if parent is not None and parent.signing_key:
                         await _remove_subjects(store, parent)
                 keys = [(_OWNER, 0, item.id) for item in expired]
-                (request,) = arguments.delete_requests(_TABLE, buckets, keys, MICROSECONDS).conditional(version)
+                (request,) = arguments.delete_requests(_TABLE, buckets, keys).conditional(version)
                 version = await store.write_one(request)
             put = arguments.put_request(_TABLE, buckets, (_OWNER, 0, value, rights.name), version, MICROSECONDS)
             await store.write_one(put)

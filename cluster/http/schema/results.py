@@ -52,4 +52,5 @@ def policy(found: Any) -> types.Policy:
         idle_after=str(found.idle_after),
         max_ahead=str(found.max_ahead),
         max_behind=str(found.max_behind),
+        has_times=found.has_times,
     )

@@ -18,9 +18,13 @@ Time = Annotated[
     str, Meta(min_length=1, description="An integer in the table's unit, or ISO 8601.", examples=["1700000000000000"])
 ]
 Bound = Annotated[str, Meta(min_length=1, description="Exclusive: a time, or a `next`.", examples=["2024-05-01"])]
+Since = Annotated[str, Meta(min_length=1, description="Inclusive: a time, or a `next`.", examples=["2024-04-01"])]
 Limit = Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 10_000})]
 KeepLast = Annotated[int, Meta(ge=1, description="Delete all but that many of the newest items.")]
-AnyUnit = Annotated[bool, Meta(description="Take times that look like another unit than the table's.")]
+AnyUnit = Annotated[
+    bool,
+    Meta(description="Take numbers in another unit than the table's, as a copy may need."),
+]
 Json = Annotated[Raw, Meta(description="A value that is JSON, of at most 1 MiB and 32 levels.")] | UnsetType
 Values = Annotated[Literal["text", "json"], Meta(description="With `json`, values that are JSON come as `value_json`.")]
 WaitSeconds = Annotated[float, Meta(ge=0, le=25, description="How long to wait while there is nothing new.")]
@@ -30,9 +34,10 @@ MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # metadata sent with a raw value
 TIMESTAMP_HEADER = "Item-Timestamp"
 CLUSTER_HEADER = "Versions-Of"  # of a request: the id of the cluster that has issued the versions in its conditions
+UNIT_HEADER = "Units-Per-Second"  # of a request: the unit that its numbers are known to be in
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
-OTHER_UNIT, EXPIRED, FUTURE_APPEND = "other_unit", "expired", "future_append"  # codes of `WriteWarning`
+EXPIRED, FUTURE_APPEND = "expired", "future_append"  # codes of `WriteWarning`
 
 
 class Strict(Struct, forbid_unknown_fields=True, gc=False):
@@ -55,7 +60,7 @@ class OwnerQuery(Strict):
 
 
 class ItemQuery(OwnerQuery):
-    id: bytes = b""
+    id: bytes | UnsetType = UNSET
 
 
 class PopQuery(ItemQuery):
@@ -81,10 +86,12 @@ class AppendQuery(OwnerQuery):
 
 
 class SpanQuery(OwnerQuery):
+    since: Since | UnsetType = UNSET
     before: Bound | UnsetType = UNSET
     after: Bound | UnsetType = UNSET
     before_id: Annotated[bytes, Meta(description="With the time `before`: an item as the bound.")] | UnsetType = UNSET
     after_id: Annotated[bytes, Meta(description="With the time `after`: an item as the bound.")] | UnsetType = UNSET
+    since_id: Annotated[bytes, Meta(description="With the time `since`: an item as the bound.")] | UnsetType = UNSET
 
 
 class PageQuery(SpanQuery):
@@ -114,6 +121,7 @@ class FeedQuery(ValuesQuery):
     limit: Limit = 20
     before: Bound | UnsetType = UNSET
     after: Bound | UnsetType = UNSET
+    since: Since | UnsetType = UNSET
     partial: Partial = False
 
 
@@ -205,10 +213,11 @@ class DeleteOperation(Strict, tag_field="op", tag="delete"):
 
 
 class DeleteRangeOperation(Strict, tag_field="op", tag="delete_range"):
-    """Has `after`, `before` or both."""
+    """Has at least one of `since`, `after` and `before`."""
 
     after: Bound | UnsetType = UNSET
     before: Bound | UnsetType = UNSET
+    since: Since | UnsetType = UNSET
 
 
 class ClearOperation(Strict, tag_field="op", tag="clear"):
@@ -248,6 +257,7 @@ class FeedBody(Strict):
     limit: Limit = 20
     before: Bound | UnsetType = UNSET
     after: Bound | UnsetType = UNSET
+    since: Since | UnsetType = UNSET
     partial: Partial | UnsetType = UNSET
 
 
@@ -329,7 +339,7 @@ class RevokeBody(Strict):
 class WriteWarning(Struct):
     """A warning about a write. A response has at most one warning for each `code`. Later releases may add codes.
 
-    `other_unit` means that a timestamp seems to be in a different unit than the table uses. `expired` means that an
+    `expired` means that an
     item is older than the table's retention. `future_append` means that an appended item got a timestamp more than a
     day ahead, because the timeline's newest item is that far in the future.
     """
@@ -511,7 +521,10 @@ class ChangesPage(Struct):
 
 
 class Policy(Struct):
-    """A table's policy. Durations are in timestamp units, of which `per_second` make a second. 0 means no limit."""
+    """A table's policy. Durations are in timestamp units, of which `per_second` make a second. 0 means no limit.
+
+    `has_times` is false if its timestamps are other numbers, such as sequence numbers or Snowflake ids.
+    """
 
     per_second: int
     cold_after: Timestamp
@@ -521,6 +534,7 @@ class Policy(Struct):
     idle_after: Timestamp
     max_ahead: Timestamp = "0"
     max_behind: Timestamp = "0"
+    has_times: bool = True
 
 
 class TableFacts(Struct):
@@ -568,7 +582,8 @@ class TokenFacts(Struct):
     `policies` has the policies of the token's configured tables. `default_policy` applies to all other tables.
 
     `now_us` is the gateway's clock, in microseconds since 1970. `max_ahead_s` and `max_behind_s` limit by how many
-    seconds the timestamp of a written item may differ from that clock.
+    seconds the timestamp of a written item may differ from that clock. `cluster_version` rises when an upgrade is
+    finished.
     """
 
     name: str
@@ -591,6 +606,7 @@ class TokenFacts(Struct):
     max_value_bytes: int | UnsetType = UNSET
     requests_per_s: float | UnsetType = UNSET
     bytes_per_s: int | UnsetType = UNSET
+    cluster_version: int = 0
 
 
 class IssuedToken(Struct):
