@@ -12,11 +12,12 @@ import pytest
 from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended
-from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict
+from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import encode_token, item_key
 
 from .bad_values import BadValues, stored
 from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
+from .refusals import IN_THE_WAY, latest_append, may_be_blocked, operations_of
 
 
 class Writes(BadValues):
@@ -197,7 +198,8 @@ class Writes(BadValues):
         if places is not None:
             each = defaultdict(list)
             for (owner, value, *rest), appended in zip(items, places, strict=True):
-                each[raw(owner)].append((value, rest[0] if rest else None, appended))
+                if isinstance(appended, Appended):
+                    each[raw(owner)].append((value, rest[0] if rest else None, appended))
             for owner, its in each.items():
                 self._take_appended(table, owner, its, began_us, options.get("keep_last"))
 
@@ -208,6 +210,9 @@ class Writes(BadValues):
     def append_at_once(self, table: str, owner: Owner, count: int) -> None:
         """Append in concurrent calls, which the store may merge."""
         began_us, handle = self._now_us(), self.store.table(table).asynchronous
+        if may_be_blocked(self.model, table, owner, [Operation("append")], began_us):
+            self.append(table, owner, b"alone")
+            return
 
         async def append() -> list[Appended]:
             return await asyncio.gather(*[handle.append(owner, b"%d" % number) for number in range(count)])
@@ -232,8 +237,21 @@ class Writes(BadValues):
                 call(*arguments, **options)
             assert conflict.value.version <= present
             return None
-        with self._costs(table, owners, size, parts=parts_of(_bytes_in(arguments))):
-            return call(*arguments, **options)
+        began_us, operations = self._now_us(), operations_of(method, arguments, options)
+        try:
+            with self._costs(table, owners, size, parts=parts_of(_bytes_in(arguments))):
+                return call(*arguments, **options)
+        except InvalidRequest as error:
+            if IN_THE_WAY not in error.message:
+                raise
+            assert may_be_blocked(self.model, table, owners[0], operations[owners[0]], began_us)
+            return None
+        except WriteManyError as error:
+            for (owner, *_), result in zip(arguments[0], error.results, strict=True):
+                if isinstance(result, Exception):
+                    assert IN_THE_WAY in str(result)
+                    assert may_be_blocked(self.model, table, owner, operations[raw(owner)], began_us)
+            return error.results
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
         if method == "pop":
@@ -276,6 +294,7 @@ class Writes(BadValues):
         if time is None:
             is_lent = any(key[0] - other[0] in (0, _is_last_id(other[1])) for other in live)
             assert earliest <= key[0] and (key[0] <= latest or is_lent), f"no item has the time of {appended}"
+            assert key[0] <= latest_append(table, self._now_us()), f"{appended} follows an item far ahead"
             last = max(hot, default=None)
         else:
             assert key[0] == key_of(table, time)[0]

@@ -1,0 +1,67 @@
+"""Which appends and deletions the store refuses because of the items that a timeline has."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from timetier.cluster.client.batches import Operation
+
+from .model import DAY_S, Model, between, instant, policy_of, raw
+
+IN_THE_WAY, MISSES = "over a week ahead", "only items with an id"
+
+
+def operations_of(method, arguments, options):
+    """Return, by owner, what a call that appends or deletes single items does."""
+    found = defaultdict(list)
+    match method, arguments:
+        case "apply", (owner, batch):
+            found[raw(owner)] = batch.operations
+        case "append", (owner, _):
+            found[raw(owner)].append(Operation("append", options.get("timestamp")))
+        case "delete", (owner, time):
+            found[raw(owner)].append(Operation("delete", time, id=options.get("id")))
+        case "append_many", (items,):
+            for owner, _, *time in items:
+                found[raw(owner)].append(Operation("append", *time))
+        case "delete_many", (keys,):
+            for owner, time, *item_id in keys:
+                found[raw(owner)].append(Operation("delete", time, id=item_id[0] if item_id else None))
+    return found
+
+
+def latest_append(table: str, now_us: int) -> float:
+    """Return the greatest timestamp that an append without a time may get."""
+    policy = policy_of(table)
+    return (now_us + 7 * DAY_S * 1_000_000) * policy.per_second // 1_000_000 if policy.has_times else float("inf")
+
+
+def may_be_blocked(model: Model, table: str, owner, operations, now_us: int) -> bool:
+    """Return whether an append without a time comes after an item that lies far ahead."""
+    timestamps = [timestamp for timestamp, _ in model.items(table, owner)]
+    for one in operations:
+        if one.kind == "clear":
+            timestamps = []
+        elif one.kind in ("put", "append") and one.timestamp is not None:
+            timestamps.append(_timestamp(table, one.timestamp))
+        elif one.kind == "append" and max(timestamps, default=0) > latest_append(table, now_us):
+            return True
+    return False
+
+
+def would_miss(model: Model, table: str, owner, operations) -> bool:
+    """Return whether a deletion without an id finds only other items, at an instant that nothing else names."""
+    bare = [one for one in operations if one.kind == "delete" and one.id is None and not hasattr(one.timestamp, "id")]
+    named = {
+        _timestamp(table, one.timestamp) for one in operations if one.kind in ("put", "delete") and one not in bare
+    }
+    spans = [between(table, one.after, one.before) for one in operations if one.kind in ("delete_range", "clear")]
+    items = model.items(table, owner)
+    keys = {(timestamp, b"") for timestamp, _ in items} - items.keys()
+    keys &= {(_timestamp(table, one.timestamp), b"") for one in bare}
+    return any(key[0] not in named and not any(covers(key) for covers in spans) for key in keys)
+
+
+def _timestamp(table: str, time) -> int:
+    time = getattr(time, "timestamp", time) if hasattr(time, "id") else time
+    return int(time) if isinstance(time, str) and time.lstrip("-").isdigit() else instant(table, time) // 1
