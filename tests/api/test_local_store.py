@@ -20,7 +20,7 @@ from timetier.local_store.clock import Clock
 
 from .checked import Checked
 from .cluster import Shape
-from .model import DAY_S, START_S
+from .model import DAY_S, LEAST, POLICIES, START_S
 from .steps import Steps
 
 DAILY = {"cold_after": "1d", "window": "1d"}
@@ -83,8 +83,16 @@ class LocalChecked(Checked):
         """A single replica knows at once what is chosen."""
 
     def pass_days(self, days: int) -> None:
+        """A run of the sink is due then, which applies all policies and moves no rows."""
+        self.put("plain", "z", 0, b"")  # nothing expires in a store without any item
         super().pass_days(days)
-        self.store.run(self.client.router_call("advance_clock", days * DAY_S, self._now_us()))
+        seconds = days * DAY_S
+        while self.store.run(self.client.router_call("advance_clock", seconds, self._now_us())):
+            seconds = 0
+            time.sleep(0.01)
+        for table in sorted({*POLICIES, *(table for table, _ in self.model.timelines)}):
+            self.model.sink(table, LEAST, is_sure=True)
+            self._note_sink(table)
 
     def restart(self, tier: str = "") -> None:
         self.close()
@@ -102,7 +110,7 @@ class LocalChecked(Checked):
         """There is only one."""
 
     def sink_outlook(self) -> None:
-        assert self.store.sink_outlook().next_at_us is None
+        assert self.store.sink_outlook().next_at_us is not None
 
 
 @pytest.fixture
@@ -110,6 +118,13 @@ def api(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalChecked]:
     clock = Clock()
     clock.ahead_s = START_S - time.time()
     monkeypatch.setattr(server, "Clock", lambda: clock)
+    monkeypatch.setattr("timetier.cluster.sink.script.PURGE_GRACE_S", 0.0)
+
+    async def last_midnight(*_: object) -> int:
+        """As in `Session.sink`, so that the model knows the horizon."""
+        return (START_S + session.model.day * DAY_S) * 1_000_000
+
+    monkeypatch.setattr("timetier.cluster.connection.sink_run.time_of_run", last_midnight)
     session = LocalChecked(clock)
     try:
         yield session

@@ -86,6 +86,9 @@ class Watches(BadValues):
 
     def sink(self, table: str, before: int | None = None) -> None:
         super().sink(table, before)
+        self._note_sink(table)
+
+    def _note_sink(self, table: str) -> None:
         watcher = self.watcher
         if watcher is not None and watcher.table == table:
             versions = {owner: self.model.timeline(table, owner).version for owner in watcher.copies}
