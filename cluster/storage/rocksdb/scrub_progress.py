@@ -13,8 +13,7 @@ import msgspec
 
 PROGRESS_FILE = "CONDITION"
 
-# Release 0.7 has a key as its cursor. No key begins with a digit, and all are above one: each release begins the
-# other's round anew.
+# Release 0.7 has stored a key as its cursor. No key begins with a digit, so such a round begins anew.
 _CURSOR = re.compile(rb"(\d+) (\d+)")
 
 
