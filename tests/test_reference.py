@@ -21,6 +21,7 @@ USED_BY_TABLES |= {
     "write_one",
     "pop_once",
     "agree_on_batch",
+    "check_deletions",
     "put_if_absent_once",
     "read_with_version",
     "list_changes",

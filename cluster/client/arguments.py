@@ -8,7 +8,8 @@ encoded would fail all of them. An iterable is read only up to the limits of a c
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -39,7 +40,7 @@ from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_key
-from .bounds import Place, time_and_id
+from .bounds import Place, lacks_id, time_and_id
 from .columns import item_columns, put_columns, timeline_keys_of
 from .table_unit import TableUnit, are_plain
 from .times import MICROSECONDS, Time, checked_timestamp
@@ -330,16 +331,20 @@ def delete_requests(
 ) -> GroupedWrites:
     """Create requests that delete many items. Raises InvalidRequest or TooLarge."""
     grouping = _Grouping(table, buckets, DELETE, unit)
+    without_id: defaultdict[int, set[bytes]] = defaultdict(set)  # by request
     for address in _iterator("keys", addresses):
-        owner, timestamp, item_id = _unpack(len(grouping.places), address)
-        is_position = not isinstance(address, Sized) or len(address) == 3
+        owner, timestamp, item_id = _unpack(len(grouping.places), address, None)
         try:
-            grouping.add(
-                owner, checked_key(timestamp, item_id, unit.per_second), b"", None if is_position else timestamp
-            )
+            key = checked_key(timestamp, b"" if item_id is None else item_id, unit.per_second)
+            grouping.add(owner, key, b"", timestamp if item_id is None else None)
         except Rejected as error:
             raise grouping.with_position(error) from None
-    return grouping.writes()
+        if lacks_id(timestamp, item_id):
+            without_id[grouping.places[-1]].add(key)
+    writes = grouping.writes()
+    for place, keys in without_id.items():
+        writes.requests[place].without_id = keys
+    return writes
 
 
 def item_address(
@@ -504,9 +509,10 @@ class _AppendGrouping(_Grouping):
         request.values.append(value)
 
 
-def _unpack(position: int, address: AddressLike) -> ItemAddress:
+def _unpack(position: int, address: AddressLike, default_id: Any = b"") -> ItemAddress:
     try:
-        return ItemAddress(*_parts(address, 3))
+        parts = tuple(_parts(address, 3))
+        return ItemAddress(*parts) if len(parts) != 2 else ItemAddress(*parts, default_id)
     except TypeError:
         raise _with_position(
             position, InvalidRequest(f"{_short_repr(address)}: pass (owner, timestamp) or (owner, timestamp, id)")

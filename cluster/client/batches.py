@@ -11,7 +11,7 @@ from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from .arguments import append_time, checked_key
-from .bounds import Bound, Place, lies_outside, span_to_delete
+from .bounds import Bound, Place, lacks_id, lies_outside, span_to_delete
 from .table_unit import TableUnit
 from .times import Time
 from .transport.write_requests import WriteRequest
@@ -65,7 +65,7 @@ class Batch(Generic[V]):
         return self._add(Operation("append", timestamp, value))
 
     def delete(self, timestamp: Place, *, id: Identifier | None = None) -> Self:
-        """Delete one item, if it exists."""
+        """Delete one item, if it exists. Without an `id`: see `Table.delete`."""
         return self._add(Operation("delete", timestamp, id=id))
 
     def delete_range(
@@ -90,6 +90,7 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, unit: Tab
     if len(batch) > MAX_BATCH_ITEMS:
         raise TooLarge(f"the batch has more than {MAX_BATCH_ITEMS} operations: split it", limit=MAX_BATCH_ITEMS)
     kinds, keys, values, size = bytearray(), [], [], 0
+    without_id = set()
     for position, operation in enumerate(batch.operations):
         try:
             mutation = _mutation(operation, unit)
@@ -100,12 +101,14 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, unit: Tab
             kinds.append(kind)
             keys.append(key)
             values.append(value)
+            if kind == DELETE and lacks_id(operation.timestamp, operation.id):
+                without_id.add(key)
             size += len(value)
             if size > MAX_CALL_BYTES:
                 raise TooLarge(f"the batch has more than {MAX_CALL_BYTES} bytes: split it", limit=MAX_CALL_BYTES)
     if kinds.count(ERASE) > MAX_BATCH_SPANS:
         raise TooLarge(f"the batch deletes more than {MAX_BATCH_SPANS} spans: split it", limit=MAX_BATCH_SPANS)
-    return WriteRequest(timeline, bytes(kinds), keys, values, if_version, unit=unit)
+    return WriteRequest(timeline, bytes(kinds), keys, values, if_version, unit=unit, without_id=without_id)
 
 
 def batch_refusal(batch: Batch[Any], unit: TableUnit) -> Rejected | None:

@@ -60,6 +60,11 @@ class FeedPosition(NamedTuple):
     owner: bytes = b""
 
 
+def lacks_id(place: Any, item_id: Identifier | None) -> bool:
+    """Return whether the arguments `timestamp` and `id` of a call are a time alone."""
+    return item_id is None and not _is_item_like(place) and not _is_pair(place)
+
+
 def time_and_id(place: Any, item_id: Identifier) -> tuple[Time, Identifier]:
     """Return what the arguments `timestamp` and `id` of a call mean. Raises InvalidRequest or TooLarge."""
     if _is_item_like(place):

@@ -294,6 +294,10 @@ class TableStore(Protocol):
         """Apply a request that deletes one item, if that exists. Returns the item."""
 
     @abstractmethod
+    async def check_deletions(self, requests: Sequence[WriteRequest], key: IdempotencyKey | None) -> None:
+        """See `bare_deletions.check_bare_deletions`."""
+
+    @abstractmethod
     async def agree_on_batch(
         self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""
     ) -> int:

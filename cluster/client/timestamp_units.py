@@ -46,7 +46,7 @@ class _Table(Protocol):
 
 def check_appended(table: _Table, requests: Iterable[WriteRequest]) -> None:
     """Warn if an item that was appended without a time has got one far in the future; once for each timeline."""
-    if table._warned.is_silent:
+    if table._warned.is_silent or not table.policy.has_times:
         return
     per_second = table.policy.per_second
     far = timestamp_floor((int(table._warned.wall_s()) + AHEAD_S) * per_second)

@@ -205,7 +205,8 @@ def delete(
         elif timestamp is None:
             version = opened.delete_timeline(name, if_version=if_version)
         else:
-            version = opened.delete(name, timestamp, id=os.fsencode(item_id), if_version=if_version)
+            has_id = click.get_current_context().get_parameter_source("item_id") != click.core.ParameterSource.DEFAULT
+            version = opened.delete(name, timestamp, id=os.fsencode(item_id) if has_id else None, if_version=if_version)
     if found == 0:
         note(f"timetier: {nothing}")
     elif not cluster.as_json:

@@ -102,6 +102,7 @@ def test_every_method_has_a_check() -> None:
         "write_one",
         "pop_once",
         "agree_on_batch",
+        "check_deletions",
         "put_if_absent_once",
         "read_all_items",
         "read_all_pages",

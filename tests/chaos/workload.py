@@ -215,7 +215,7 @@ class Workload:
     async def _apply(self) -> None:
         owner, (low, high) = self._owner(appends=True), self._span()
         first, second = self._value(owner), self._value(owner)
-        batch = Batch().delete_range(after=low - 1, before=high).put(low, first).delete(high).append(second)
+        batch = Batch().delete_range(after=low - 1, before=high).put(low, first).delete(high, id=b"").append(second)
         write = Write((erase(key_of(low), key_of(high)), put(low, first), delete(high), append(second)))
         with self._recorded("apply", (owner, write)) as (operation,):
             applied = await self._table.apply(owner, batch)

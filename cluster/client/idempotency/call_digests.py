@@ -114,7 +114,7 @@ def append_rows(items: Iterable[Any]) -> Iterator[Row]:
 def delete_rows(keys: Iterable[Any]) -> Iterator[Row]:
     """Yield the rows of `delete_many`."""
     for owner, time, *rest in keys:
-        yield "delete", owner, time, b"", rest[0] if rest else b"", None
+        yield "delete", owner, time, b"", b"" if not rest or rest[0] is None else rest[0], None
 
 
 def batch_rows(owner: Any, operations: Iterable[Any]) -> Iterator[Row]:

@@ -38,6 +38,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     `by_item`, `guard`, `alias`: see `messages.Write`. `if_absent`: the condition `by_item` stands for an item that is
     not there. `differed`: it was answered by its alias, see `messages.Written`.
     `unit`: in which the caller's times were converted, if it has any.
+    `without_id`: the keys of deletions whose caller has left out the id, see `bare_deletions.py`.
     """
 
     timeline: bytes
@@ -57,6 +58,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     alias: bytes = b""
     differed: bool = False
     unit: TableUnit | None = None
+    without_id: set[bytes] | None = None
 
     @property
     def size_bytes(self) -> int:

@@ -362,6 +362,9 @@ class RemoteStore(TableStore):
         popped = await self._write(request, key, "POST", path, types.Popped)
         return None if popped.item is None else _item(popped.item)
 
+    async def check_deletions(self, requests: Sequence[WriteRequest], key: IdempotencyKey | None) -> None:
+        """Nothing: the gateway checks them, also for a token that may not read."""
+
     async def agree_on_batch(
         self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""
     ) -> int:
@@ -386,7 +389,7 @@ class RemoteStore(TableStore):
         return int(written.version)
 
     async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
-        body = types.BatchBody(list(map(_operation, request.kinds, request.keys, request.values)))
+        body = types.BatchBody(list(map(partial(_operation, request), request.kinds, request.keys, request.values)))
         path = _path_of(request.timeline, "/batch", any_unit="true")  # for release 0.8
         applied = await self._write(request, key, "POST", path, types.Applied, body, if_version=request.if_version)
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
@@ -563,9 +566,10 @@ def _is_one_value(request: WriteRequest) -> bool:
 
 def _body_of(requests: Sequence[WriteRequest]) -> object:
     """Return the body of a batch."""
-    rows = [(one.timeline, *item) for one in requests for item in zip(one.keys, one.values, strict=True)]
     if requests[0].kinds[0] == DELETE:
-        return types.KeysBody([_key(timeline, key) for timeline, key, _ in rows])
+        keys = [_key(one.timeline, key, id_base64=_given_id(one, key)) for one in requests for key in one.keys]
+        return types.KeysBody(keys)
+    rows = [(one.timeline, *item) for one in requests for item in zip(one.keys, one.values, strict=True)]
     if requests[0].kinds[0] == PUT:
         return types.PutBody([_key(timeline, key, types.PutItem, **_value(value)) for timeline, key, value in rows])
     items = [
@@ -584,7 +588,7 @@ def _append_time(key: bytes) -> str | UnsetType:
     return _before(key) if len(key) == _TIMESTAMP_BYTES else UNSET
 
 
-def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
+def _operation(request: WriteRequest, kind: int, key: bytes, value: bytes) -> types.Operation:
     if kind == APPEND:
         return types.AppendOperation(_append_time(key), **_value(value))
     if kind == ERASE:
@@ -595,7 +599,12 @@ def _operation(kind: int, key: bytes, value: bytes) -> types.Operation:
     timestamp, item_id = split_item_key(key)
     if kind == PUT:
         return types.PutOperation(str(timestamp), id_base64=item_id, **_value(value))
-    return types.DeleteOperation(str(timestamp), id_base64=item_id)
+    return types.DeleteOperation(str(timestamp), id_base64=_given_id(request, key))
+
+
+def _given_id(request: WriteRequest, key: bytes) -> types.Base64:
+    """Return the id of an item to delete. The gateway tells an empty one from none."""
+    return UNSET if key in (request.without_id or ()) else split_item_key(key)[1]
 
 
 def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
@@ -630,9 +639,9 @@ def _owner(timeline: bytes) -> tuple[types.Text, types.Base64]:
     return split(split_timeline(timeline)[2])
 
 
-def _key(timeline: bytes, key: bytes, kind: Any = types.Key, **more: bytes) -> Any:
+def _key(timeline: bytes, key: bytes, kind: Any = types.Key, **more: Any) -> Any:
     timestamp, item_id = split_item_key(key)
-    return kind(*_owner(timeline), timestamp=str(timestamp), id_base64=item_id or UNSET, **more)
+    return kind(*_owner(timeline), timestamp=str(timestamp), **{"id_base64": item_id or UNSET, **more})
 
 
 def _before(key: bytes) -> str | UnsetType:

@@ -202,7 +202,10 @@ async def append_item(request: Request) -> types.Appended:
 
 
 async def delete_item(request: Request) -> types.Written:
-    """Delete one item, if it exists."""
+    """Delete one item, if it exists.
+
+    Without `id` it is refused if that instant has only items with an id. An empty `id` is never refused.
+    """
     if request.query.unchanged_since is not UNSET:
         return await _write_if_unchanged(request, DELETE, b"")
     key = request.owner, request.timestamp

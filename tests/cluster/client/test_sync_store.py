@@ -94,6 +94,7 @@ def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, t
         "write_one",
         "pop_once",
         "agree_on_batch",
+        "check_deletions",
         "put_if_absent_once",
         "keys_every_write",
         "read_all_pages",

@@ -1,0 +1,108 @@
+"""Deletions by a time alone, whose caller has left out the id.
+
+They mean the item with the empty id. If their instant has only other items, such as appended ones, the caller has
+most likely meant one of those, and would take it for deleted. So the call is refused. Only a strong read can tell, as
+the items may be cold or expired. Whoever talks to the nodes makes it before the write: a direct client, or the gateway.
+
+A refusal holds at the version that was read. The write needs no condition: what it spares was written during the call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from ..errors import InvalidRequest, TimeTierError
+from ..keys import MAX_TIMESTAMP, split_item_key, timestamp_floor
+from ..messages import APPEND, DELETE, ERASE, WIPE
+from ..timelines.deleted_spans import span_of
+from .keyed_writes import IdempotencyKey, Outcomes
+from .spans import TimelineSpan
+from .transport.batch import describe_timeline
+from .transport.write_requests import WriteRequest
+from .types import Page
+
+ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]
+WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey], Awaitable[Outcomes]]
+
+_READS_AT_ONCE = 64
+_INSTANT_BYTES = 8
+
+
+async def check_bare_deletions(
+    read: ReadSpan, write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+) -> None:
+    """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied."""
+    if key is not None and key.refusal is not None:
+        return
+    try:
+        missing = await _missing(read, requests)
+    except TimeTierError as error:
+        raise error if key is None else key.error_for(error) from None
+    if missing and key is not None:
+        # An earlier attempt may have deleted the item. These copies only ask for its answer.
+        outcomes = await write(list(map(replace, requests)), key.with_(refusal=next(iter(missing.values()))))
+        errors = [outcomes[index] for index in missing]
+    else:
+        errors = list(missing.values())
+    for error in errors:
+        if isinstance(error, TimeTierError):
+            raise error
+
+
+async def _missing(read: ReadSpan, requests: Sequence[WriteRequest]) -> dict[int, InvalidRequest]:
+    """Return, by index, the error of each request that has a deletion which would miss."""
+    asked = [(index, key) for index, request in enumerate(requests) for key in _doubtful_keys(request)]
+    missing: dict[int, InvalidRequest] = {}
+    for start in range(0, len(asked), _READS_AT_ONCE):
+        part = asked[start : start + _READS_AT_ONCE]
+        found = await asyncio.gather(*[_misses(read, requests[at], key) for at, key in part], return_exceptions=True)
+        for (index, key), misses in zip(part, found, strict=True):
+            if isinstance(misses, BaseException):
+                raise misses
+            if misses and index not in missing:
+                missing[index] = _refusal(requests[index].timeline, key)
+    return missing
+
+
+def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:
+    """Yield the keys of deletions without an id, unless the request has something else to do at their instant.
+
+    Such a caller knows of the other items, as when it gives an item an id, and may repeat its call.
+    """
+    if not request.without_id or WIPE in request.kinds:
+        return
+    mutations = list(zip(request.kinds, request.keys, strict=True))
+    spans = [span_of(key) for kind, key in mutations if kind == ERASE]
+    named = {
+        key[:_INSTANT_BYTES]
+        for kind, key in mutations
+        if kind not in (APPEND, ERASE) and (kind != DELETE or key not in request.without_id)
+    }
+    for key in sorted(request.without_id):
+        if key[:_INSTANT_BYTES] not in named and not any(
+            low <= key and (not high or key < high) for low, high in spans
+        ):
+            yield key
+
+
+async def _misses(read: ReadSpan, request: WriteRequest, key: bytes) -> bool:
+    """Return whether the instant of a key has items, but not that one."""
+    timestamp, _ = split_item_key(key)
+    end = timestamp_floor(timestamp + 1) if timestamp < MAX_TIMESTAMP else b""
+    if not (await read(TimelineSpan(request.timeline, key + b"\0", end, True), 1)).items:
+        return False  # nearly always, and no value was sent
+    page = await read(TimelineSpan(request.timeline, timestamp_floor(timestamp), end, True), 1)
+    # A conflict tells more, since it may be the call's own earlier attempt.
+    return bool(page.items and page.items[0].id) and request.if_version in (-1, page.version)
+
+
+def _refusal(timeline: bytes, key: bytes) -> InvalidRequest:
+    """The error names no id, since a token may have the right to delete, and not to read."""
+    return InvalidRequest(
+        f"{describe_timeline(timeline)} has only items with an id at timestamp={split_item_key(key)[0]}, so deleting "
+        "by that time alone would leave them: pass the item or its id. An empty id means the item that has none",
+        reason="no id",
+    )

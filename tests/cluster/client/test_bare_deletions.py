@@ -1,0 +1,121 @@
+"""A deletion without an id is refused if its instant has only items with ids, directly and through a gateway."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+import timetier
+from clusters.storage_cluster import POLICY
+from servers.gateway import serve_gateway
+from timetier import Batch, InvalidRequest, OnceKey, VersionConflict
+from timetier.cluster.keys import MAX_TIMESTAMP
+
+pytestmark = pytest.mark.medium
+
+MISSES = "only items with an id"
+BARE = {
+    "delete": lambda table, owner, at, **more: table.delete(owner, at, **more),
+    "delete_many": lambda table, owner, at, **more: table.delete_many([(owner, 1), (owner, at)], **more)[0],
+    "apply": lambda table, owner, at, **more: table.apply(owner, Batch().put(2, b"").delete(at), **more).version,
+}
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    with serve_gateway(tmp_path_factory.mktemp("bare"), tables={"t": POLICY}) as served:
+        yield served
+
+
+@pytest.fixture(scope="module", params=["direct", "http"])
+def table(request, gateway):
+    if request.param == "direct":
+        yield gateway.tiers.store.table("t")
+    else:
+        with timetier.connect(gateway.url, token=gateway.new_token(name="app")) as store:
+            yield store.table("t")
+
+
+@pytest.fixture
+def owner():
+    return f"owner{next(_numbers)}"
+
+
+def places(table, owner):
+    return [(item.timestamp, item.id) for item in table.iterate(owner)][::-1]
+
+
+@pytest.mark.parametrize("call", BARE)
+@pytest.mark.parametrize("at", [5, MAX_TIMESTAMP])
+def test_it_is_refused_and_changes_nothing(table, owner, call, at):
+    table.put_many([(owner, 1, b"x"), timetier.Put(owner, at, b"x", id="post")])
+    for more in ({}, {"idempotency_key": owner}, {"if_version": 1}):
+        with pytest.raises(InvalidRequest, match=f"{MISSES} at timestamp={at}"):
+            BARE[call](table, owner, at, **more)
+    assert (table.timeline(owner).version, places(table, owner)) == (1, [(1, b""), (at, b"post")])
+
+
+def test_an_item_an_empty_id_and_an_instant_without_items_pass(table, owner):
+    table.put_many([(owner, 5, b"x"), timetier.Put(owner, 5, b"x", id="post")])
+    item = table.get(owner, 5)
+    table.delete(owner, 5)
+    for place in (item, (5, b""), 4, 6):
+        table.delete(owner, place)
+        table.delete_many([(owner, place)])
+        table.apply(owner, Batch().put(1, b"").delete(place))
+    table.delete(owner, 5, id="")
+    table.delete_many([(owner, 5, b"")])
+    table.apply(owner, Batch().put(1, b"").delete(5, id=b""))
+    assert places(table, owner) == [(1, b""), (5, b"post")]
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [Batch().delete(5).put(5, b"", id="post"), Batch().clear().delete(5), Batch().delete_range(after=4).delete(5)],
+)
+def test_a_batch_that_deals_with_the_instant_passes(table, owner, batch):
+    table.put(owner, 5, b"x", id="post")
+    assert table.apply(owner, batch).version == 2
+
+
+@pytest.mark.parametrize("call", BARE)
+def test_a_repeat_of_a_deletion_that_has_left_only_items_with_ids_gets_its_answer(table, owner, call):
+    for more in ({"idempotency_key": owner}, {"idempotency_key": OnceKey(f"once {owner}")}):
+        table.put_many([(owner, 5, b"x"), timetier.Put(owner, 5, b"x", id="post")])
+        assert BARE[call](table, owner, 5, **more) == BARE[call](table, owner, 5, **more)
+    version = table.put(owner, 5, b"x")
+    BARE[call](table, owner, 5, if_version=version)
+    with pytest.raises(VersionConflict):
+        BARE[call](table, owner, 5, if_version=version)
+
+
+def test_one_of_many_timelines_refuses_the_whole_call(table, owner):
+    owners = [f"{owner}/{number}" for number in range(150)]
+    table.put_many([(one, 5, b"x") for one in owners[:-1]])
+    table.append(owners[-1], b"x", timestamp=5)
+    for key in (None, owner):
+        with pytest.raises(InvalidRequest, match=f"{owners[-1]}.*{MISSES}"):
+            table.delete_many([(one, 5) for one in owners], idempotency_key=key)
+    assert all(page.items for page in table.timelines(owners))
+
+
+def test_the_items_may_be_cold(gateway, table, owner):
+    post = table.append(owner, b"x", timestamp=5)
+    assert gateway.tiers.sink(before=10).rows
+    with pytest.raises(InvalidRequest, match=MISSES):
+        table.delete(owner, 5)
+    table.delete(owner, post)
+    table.delete(owner, 5)
+    assert not places(table, owner)
+
+
+def test_over_http_an_empty_id_is_not_a_missing_one_and_no_right_to_read_is_needed(gateway, owner):
+    gateway.tiers.table().put(owner, 5, b"x", id="secret")
+    path = f"/v1/tables/t/owners/{owner}/items/5"
+    assert [gateway.request("DELETE", path + query).status for query in ("", "?id=")] == [400, 200]
+    with timetier.connect(gateway.url, token=gateway.new_token(name="cleaner", verbs=["delete"])) as store:
+        with pytest.raises(InvalidRequest, match=MISSES) as refused:
+            store.table("t").delete(owner, 5)
+        assert "secret" not in refused.value.message
+        assert store.table("t").delete(owner, 6) == 3
