@@ -79,7 +79,7 @@ class _CountedStore:
 
     def __init__(self, request: Request) -> None:
         self._store, self._call = request.store, request.call
-        self.policies = request.store.policies
+        self.policies, self.view = request.store.policies, request.store.view
         self._size = request.call.reserved
 
     async def read_page(self, timeline: bytes, before: bytes, limit: int) -> Page:
