@@ -9,15 +9,15 @@ release before 0.9 has cut, makes a consumer do more, and never lets it miss a d
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import pairwise
 from operator import attrgetter
 
 import msgspec
 
-from ..keys import split_item_key
-from ..timelines.deleted_spans import DeletedSpan, bound_position, span_of
+from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key
+from ..timelines.deleted_spans import bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from .base import DELETE, ERASE, PUT, WIPE
 
@@ -75,7 +75,8 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
                 continue
             for kind, key in zip(kinds, keys, strict=True):
                 if kind == ERASE:
-                    self._add_span(_times_of_range(version, *span_of(key)))
+                    for span in _times_of_range(version, *span_of(key)):
+                        self._add_span(span)
                 elif kind == DELETE and key != NO_ITEM_KEY:
                     instants[split_item_key(key)[0]] = version
         for span in _clustered(instants) if instants else ():
@@ -114,10 +115,13 @@ def later_summary(one: bytes, other: bytes) -> bytes:
     return max(one, other, key=lambda encoded: DeletionSummary.decode(encoded).through)
 
 
-def _times_of_range(version: int, low: bytes, high: bytes) -> DeletedTimes:
-    first, last = DeletedSpan(low, high, version).instants
-    has_ids = any(position and position[1] for position in map(bound_position, (low, high)))
-    return DeletedTimes(version, first, max(0, last - first), not has_ids and first <= last)
+def _times_of_range(version: int, low: bytes, high: bytes) -> Iterator[DeletedTimes]:
+    """Yield the times that a range of item keys covers whole, and those that its bounds divide."""
+    first, first_id = bound_position(low) or (MIN_TIMESTAMP, b"")
+    end, end_id = bound_position(high) or (MAX_TIMESTAMP + 1, b"")
+    if (start := first + bool(first_id)) < end:
+        yield DeletedTimes(version, start, end - 1 - start, is_whole=True)
+    yield from (DeletedTimes(version, time) for time, item_id in ((first, first_id), (end, end_id)) if item_id)
 
 
 def _clustered(instants: dict[int, int]) -> list[DeletedTimes]:

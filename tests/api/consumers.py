@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 import pytest
+from support.copies import Copy, apply_change, is_removed_by
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
@@ -17,19 +19,23 @@ _STUCK_S = 30.0
 
 
 class Consumers(Session):
-    """`_done`: by table and owner, the version up to which the table's group is done."""
+    """`_done`: by table and owner, the version up to which the table's group is done.
+
+    `_copies`: what applying all of its changes has left, with the version of each item. Nothing expires in them.
+    """
 
     def _begin(self, shape: Shape) -> None:
         super()._begin(shape)
         self._done: dict[tuple[str, bytes], int] = {}
+        self._copies: dict[tuple[str, bytes], Copy] = {}
 
     def backup(self) -> None:
         super().backup()
-        self._done_at_backup = dict(self._done)
+        self._done_at_backup, self._copies_at_backup = dict(self._done), deepcopy(self._copies)
 
     def restore(self, **changes: Any) -> None:
         super().restore(**changes)
-        self._done = dict(self._done_at_backup)
+        self._done, self._copies = dict(self._done_at_backup), deepcopy(self._copies_at_backup)
 
     def consume(self, table: str) -> None:
         """Join the table's group, do all its work, and leave."""
@@ -48,7 +54,7 @@ class Consumers(Session):
                     consumer.done_many(works)
                 if way == 2 and not self._is_behind(table):
                     consumer.stop()
-        assert not self._is_behind(table), f"the group of {table} lacks changes"
+        assert not self._is_behind(table), f"the group of {table} lacks changes or keeps deleted items"
         self.wait()  # or late messages would count towards the cost of the next call
 
     def retry_group(self, table: str) -> None:
@@ -71,7 +77,11 @@ class Consumers(Session):
         self.consume(table)
 
     def _is_behind(self, table: str) -> bool:
-        """Return whether there is an item that the group has not had."""
+        """Return whether there is an item that the group has not had, or a deleted one that it keeps."""
+        for (name, owner), copy in self._copies.items():
+            kept = copy.keys() - self.model.timeline(name, owner).states[-1].keys()
+            if name == table and any(key[0] >= self._highest_horizon(table) for key in kept):
+                return True
         owners = [owner for name, owner in self.model.timelines if name == table]
         newest = {o: max((row.version for row in self.model.items(table, o).values()), default=0) for o in owners}
         return any(version > self._done.get((table, owner), 0) for owner, version in newest.items())
@@ -79,16 +89,35 @@ class Consumers(Session):
     def _check_work(self, table: str, work: Any) -> None:
         owner = raw(work.owner)
         done, version = self._done.get((table, owner), 0), work._delivery.portion.version
-        assert done < version <= self.model.timeline(table, owner).version
+        timeline, copy = self.model.timeline(table, owner), self._copies.setdefault((table, owner), {})
+        if work.missed_deletions:
+            self._check_sweep(table, owner, work)
+        for change in work.changes:
+            apply_change(copy, change._replace(value=change.version))
+        if work.missed_deletions and version == done:
+            return
+        assert done < version <= timeline.version
         versions = [change.version for change in work.changes]
         assert versions == sorted(versions) and all(done < one <= version for one in versions)
         puts = {((one.timestamp, one.id), one.version): one.value for one in work.changes if one.kind == "put"}
         assert len(puts) == sum(change.kind == "put" for change in work.changes), "an item comes twice"
         for key, row in self.model.items(table, owner).items():
             assert not done < row.version <= version or puts.pop((key, row.version), None) == row.value, f"{key} lacks"
-        assert not (puts and work.missed_deletions), "beyond the log come only items that exist"
+        assert not (puts and work._delivery.portion.sweep), "beyond the log come only items that exist"
         assert all(key[0] >= self.model.horizons[table] for key, _ in puts), "an expired item is handed out"
         self._done[table, owner] = version
+
+    def _check_sweep(self, table: str, owner: bytes, work: Any) -> None:
+        """Check the work that stands for deletions which have left the log."""
+        timeline, done = self.model.timeline(table, owner), self._done.get((table, owner), 0)
+        assert all(change.kind in ("clear", "clear_range") for change in work.changes)
+        for key, version in self._copies[table, owner].items():
+            row = timeline.states[-1].get(key)  # also one that has expired
+            stays = row is not None and row.version == version <= done
+            assert not (stays and any(is_removed_by(change, key) for change in work.changes)), f"{key} was not deleted"
+
+    def _highest_horizon(self, table: str) -> int:
+        return self.model.horizons[table]
 
     def _forget_groups(self, table: str) -> None:
         self._done = {place: version for place, version in self._done.items() if place[0] != table}

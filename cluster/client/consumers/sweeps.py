@@ -9,7 +9,8 @@ deleted. So no item comes again for it. It takes as many portions as it needs, a
    What such a read finds can only be deleted later, and so belongs to the next sweep.
 3. Until the position has reached `through`, the owner's pending entry has the sweep. If it is lost, another begins.
 
-Expired items leave gaps too. So a gap ends at the horizon, unless a deletion has covered all of its span.
+Expired items leave gaps too. So a gap ends at the horizon, unless a deletion has covered all of its span. Below a
+horizon that was lowered, a span of several deletions does not tell the two apart: there only `missed_deletions` is set.
 """
 
 from __future__ import annotations
@@ -141,7 +142,8 @@ def next_gaps(view: View, owners: Sequence[Sweeping]) -> Script[list[OwnerChange
         if changes and not has_later:
             changes[-1] = changes[-1]._replace(is_last=True)
         version = place.position if has_later else sweep.through
-        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes))
+        is_doubtful = any(_unexpired(span, *its) != _unexpired(span, its[0], MIN_TIMESTAMP) for span in sweep.spans)
+        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes) or is_doubtful)
         portions.append(portion._replace(done_us=place.done_us, sweep=sweep.encode()))
     return portions
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 import timetier
+from support.copies import Copy, apply_change, copy_of
 from support.local_stores import local_in_this_process
 from timetier import BadValue, Batch, Change, Forbidden, InvalidRequest, Unauthorized
 from timetier.actors.monitoring.alarms import alarms_of
@@ -315,8 +316,8 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
     with consume(table) as consumer:
         while len(changes) < sum(map(len, expected.values())):
             work = next(consumer)
-            assert work.missed_deletions or work.owner in values_by_owner(changes), "the log comes after the items"
-            changes += work.changes
+            assert work.missed_deletions == (work.owner == "long" and work.changes[0].kind == "clear_range")
+            changes += [] if work.missed_deletions else work.changes
             work.done()
         assert values_by_owner(changes) == expected
         assert read[b"years ago"] < 30, "only the windows with late items were read"
@@ -324,6 +325,35 @@ def test_after_a_long_absence_every_item_that_exists_comes_once_by_version_also_
         while not (work := next(consumer)).changes:
             work.done()
         assert not work.missed_deletions and [change.value for change in work.changes] == [b"live again"]
+
+
+@pytest.mark.medium
+def test_a_copy_ends_right_beyond_the_log_with_a_new_worker_for_each_step(
+    store: timetier.Store, local: timetier.LocalStore
+) -> None:
+    table, start, copies = store.table("t"), 19_000 * DAY_US, defaultdict[Any, Copy](dict)
+
+    def step(**options: Any) -> list[Change[Any]]:
+        with consume(table, drain=True, **options) as consumer:
+            for work in consumer:
+                with work:
+                    for change in work.changes:
+                        apply_change(copies[work.owner], change)
+                    return work.changes
+        return []
+
+    table.put_many([(owner, start + at, b"done") for owner in ("ann", "bob", "eve") for at in range(120)])
+    while step():
+        pass
+    for at in range(0, 120, 3):
+        table.delete("ann", start + at)
+    table.delete_timeline("bob")
+    table.put("bob", start, b"new")
+    local.erase_owner("eve")
+    local.sink(before=start + DAY_US, by_event_time=True, purge=True)
+    told = [change for changes in iter(lambda: step(max_changes=25), []) for change in changes]
+    assert copies == {owner: copy_of(table.iterate(owner)) for owner in ("ann", "bob", "eve")}
+    assert [change.value for change in told if change.kind == "put"] == [b"new"]
 
 
 def test_a_group_that_comes_back_after_a_weekend_is_told_only_what_has_changed(
@@ -356,7 +386,7 @@ def test_an_erased_owner_is_told_and_then_no_state_of_the_group_has_its_name(loc
     local.sink(purge=True)
     with consume(table) as consumer:
         work = next(consumer)
-        assert (work.owner, work.missed_deletions, work.changes) == ("secret-name", True, [])
+        assert (work.owner, [change.kind for change in work.changes]) == ("secret-name", ["clear"])
         work.done()
     assert b"secret" not in state_of(local)
 

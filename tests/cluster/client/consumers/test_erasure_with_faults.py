@@ -40,7 +40,7 @@ async def drained(table, group):
     found: dict[str, list[bytes]] = {}
     async with table.consume(group, drain=True, timeout_s=600) as consumer:
         async for work in consumer:
-            found.setdefault(work.owner, []).extend(change.value for change in work.changes)
+            found.setdefault(work.owner, []).extend(change.value for change in work.changes if change.kind == "put")
             await work.done()
     return found
 

@@ -101,7 +101,7 @@ def test_nothing_that_was_read_ahead_is_handed_out_after_erase(local: timetier.L
         erase(local, other := "ann" if first.owner == "bob" else "bob")
         first.done(wait=False)
         work = next(consumer)
-        assert (work.owner, work.changes, work.missed_deletions) == (other, [], True)
+        assert (work.owner, [change.kind for change in work.changes]) == (other, ["clear"])
 
 
 def test_erase_outwaits_the_lease_of_a_worker_that_is_cut_off(local: timetier.LocalStore) -> None:
@@ -134,4 +134,5 @@ def test_only_the_groups_that_may_know_an_erased_owner_get_its_name(local: timet
     assert list(table.consume("new", drain=True, timeout_s=PATIENCE_S)) == [] and state("new") == ([], 2)
     table.append("ann", b"back")
     with table.consume("newer", timeout_s=PATIENCE_S) as consumer:
+        next(consumer).done()  # its "clear"
         assert [change.value for change in next(consumer).changes] == [b"back"]
