@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.deleted_spans import DeletedSpans
+from ..timelines.fences import LOWERED_HORIZONS
 from .base import Erased, Message, Part
 
 
@@ -188,3 +192,18 @@ class Items(Message):
     parts: list[BucketItems] = []
     behind: list[bytes] = []
     lacking: dict[bytes, int] = {}
+
+
+class AskHorizons(Message):
+    """Request for what a replica knows of the retention horizons of all tables."""
+
+    gate: ClassVar[Gate] = LOWERED_HORIZONS
+
+
+class Horizons(Message):
+    """Response to `AskHorizons`. `highest`: by table, in any bucket. `held`: tables whose lowering has not ended."""
+
+    gate: ClassVar[Gate] = LOWERED_HORIZONS
+
+    highest: dict[bytes, int]
+    held: list[bytes]

@@ -35,6 +35,7 @@ from ..messages import (
     AskChunks,
     AskDigests,
     AskEntries,
+    AskHorizons,
     AskItems,
     AskJournals,
     AskLaterRows,
@@ -56,6 +57,7 @@ from ..messages import (
     CopyEntries,
     Dump,
     DumpSurvivor,
+    Horizons,
     MarkMended,
     Message,
     Pong,
@@ -281,6 +283,15 @@ def _tables(replica: Replica, message: AskTables, now: float) -> Answer:
     return answer, 0
 
 
+def _horizons(replica: Replica, _: AskHorizons) -> Slices[Answer]:
+    summaries = replica.core.summaries
+    for bucket in sorted(summaries.stale):
+        if bucket in replica.owned_set and not replica.core.quarantine.covers_bucket(bucket_prefix(bucket)):
+            replica.links.summary(bucket, b"")
+            yield
+    return Horizons(summaries.highest(), summaries.held_tables()), 0
+
+
 def _items(replica: Replica, message: AskItems) -> Slices[Answer]:
     replica.require_owned(message.timelines)
     return (yield from TableItems(replica.core, replica.links, message).slices())
@@ -350,6 +361,7 @@ QUERIES: dict[type[Message], QueryHandler] = {
     MarkMended: QueryHandler(_mark_mended),
     # the sink, and datasets
     AskTables: QueryHandler(_tables, priority=Priority.BACKGROUND),
+    AskHorizons: QueryHandler(slices=_horizons),
     Scan: QueryHandler(slices=_scan),
     AskOverlay: QueryHandler(slices=lambda replica, message: replica.overlays.slices(message), is_list=True),
     AskItems: QueryHandler(slices=_items),

@@ -388,7 +388,7 @@ def test_each_daily_run_moves_the_horizon_to_its_time(days: int) -> None:
     policy = TablePolicy(per_second=1, cold_after=30 * day, window=30 * day, retention=days * day)
     for now in range(40_000 * day, 40_040 * day, day - 3_600):  # the day on which summer time begins is that short
         horizon = next_horizon(horizon, policy, now * 1_000_000)
-        assert horizon == now - policy.retention
+        assert horizon == policy.expired_before(now * 1_000_000)
         assert next_horizon(horizon, policy, (now + 599) * 1_000_000) == horizon
 
 
