@@ -28,9 +28,10 @@ from ..client.current_versions import current_versions
 from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
-from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ..keys import item_key, owner_bytes, owner_text, split_item_key, split_timeline, timeline_key, timestamp_floor
+from ..errors import Expired, InvalidRequest, TimeTierError, Unavailable, VersionConflict
+from ..keys import MIN_TIMESTAMP, item_key, owner_bytes, owner_text, split_item_key, split_timeline, timeline_key, timestamp_floor
 from ..messages import PUT, WIPE
+from ..scripting.clocks import cluster_time
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..support.formatting import instant
@@ -81,8 +82,8 @@ class TableRestoreReport:
     """Result of restoring a table.
 
     Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
-    `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since the table's retention
-    has passed them since the backup. `groups`: the consumer groups that have come back, as TABLE/NAME.
+    `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since they are older than the
+    table's retention or horizon. `groups`: the consumer groups that have come back, as TABLE/NAME.
     `policies`: the one that the table has got from the backup, if any. `erased`: timelines of owners who were erased
     since the backup, `erased_owners` the first of these. They stay out unless `include_erased`. With `undelete` for a
     whole table that is the expected result, so they are not in `left_out`.
@@ -177,10 +178,15 @@ async def restore_table(
             raise InvalidRequest(lack)
         report.warnings.append(lack)
     report.warnings += describe_losses(manifest)
-    if report.items_expired:
+    if report.items_expired and run.has_high_horizon:
         report.warnings.append(
-            f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, restore "
-            "--as a table that you have given a longer retention"
+            f"{report.items_expired:,} items were skipped, since table {into!r} still has the horizon of a shorter "
+            "retention: run `timetier sink`, which lowers it, and restore again"
+        )
+    elif report.items_expired:
+        report.warnings.append(
+            f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, raise its "
+            "retention and run `timetier sink` first, or restore --as a table that you have given a longer retention"
         )
     report.warnings += plan.warnings
     report.seconds = view.now() - began_s
@@ -211,6 +217,7 @@ class _TableRestore:
         self.plan = plan
         self.report = report
         self.has_seen_items = False  # in the backup
+        self.has_high_horizon = False  # one that the table's policy does not explain
         self.limiter = rate_limiter(bytes_per_s, view.now)
 
     async def restore(self, owners: list[bytes]) -> None:
@@ -369,6 +376,9 @@ class _TableRestore:
             if isinstance(outcome, VersionConflict):
                 self.report.changed += 1
                 self._leave_out(one)
+            elif isinstance(outcome, Expired):  # the horizon has risen meanwhile, or is being lowered
+                self._skip_below(one, timestamp_floor(outcome.expired_before))
+                going_on += [one] if one.chunk or one.wipes else []
             elif isinstance(outcome, TimeTierError):
                 raise outcome
             else:
@@ -381,6 +391,12 @@ class _TableRestore:
                 going_on += [one] if one.chunk else []
         return going_on
 
+    def _skip_below(self, one: _Timeline, floor: bytes) -> None:
+        """Count the items of the next chunk that have expired, and leave them out."""
+        kept = [row for row in one.chunk if row[0] >= floor]
+        self.report.items_expired += len(one.chunk) - len(kept)
+        one.chunk = kept or next(one.rest, [])
+
     async def _apply(self, requests: list[WriteRequest]) -> list[int | TimeTierError]:
         """Return the outcome of each request. Those without large values go in one batch."""
         small = {at: request for at, request in enumerate(requests) if not large_in(request)}
@@ -390,8 +406,8 @@ class _TableRestore:
             if at not in small:
                 try:
                     outcomes[at] = await drive(write_large(self.view, request, _TIMEOUT_S, any_time=True), self.carrier)
-                except VersionConflict as conflict:
-                    outcomes[at] = conflict
+                except (VersionConflict, Expired) as refusal:
+                    outcomes[at] = refusal
         return [outcomes[at] for at in range(len(requests))]
 
     def _in_backup(self, owner: bytes) -> bytes:
@@ -428,11 +444,22 @@ class _TableRestore:
             found = await drive(current_versions(self.view, unknown, self.view.settings.timeout_s), self.carrier)
             horizons |= found.horizons
             if len(horizons) == len(keys):
-                return {key: timestamp_floor(horizon) for key, horizon in horizons.items()}
+                earliest = await self._earliest_by_policy(max(horizons.values()))
+                return {key: timestamp_floor(max(horizon, earliest)) for key, horizon in horizons.items()}
             if self.view.now() > ends_s:
                 raise Unavailable("the storage nodes can't tell which items have expired: run the command again")
             await self._read(unknown, b"", [1] * len(unknown))  # finds out which replicas respond, and what has moved
             await asyncio.sleep(_PAUSE_S)
+
+    async def _earliest_by_policy(self, horizon: int) -> int:
+        """Return the timestamp from which the table's retention keeps items, and note if a horizon is above that."""
+        into, earliest = self.report.into, MIN_TIMESTAMP
+        planned = self.plan.policies.get(into)
+        policy = self.view.routing.topology.policy(into) if planned is None else planned.policy()
+        if policy is not None and policy.retention:
+            earliest = policy.expired_before((await drive(cluster_time(self.view), self.carrier)).deletion_time_us)
+        self.has_high_horizon |= horizon > earliest
+        return earliest
 
     async def _read(self, keys: list[bytes], before: bytes, limits: list[int]) -> PageResults:
         queries = ReadQueries(keys, [before] * len(keys), limits)

@@ -15,6 +15,7 @@ from functools import partial
 
 from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
+from ..client.catalog.horizon_lowering import lower_horizons
 from ..client.store import AsyncStore
 from ..client.table_unit import TableUnit, other_unit
 from ..client.times import timestamp_of
@@ -193,6 +194,8 @@ async def run_sink(
         absent = await drive(find_absent(store.view, settings), store.carrier)
     reporter = asyncio.create_task(_report_periodically(store, run, last))
     try:
+        present = [group for group in range(store.view.routing.topology.storage_groups) if group not in absent]
+        failures = await drive(lower_horizons(store.view, present), store.carrier)
         report = await sink_in_shares(
             await store.runner(warn),
             tasks,
@@ -203,6 +206,8 @@ async def run_sink(
             absent=absent,
             progress=last.append,
         )
+        for failure in failures:
+            report.add_error(failure)
         if not absent:  # it needs all links
             await review_damage(store, report)
     finally:

@@ -133,11 +133,11 @@ class ClockMonitor:
                 "`timetier clocks --confirm`"
             )
         now_us = self._clock.now_us() + ALARM_US
-        for table, horizon in replica.core.summaries.latest_horizons().items():
+        for table, horizon in replica.core.summaries.highest().items():
             policy = self._topology.policy(name := table.decode())
             if policy is not None and horizon > now_us * policy.per_second // 1_000_000:
                 yield (
-                    f"the retention horizon of table {name} lies in the future, and hides new items: "
+                    f"the retention horizon of table {name} lies in the future, so new items are refused: "
                     f"run `timetier clocks --reset-horizon {name}`"
                 )
 

@@ -6,6 +6,7 @@ import click
 import msgspec
 
 from ...cluster.errors import Unavailable
+from ...cluster.keys import MIN_TIMESTAMP
 from ...cluster.messages import CLOCK_TOLERANCE_US, ClockReading
 from ...cluster.node_names import in_tiers
 from ...cluster.support import formatting
@@ -14,13 +15,13 @@ from .common import ClusterOptions, cluster_options, run_async, show
 
 @click.command()
 @click.option("--confirm", is_flag=True, help="Accept the clocks after a jump or a long stop; items expire by them.")
-@click.option("--reset-horizon", "table", metavar="TABLE", help="Take back a retention horizon that is in the future.")
+@click.option("--reset-horizon", "table", metavar="TABLE", help="Lower a table's horizon now, as the next sink run would.")
 @cluster_options
 def clocks(confirm: bool, table: str | None, cluster: ClusterOptions) -> None:
     """Show the clocks, or recover from a wrong one.
 
     When all clocks have jumped, or the whole cluster was stopped for more than a day, items don't expire by the new
-    time until you --confirm it. If a wrong time has let a table expire, --reset-horizon makes new items visible again;
+    time until you --confirm it. If a wrong time has let a table expire, --reset-horizon makes it take new items again;
     what has expired stays gone.
     """
     if confirm and table is not None:
@@ -61,16 +62,19 @@ def _describe(reading: ClockReading | str) -> str:
 async def _reset_horizon(cluster: ClusterOptions, table: str) -> None:
     from ...actors.client.connection import connect_async
     from ...cluster.client.arguments import table_bytes
-    from ...cluster.client.catalog.horizon_reset import reset_horizon
+    from ...cluster.client.catalog.horizon_lowering import lower_horizon
     from ...cluster.client.catalog.table_drop import require_table
     from ...cluster.scripting.drive import drive
 
     table_bytes(table)
     async with await connect_async(namespace=cluster.namespace) as store:
         await drive(require_table(store.view, table), store.carrier)
-        buckets, horizon = await drive(reset_horizon(store.view, table), store.carrier)
-    if buckets:
-        text = f"table {table} shows new items again; those with a timestamp below {horizon} count as expired"
+        buckets, horizon = await drive(lower_horizon(store.view, table), store.carrier)
+    left = horizon if buckets and horizon != MIN_TIMESTAMP else None
+    if not buckets:
+        text = f"table {table} has no horizon that its retention does not explain"
+    elif left is None:
+        text = f"table {table} takes items of any age again"
     else:
-        text = f"table {table} has no horizon in the future"
-    show({"table": table, "buckets": buckets, "horizon": horizon if buckets else None}, text, as_json=cluster.as_json)
+        text = f"table {table} takes items with a timestamp from {left} on again"
+    show({"table": table, "buckets": buckets, "horizon": left}, text, as_json=cluster.as_json)

@@ -178,7 +178,7 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
     if has_policy:
         lines.append("it stays in the list, empty, as long as it has a policy of its own: see `timetier tables`")
     if dropped.expired_before is not None:
-        lines.append(f"if the name is used again, items with a timestamp below {dropped.expired_before} stay expired")
+        lines.append(f"until the next sink run, the name refuses items with a timestamp below {dropped.expired_before}")
     show({"table": name, **dropped._asdict(), "has_policy": has_policy}, "\n".join(lines), as_json=cluster.as_json)
 
 

@@ -13,6 +13,7 @@ export const CODES = [
   "slow_request",
   "version_conflict",
   "item_exists",
+  "expired",
   "too_large",
   "bad_range",
   "rate_limited",
@@ -44,6 +45,8 @@ export class TimeTierError extends Error {
   declare version?: number;
   /** Of `too_large`: the limit that was exceeded. */
   declare limit?: number;
+  /** Of `expired`: the earliest timestamp that the timeline takes at present. */
+  declare expiredBefore?: bigint;
   declare retryAfterMs?: number;
   /** Of a call that failed in part: for each item its error, or null if it succeeded. */
   declare errors?: (TimeTierError | null)[];

@@ -29,6 +29,7 @@ export type Problem = {
   message: string;
   version?: number;
   limit?: number;
+  expired_before?: string;
   retry_after_s?: number;
   group?: string;
   results?: Outcome[];
@@ -161,8 +162,10 @@ export function changeOf<V>(found: Change, codec: Codec<V>): types.Change<V> {
 /** By the error of a call that failed in part, what the gateway has sent for each element. */
 export const outcomes = new WeakMap<TimeTierError, Outcome[]>();
 
-export function errorOf({ code, message, version, limit, retry_after_s, group, results }: Problem): TimeTierError {
-  const error = new TimeTierError(code, message);
+export function errorOf(problem: Problem): TimeTierError {
+  const { code, message, version, limit, expired_before, retry_after_s, group, results } = problem;
+  const error = new TimeTierError(expired_before === undefined ? code : "expired", message);
+  if (expired_before !== undefined) error.expiredBefore = BigInt(expired_before);
   if (group !== undefined) error.group = group;
   if (results !== undefined) outcomes.set(error, results);
   if (version !== undefined) error.version = version;

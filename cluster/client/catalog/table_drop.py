@@ -6,7 +6,7 @@
    also fences a run of the sink that has scanned rows before they were wiped.
 
 **Version numbers continue**, as after any wipe, so caches, watches and conditional writes need no rule of their own.
-The retention horizon stays, too, unless it lies in the future and would hide all new items (`horizon_reset.py`).
+In the end the retention horizon is removed (`horizon_lowering.py`). If that fails, the sink lowers it later.
 
 **A replica that lacks a wipe** has evicted rows that only the links know of. Without the links it could give a reader
 the rest of the timeline as if that were all. So links are only deleted when every replica has the wipes. Otherwise they
@@ -21,10 +21,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ...blocks.link import FENCE_KEY, Link, encode_link
-from ...errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
+from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
 from ...keys import MIN_TIMESTAMP, bucket_of, bucket_prefix, split_timeline, system_timeline, timeline_hash
 from ...messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i64
-from ...scripting.clocks import cluster_time
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...support.backoff import Backoff
@@ -33,7 +32,7 @@ from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
 from .drop_links import BucketLinks, note_files, read_links, without_blocks
 from .drop_record import DropRecord
-from .horizon_reset import latest_present, reset_horizon
+from .horizon_lowering import remove_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
 from .timeline_listing import ListedTimeline, is_well_formed, list_timelines, patient_call
@@ -54,8 +53,8 @@ _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
 class DroppedTable(NamedTuple):
     """The result of `Store.drop_table`. `timelines`: how many were deleted.
 
-    `expired_before`: items with an earlier timestamp had expired, and stay invisible if they are written to a table of
-    this name again; None if the table never had a retention.
+    `expired_before`: None, unless the table's horizon could not be removed, as while a storage replica is down. Then
+    items with an earlier timestamp are refused until a run of the sink has lowered it.
     """
 
     timelines: int
@@ -92,13 +91,13 @@ def drop_table(view: View, name: str, progress: OnProgress, record: DropRecord |
     while done < total:
         progress(done, total)
         done = yield from drop.clear(range(done, min(done + _BUCKETS_AT_ONCE, total)), progress)
-    policy = view.routing.topology.policy(name)
-    if drop.horizon != MIN_TIMESTAMP and policy is not None:
-        reading = yield from cluster_time(view)
-        if drop.horizon > latest_present(reading, policy.per_second):
-            drop.horizon = (yield from reset_horizon(view, name)).horizon
+    expired_before = None
+    try:
+        yield from remove_horizon(view, name.encode())
+    except (Unavailable, OutcomeUnknown):
+        expired_before = None if drop.horizon == MIN_TIMESTAMP else drop.horizon
     progress(total, total)
-    return DroppedTable(drop.wiped, None if drop.horizon == MIN_TIMESTAMP else drop.horizon)
+    return DroppedTable(drop.wiped, expired_before)
 
 
 class _Buckets:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from ...errors import Corrupt, TimeTierError, Unavailable, VersionConflict
+from ...errors import Corrupt, Expired, TimeTierError, Unavailable, VersionConflict
 from ...keys import decode_token, item_key
 from ...messages import DELETE, PUT
 from ...scripting.effects import Script
@@ -126,12 +126,16 @@ class Conversion:
             if upload is not None:
                 yield from upload.abandon()
             return
-        with suppress(VersionConflict):
+        try:
             if upload is None:
                 yield from write_one(self._view, request, self._timeout_s, any_time=True)
             else:
                 yield from upload.commit(request, any_time=True)
             self.converted += 1
+        except VersionConflict:
+            pass
+        except Expired:  # since it was read
+            self.removed += 1
 
     def _may_be_committed(self, chunks: Chunks) -> Script[bool]:
         """Return whether to wait for the writer of chunks that no item refers to."""

@@ -5,7 +5,7 @@ Every write of a large value has an upload of its own, so a head enters one item
 rule anew in each pass, in this order:
 
 1. *The head can't arrive any more:* its commit is over, or fenced (`upload.py`).
-2. *It can't reappear:* no reset of the horizon will uncover it (`fence_reset`).
+2. *It can't reappear:* no lowering of the horizon will uncover it (`fence_lowering`).
 3. *It is absent:* a strong read finds its item without it, for whatever reason, and no `pop` has left a note.
 4. *No backup has it without its parts:* those that are under way read the bucket again (`backup/dump.py`).
 
@@ -43,7 +43,7 @@ from ...scripting.view import View
 from ...timelines.fences import NO_ITEM_KEY, new_fence_id
 from ...timelines.heads import MANIFEST_TIMESTAMP, head_of
 from ...timelines.packed_items import Item
-from ..catalog.horizon_reset import fence_reset
+from ..catalog.horizon_lowering import fence_lowering
 from ..catalog.timeline_listing import list_timelines
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
@@ -233,7 +233,7 @@ class Collector:
         sealed = [manifest for manifest in manifests if manifest.stage != Stage.ABANDONED]
         if not sealed:
             return
-        yield from fence_reset(self._view, main, self._timeout_s)
+        yield from fence_lowering(self._view, main, self._timeout_s)
         settled = []
         for manifest in sealed:
             settled.append((yield from self._settle(timeline, manifest)))

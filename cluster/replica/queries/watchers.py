@@ -19,6 +19,8 @@ from collections.abc import Iterable, Set
 from ...errors import InvalidRequest, TooLarge, Unavailable
 from ...keys import bucket_of
 from ...messages import (
+    DELETE,
+    PUT,
     ERASE,
     MISPLACED,
     NOT_WATCHED,
@@ -31,6 +33,7 @@ from ...messages import (
     WatchedEntry,
     unpack_i64,
 )
+from ...timelines.fences import NO_ITEM_KEY, is_expiry
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
 from ..state.rows import content_of, decode_record, keys_with_rows, log_key, row_key
@@ -322,9 +325,26 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
     if encoded is None:
         return None
     record = decode_record(encoded)
+    if any(map(is_expiry, record.request_ids)):
+        return WatchedEntry(number, record.written, bytes((DELETE,)), [NO_ITEM_KEY], [b""])  # it changes nothing
     rows = core.engine.get_many([row_key(key, item, number) for item in keys_with_rows(record.kinds, record.keys)])
     if None in rows:
         return None
     contents = iter([content_of(row) for row in rows if row is not None])
     values = [b"" if kind in (WIPE, ERASE) else next(contents) for kind in record.kinds]
-    return WatchedEntry(number, record.written, record.kinds, record.keys, values)
+    keys = record.keys
+    if floor := expired_since(core, key, number):
+        keys = [NO_ITEM_KEY if kind == PUT and item < floor else item for kind, item in zip(record.kinds, keys, strict=True)]
+    return WatchedEntry(number, record.written, record.kinds, keys, values)
+
+
+def expired_since(core: Core, key: bytes, number: int) -> bytes:
+    """Return the item key below which an expiry after an entry has deleted all items, b"" if there is none.
+
+    The horizon may be lower by now, while the log has these items until their rows are removed.
+    """
+    spans = core.timeline(key).deleted_spans
+    if not spans or spans[0].low or spans[0].version < number:
+        return b""
+    encoded = core.engine.get(log_key(key, spans[0].version + 1))
+    return spans[0].high if encoded is not None and any(map(is_expiry, decode_record(encoded).request_ids)) else b""

@@ -173,10 +173,6 @@ class BucketSummaries:
             if not self._horizons[table, horizon]:
                 del self._horizons[table, horizon]
 
-    def latest_horizons(self) -> dict[bytes, int]:
-        """Return by table the greatest horizon that it has in any bucket."""
-        return dict(sorted(self._horizons))
-
     def highest(self) -> dict[bytes, int]:
         """Return by table the greatest horizon or hold that it has in any bucket."""
         if self._highest is None:
