@@ -29,7 +29,16 @@ from ..client.large.upload import large_in, write_large
 from ..client.transport.read_requests import PageResults, ReadQueries
 from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import Expired, InvalidRequest, TimeTierError, Unavailable, VersionConflict
-from ..keys import MIN_TIMESTAMP, item_key, owner_bytes, owner_text, split_item_key, split_timeline, timeline_key, timestamp_floor
+from ..keys import (
+    MIN_TIMESTAMP,
+    item_key,
+    owner_bytes,
+    owner_text,
+    split_item_key,
+    split_timeline,
+    timeline_key,
+    timestamp_floor,
+)
 from ..messages import PUT, WIPE
 from ..scripting.clocks import cluster_time
 from ..scripting.drive import drive

@@ -15,7 +15,9 @@ from .common import ClusterOptions, cluster_options, run_async, show
 
 @click.command()
 @click.option("--confirm", is_flag=True, help="Accept the clocks after a jump or a long stop; items expire by them.")
-@click.option("--reset-horizon", "table", metavar="TABLE", help="Lower a table's horizon now, as the next sink run would.")
+@click.option(
+    "--reset-horizon", "table", metavar="TABLE", help="Lower a table's horizon now, as the next sink run would."
+)
 @cluster_options
 def clocks(confirm: bool, table: str | None, cluster: ClusterOptions) -> None:
     """Show the clocks, or recover from a wrong one.

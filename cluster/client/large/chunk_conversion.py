@@ -13,7 +13,6 @@ run at once. No crash loses a value. The clock decides when a writer is given up
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 from ...errors import Corrupt, Expired, TimeTierError, Unavailable, VersionConflict
 from ...keys import decode_token, item_key

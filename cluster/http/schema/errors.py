@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from ...errors import (
     Corrupt,
+    Expired,
     Forbidden,
     InvalidRequest,
     ItemExists,
@@ -70,6 +71,7 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     ItemExists: ("item_exists", 412),
     TooLarge: ("too_large", 413),
     BadRange: ("bad_range", 416),
+    Expired: ("rejected", 422),  # released clients take a code that they don't know for a proxy's
     KeyReused: ("key_reused", 422),
     RateLimited: ("rate_limited", 429),
     WriteManyError: ("write_many", 500),
@@ -78,7 +80,7 @@ CODES: dict[type[TimeTierError], tuple[str, int]] = {
     Unavailable: ("unavailable", 503),
     OutcomeUnknown: ("outcome_unknown", 504),
 }
-_KINDS = {code: kind for kind, (code, _) in CODES.items()}
+_KINDS = {code: kind for kind, (code, _) in CODES.items() if kind is not Expired}
 _FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings", "group")
 
 
@@ -88,6 +90,8 @@ class Problem(Struct):
     `version` is a version that the timeline has reached. `limit` is the limit that was exceeded. `file` and `offset`
     locate a damaged block. If a batch failed in part, `results` has the outcome of each element, and `warnings` has any
     warnings about the write. `group`, such as "storage group 2", is down: a retry fails until it is back.
+    `expired_before` says that an item is older than its table's retention or horizon, and is the earliest timestamp
+    that the timeline takes at present.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -100,6 +104,7 @@ class Problem(Struct):
     results: list[Outcome] | UnsetType = UNSET
     warnings: types.Warnings = UNSET
     group: str | UnsetType = UNSET
+    expired_before: types.Timestamp | UnsetType = UNSET
 
 
 class Outcome(Struct):
@@ -125,6 +130,8 @@ def problem_of(error: TimeTierError) -> Problem:
     fields = {name: value for name in _FIELDS if (value := error.fields.get(name)) is not None}
     if error.fields.get("results"):
         fields["results"] = list(map(_outcome_of, error.fields["results"]))
+    if isinstance(error, Expired):
+        fields["expired_before"] = str(error.expired_before)
     message = error.message[:_MESSAGE_CHARS].encode(errors="backslashreplace").decode()
     return Problem(code_of(error)[0], message, **fields)
 
@@ -134,6 +141,8 @@ def error_of(problem: Problem, result_of: Callable[[Any], Any] = lambda result: 
     fields = {name: value for name in _FIELDS if (value := getattr(problem, name)) is not UNSET}
     if problem.results is not UNSET:
         fields["results"] = [_result(outcome, result_of) for outcome in problem.results]
+    if problem.expired_before is not UNSET:
+        return Expired(problem.message, expired_before=int(problem.expired_before))
     return _KINDS.get(problem.code, TimeTierError)(problem.message, **fields)
 
 

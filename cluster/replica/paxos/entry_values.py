@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import repeat
 
+from ...keys import bucket_of, table_in, timestamp_floor
 from ...messages import (
     APPEND,
     CONFLICT,
@@ -27,9 +28,10 @@ from ...messages import (
     round_of,
 )
 from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_of, with_span
-from ...timelines.fences import NO_ITEM_KEY, is_fence
+from ...timelines.fences import NO_ITEM_KEY, is_expiry, is_fence
 from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keyed, kinds_in, listed_aliases, sought_ids
 from ..state.core import Core
+from ..state.link_index import LinkIndex
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -46,10 +48,11 @@ _SEARCH_PAUSE_S = 0.001  # for other work, between two slices of a search
 class EntryValues:
     """Combines the queued requests of a timeline into one entry."""
 
-    def __init__(self, core: Core, acceptor: Acceptor, answers: Answers) -> None:
+    def __init__(self, core: Core, acceptor: Acceptor, answers: Answers, links: LinkIndex) -> None:
         self.core = core
         self.acceptor = acceptor
         self.answers = answers
+        self.links = links
         self.shortening = Shortening(core, answers)
 
     def form(self, timeline: Timeline, ballot: Ballot, now: float) -> Value | None:
@@ -73,6 +76,7 @@ class EntryValues:
             if taken and (waiter.alias or taken[0].alias) and not _may_join(waiter, taken, sought):
                 continue
             alone = waiter.if_version >= 0 or waiter.is_mixed or waiter.keys[0] == NO_ITEM_KEY
+            alone = alone or (waiter.kinds[0] == ERASE and is_expiry(waiter.request_id))
             if taken and (
                 alone
                 or len(taken) >= MAX_IDS_PER_ENTRY
@@ -243,9 +247,17 @@ class EntryValues:
             return waiter.out_of_bounds
         if not waiter.keys:
             return INVALID, timeline.chosen
+        if ERASE in waiter.kinds and is_expiry(waiter.request_id):
+            # It may add one span beyond the limit, or a full timeline would keep its table's horizon up for ever.
+            return None if self._has_expired(timeline, waiter.keys[0]) else (CONFLICT, timeline.chosen)
         if ERASE in waiter.kinds and waiter.keep is None and _has_no_room(timeline, waiter):
             return FULL, timeline.chosen
         return (TOO_MANY_KEYS, self.core.settings.max_keyed_versions) if has_too_many_keys else None
+
+    def _has_expired(self, timeline: Timeline, span: bytes) -> bool:
+        """Return whether a span lies below the horizon that this replica goes by now."""
+        horizon = self.links.summary(bucket_of(timeline.key), table_in(timeline.key)).horizon
+        return b"" < span_of(span)[1] <= timestamp_floor(horizon)
 
     def _move_guard(self, timeline: Timeline, waiter: Waiter) -> int:
         """Move a guard to the last entry if there is no fence on the way. Return OK, or why the request is refused."""

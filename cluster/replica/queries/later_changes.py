@@ -28,7 +28,7 @@ from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
 from .slices import Slices
-from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, horizon_of
+from .watchers import BYTES_PER_STEP, ENTRIES_PER_STEP, ENTRY_BYTES, LogStep, expired_since, horizon_of
 
 STEPS_PER_ANSWER = 16
 BYTES_PER_ANSWER = 4 << 20
@@ -103,7 +103,7 @@ def _single_puts(core: Core, step: LogStep, seek: Seek, key: bytes, version: int
     """Return the next entries in columns, None unless each puts one item. Those of appends take two seeks in all."""
     timeline, one_put = core.timeline(key), bytes((PUT,))
     count = min(timeline.chosen - version, ENTRIES_PER_STEP)
-    if count < _LEAST_SCANNED or version < timeline.floor:
+    if count < _LEAST_SCANNED or version < timeline.floor or expired_since(core, key, version + 1):
         return None
     puts, prefix, names, size = SinglePuts([], [], []), rows_prefix(key), [], 0
     last = log_key(key, version + count)

@@ -20,11 +20,11 @@ from ...errors import InvalidRequest, TooLarge, Unavailable
 from ...keys import bucket_of
 from ...messages import (
     DELETE,
-    PUT,
     ERASE,
     MISPLACED,
     NOT_WATCHED,
     OK,
+    PUT,
     STALE,
     WIPE,
     TimelineChanges,
@@ -334,7 +334,9 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
     values = [b"" if kind in (WIPE, ERASE) else next(contents) for kind in record.kinds]
     keys = record.keys
     if floor := expired_since(core, key, number):
-        keys = [NO_ITEM_KEY if kind == PUT and item < floor else item for kind, item in zip(record.kinds, keys, strict=True)]
+        keys = [
+            NO_ITEM_KEY if kind == PUT and item < floor else item for kind, item in zip(record.kinds, keys, strict=True)
+        ]
     return WatchedEntry(number, record.written, record.kinds, keys, values)
 
 

@@ -74,6 +74,12 @@ class ClockChecks:
         """Return whether the table must refuse an item. Plans have none near a bound."""
         return 0 < self._world.plan.shape.time_bound_us < abs(timestamp - _true_us(self._world.loop.now))
 
+    def may_have_expired(self, timestamp: int) -> bool:
+        """Return whether the table may refuse an item for its age. No wrong clock makes it older."""
+        retention_us = self._world.plan.shape.retention_us
+        is_old = timestamp + retention_us <= _true_us(self._world.loop.now) + _SLACK_US
+        return retention_us > 0 and (is_old or not self._is_on)
+
     def _check(self, holds: bool, timeline: bytes, otherwise: str) -> None:
         if self._is_on and not holds:
             self._world.report(GUARANTEE, f"{show_timeline(timeline)} {otherwise}")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from timetier.cluster.blocks.block import DecodedBlock
-from timetier.cluster.blocks.link import RECORDS_AT, Block, Link, horizon_key
+from timetier.cluster.blocks.link import RECORDS_AT, Block, Link, hold_key, horizon_key
 from timetier.cluster.keys import (
     MIN_TIMESTAMP,
     bucket_of,
@@ -16,8 +16,10 @@ from timetier.cluster.keys import (
     system_timeline,
     timeline_hash,
 )
-from timetier.cluster.messages import ERASE, WIPE
+from timetier.cluster.messages import ERASE, PUT, WIPE
+from timetier.cluster.replica.state.bucket_summaries import NO_SUMMARY
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
+from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, DeletedSpans, is_erased, span_of, with_span
 
 from ...helpers.fakes.memory_engine import Batch
@@ -28,6 +30,7 @@ from .truth import Entry, Truth
 if TYPE_CHECKING:
     from ..world import World
 
+READABLE = "an acknowledged write can be read"
 _HORIZON_KEY = horizon_key(TABLE.encode())
 Read = Callable[[Link, Block], DecodedBlock | None]
 
@@ -35,12 +38,12 @@ Read = Callable[[Link, Block], DecodedBlock | None]
 class ExpiryChecks:
     """The checks of one run.
 
-    `on_chosen(bucket, horizon, since_s)` is called when the first replica knows that a horizon is chosen: that happened
-    between `since_s` and now.
+    `on_chosen(bucket, horizon, lowers, since_s)` is called when the first replica knows that a horizon is chosen:
+    that happened between `since_s` and now.
     """
 
     def __init__(self, world: World, truth: Truth, report: Callable[[str, str], None]) -> None:
-        self.on_chosen: Callable[[int, int, float], None] = lambda _bucket, _horizon, _since_s: None
+        self.on_chosen: Callable[[int, int, bool, float], None] = lambda _bucket, _horizon, _lowers, _since_s: None
         self._world = world
         self._truth = truth
         self._report = report
@@ -56,7 +59,8 @@ class ExpiryChecks:
             is_system_row = row is not None and name[:1] == b"R" and name[5:7] == b"\x00\x00"
             if is_system_row and name[7:-VERSION_BYTES] == _HORIZON_KEY:
                 self._accepted_s.setdefault(name, self._world.loop.now)
-                bucket, horizon = bucket_of(name[1:]), _decoded(decode_row(row or b"")[2])
+                _, kind, value = decode_row(row or b"")
+                bucket, horizon = bucket_of(name[1:]), _decoded(value) if kind == PUT else MIN_TIMESTAMP
                 self._accepted[bucket] = max(horizon, self._accepted.get(bucket, horizon))
 
     def horizon_before(self, timeline: bytes, version: int) -> int:
@@ -72,15 +76,33 @@ class ExpiryChecks:
         """Check the entries of a system timeline after `known`, which are chosen."""
         history = self._truth.of(system)
         for version in range(known + 1, history.version + 1):
-            row = history.items(version).get(_HORIZON_KEY)
-            if row is not None and row.version == version:
+            row, horizon = history.items(version).get(_HORIZON_KEY), self.horizon(system, version)
+            lowers = horizon < self.horizon(system, version - 1)
+            if lowers and hold_key(TABLE.encode()) not in history.items(version - 1):
+                self._report(
+                    "horizons never decrease", f"{show_timeline(system)}: {horizon} at {version}, without a hold"
+                )
+            if lowers or (row is not None and row.version == version):
                 name = rows_prefix(system) + _HORIZON_KEY + version.to_bytes(VERSION_BYTES, "big")
-                horizon, since_s = _decoded(row.value), self._accepted_s.get(name, 0.0)
-                if horizon < self.horizon(system, version - 1):
-                    self._report("horizons never decrease", f"{show_timeline(system)}: {horizon} at version {version}")
                 last = {key: max(one.entries, default=0) for key, one in self._truth.timelines.items()}
-                self._steps.setdefault(bucket_of(system), []).append((horizon, last))
-                self.on_chosen(bucket_of(system), horizon, since_s)
+                earlier = [] if lowers else self._steps.get(bucket_of(system), [])
+                self._steps[bucket_of(system)] = [*earlier, (horizon, last)]
+                self.on_chosen(bucket_of(system), horizon, lowers, self._accepted_s.get(name, 0.0))
+
+    def applied_horizon(self, timeline: bytes) -> int:
+        """Return the lowest horizon that a replica of a timeline goes by; none while one of them does not run."""
+        running = [self._world.replica(name) for name in self._world.voters(timeline)]
+        place = table_prefix_of(timeline)
+        return min(
+            (found[0].core.summaries.known.get(place, NO_SUMMARY) if found else NO_SUMMARY).horizon for found in running
+        )
+
+    def acknowledged(self, timeline: bytes, timestamps: Sequence[int], horizon: int) -> None:
+        """Check the items of an acknowledged write. `horizon`: the `applied_horizon` when it was called."""
+        if min(timestamps, default=horizon) < min(horizon, self.applied_horizon(timeline)):
+            self._report(
+                READABLE, f"{show_timeline(timeline)} has taken {min(timestamps)}, below the horizon {horizon}"
+            )
 
     def horizon(self, system: bytes, version: int | None = None) -> int:
         """Return a bucket's horizon as of a version of its system timeline, by default the last one."""

@@ -93,10 +93,12 @@ class Count(msgspec.Struct, frozen=True, tag=True):
 class Expire(msgspec.Struct, frozen=True, tag=True):
     """Hide items with a timestamp below `before` from all later reads, including items written later.
 
-    Clients never do this: it is recorded by the code that knows when a retention horizon was chosen.
+    Clients never do this: it is recorded by the code that knows when a retention horizon was chosen. `lowers`: it
+    replaces a higher one, whose items stay gone.
     """
 
     before: int
+    lowers: bool = False
 
 
 # ---- what came back

@@ -80,7 +80,7 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
     """Return the possible states of the plain timeline after an operation with this result; none if it is wrong."""
     arguments, result = operation.arguments, operation.result
     if isinstance(arguments, Expire):
-        horizon = max(state.horizon, arguments.before)
+        horizon = arguments.before if arguments.lowers else max(state.horizon, arguments.before)
         return [state._replace(rows=tuple(row for row in state.rows if row.key[0] >= horizon), horizon=horizon)]
     if isinstance(arguments, Write) and not isinstance(result, Conflict):
         if not _come_last(state.rows, arguments.mutations) or not _finds_its_item(state.rows, arguments):

@@ -67,14 +67,14 @@ BUGS = [
     _bug(
         "collector ignores a horizon reset",
         "a head that is hidden by a horizon keeps its parts while a reset may uncover it",
-        [Edit("Collector._collect_stopped", "yield from fence_reset(self._view, main, self._timeout_s)", "pass")],
+        [Edit("Collector._collect_stopped", "yield from fence_lowering(self._view, main, self._timeout_s)", "pass")],
         plans="horizon resets",
         schedule="test_a_reset_uncovers_no_head_whose_parts_were_collected",
     ),
     Bug(
         "collector does not wait for a lowered horizon",
         "readers go by the greatest horizon that any replica has",
-        [Edit("fence_reset", "yield from _await_versions(view, table, {system: version})", "pass")],
+        [Edit("fence_lowering", "yield from _await_versions(view, table, {system: version})", "pass")],
         schedule="test_a_replica_that_still_has_the_old_horizon_does_not_mislead_the_collector",
     ),
     Bug(

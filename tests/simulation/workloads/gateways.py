@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from timetier.cluster.client.keyed_writes import IdempotencyKey
-from timetier.cluster.errors import ItemExists, OutcomeUnknown, VersionConflict, WriteManyError
+from timetier.cluster.errors import Expired, ItemExists, OutcomeUnknown, VersionConflict, WriteManyError
 
 WRITES = {"put", "put_many", "append", "append_many", "delete", "delete_timeline", "delete_range", "apply", "pop"}
 
@@ -74,7 +74,7 @@ class TwoGateways:
             beside.cancel()
         try:
             return await attempt(second)
-        except (OutcomeUnknown, WriteManyError):
+        except (Expired, OutcomeUnknown, WriteManyError):
             self._has_failed = True
             raise
         finally:
@@ -84,7 +84,7 @@ class TwoGateways:
     def _start(self, delay_s: float, attempt: Callable[[], Awaitable[Any]]) -> asyncio.Task[None]:
         async def run() -> None:
             await asyncio.sleep(delay_s)
-            with suppress(ItemExists, VersionConflict, OutcomeUnknown, WriteManyError):
+            with suppress(Expired, ItemExists, VersionConflict, OutcomeUnknown, WriteManyError):
                 await attempt()
 
         self._attempts.append(asyncio.ensure_future(run()))

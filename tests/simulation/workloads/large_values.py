@@ -17,13 +17,13 @@ from timetier.cluster.backup.leases import Lease
 from timetier.cluster.blocks.link import FENCE_KEY, horizon_key
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.batches import Batch
-from timetier.cluster.client.catalog.horizon_reset import reset_horizon
+from timetier.cluster.client.catalog.horizon_lowering import lower_horizon
 from timetier.cluster.client.large import reading, upload, whole_values
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.client.types import Page
-from timetier.cluster.errors import Corrupt, ItemExists, OutcomeUnknown, Unavailable, VersionConflict
+from timetier.cluster.errors import Corrupt, Expired, ItemExists, OutcomeUnknown, Unavailable, VersionConflict
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key, system_timeline, timestamp_floor
 from timetier.cluster.messages import PUT, Write
 from timetier.cluster.replica.paxos.appends import append_id
@@ -111,7 +111,7 @@ class LargeValueUsers:
             self.calls += 1
             try:
                 await self._any_write(table, random, *values)
-            except (Unavailable, VersionConflict, ItemExists):
+            except (Unavailable, VersionConflict, ItemExists, Expired):
                 self._refused += values
             except OutcomeUnknown:
                 pass
@@ -200,7 +200,7 @@ class LargeValueUsers:
 
     async def _try_reset(self, store: Any, random: Random) -> bool:
         try:
-            reset = await drive(_hesitant(reset_horizon(store.view, self._table), random, 0.0, 0.8), store.carrier)
+            reset = await drive(_hesitant(lower_horizon(store.view, self._table), random, 0.0, 0.8), store.carrier)
         except (Unavailable, OutcomeUnknown) as error:
             self._world.trace.note("reset", f"gives up: {error}")
             return False
@@ -211,7 +211,7 @@ class LargeValueUsers:
         for _ in range(_ATTEMPTS_AT_REST):
             with suppress(Unavailable, OutcomeUnknown):
                 if self._has_resets:
-                    await drive(reset_horizon(store.view, self._table), store.carrier)
+                    await drive(lower_horizon(store.view, self._table), store.carrier)
                 # These decide the last entries of both timelines, and bring all replicas up to date.
                 await store.table(self._table).put(OWNER, 0, heads.MARKER.ljust(heads.HEAD_BYTES))
                 await store.table(self._table).delete(OWNER, 0)

@@ -7,6 +7,7 @@ from typing import Any
 
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.errors import (
+    Expired,
     InvalidRequest,
     ItemExists,
     OutcomeUnknown,
@@ -70,6 +71,7 @@ class Session:
         self._history = history
         self._name = name
         self._versions: dict[str, list[int]] = {}  # versions that this client has seen, by owner
+        self._horizons: dict[int, int] = {}  # by the number of a write: the one that all replicas had at its call
         self._table: Any = None
 
     def open(self, store: Any) -> None:
@@ -302,7 +304,7 @@ class Session:
 
     def _check_places(self, owner: str, version: int, times: Sequence[int | None], keys: Sequence[Key]) -> None:
         """Check that items are at the time that was asked for, or behind all others that have not sunk."""
-        timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+        timeline = _timeline(owner)
         history = self._world.checks.truth.of(timeline)
         before = history.items(version - 1) if version <= history.version else {}
         expired = timestamp_floor(self._world.checks.expiry.horizon_of(timeline))
@@ -322,6 +324,8 @@ class Session:
             result = Done(outcome)
             self._saw(owner, outcome)
             assert isinstance(operation.arguments, Write)
+            times = [one.key[0] for one in operation.arguments.mutations if one.key and one.action in ("put", "append")]
+            self._world.checks.expiry.acknowledged(_timeline(owner), times, self._horizons[operation.number])
             if operation.arguments.keep_last:
                 mutations = self._written_of(owner, outcome, mutations)
             self._check_durable(owner, outcome, mutations)
@@ -329,6 +333,10 @@ class Session:
             result = self._conflict(operation, owner, outcome.version)
         elif isinstance(outcome, OutcomeUnknown):
             result = Unknown()
+        elif isinstance(outcome, Expired) and self._world.clocks.may_have_expired(outcome.expired_before - 1):
+            self._world.counters["expired writes"] += 1
+            # With a key, an attempt through the other gateway may have come in time, and still be on its way.
+            result = Unknown() if self._world.plan.shape.has_keys else Refused()
         elif isinstance(outcome, InvalidRequest) and any(
             one.action == "put" and one.key and self._world.clocks.is_out_of_bounds(one.key[0]) for one in mutations
         ):
@@ -339,13 +347,13 @@ class Session:
 
     def _written_of(self, owner: str, version: int, mutations: tuple[Mutation, ...]) -> tuple[Mutation, ...]:
         """Return what the entry of a write with `keep_last` must have: its items, or deletions of them."""
-        entry = self._world.checks.truth.of(timeline_key(TABLE.encode(), owner.encode(), BUCKETS)).entries.get(version)
+        entry = self._world.checks.truth.of(_timeline(owner)).entries.get(version)
         values = () if entry is None else tuple(map(text_of, entry.values))
         appends = [mutation for mutation in mutations if mutation.action == "append"]
         return tuple(one if one.value in values else Mutation("delete", one.key) for one in appends)
 
     def _check_durable(self, owner: str, version: int, mutations: tuple[Mutation, ...]) -> None:
-        timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+        timeline = _timeline(owner)
         last = {mutation.key: mutation for mutation in mutations}
         for mutation in last.values():
             kind = {"put": PUT, "append": PUT, "delete": DELETE, "wipe": WIPE, "erase": ERASE}[mutation.action]
@@ -365,7 +373,7 @@ class Session:
         a condition is older still.
         """
         assert isinstance(operation.arguments, Write)
-        timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+        timeline = _timeline(owner)
         reached = max(self._world.checks.truth.of(timeline).entries, default=0)
         if version == operation.arguments.if_version or version > reached:
             told = f"if_version={operation.arguments.if_version} conflicts with {version}; chosen is {reached}"
@@ -507,7 +515,10 @@ class Session:
     # ------------------------------------------------------------ taking down
 
     def _called(self, owner: str, kind: str, arguments: Arguments) -> Operation:
-        return self._history.call(self._name, owner, kind, arguments)
+        operation = self._history.call(self._name, owner, kind, arguments)
+        if isinstance(arguments, Write):
+            self._horizons[operation.number] = self._world.checks.expiry.applied_horizon(_timeline(owner))
+        return operation
 
     def _returned(self, operation: Operation, result: Result) -> None:
         self._history.returned(operation, result)
@@ -576,3 +587,7 @@ _DOES: dict[str, Callable[[Session, PlannedOperation], Coroutine[Any, Any, None]
     "span": Session._span,
     "count": Session._count,
 }
+
+
+def _timeline(owner: str) -> bytes:
+    return timeline_key(TABLE.encode(), owner.encode(), BUCKETS)

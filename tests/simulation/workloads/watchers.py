@@ -19,7 +19,7 @@ from timetier.cluster.keys import MIN_TIMESTAMP, item_key, split_item_key, timel
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.replica.queries import watchers
 from timetier.cluster.timelines.deleted_spans import bound_position, span_of
-from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.timelines.fences import NO_ITEM_KEY, is_expiry
 
 from ..checks.truth import Entry
 from ..environment.loop import Life
@@ -212,6 +212,8 @@ class SimWatcher:
 def told_of(entry: Entry) -> list[Told]:
     """Return what a watcher must receive for an entry."""
     told: list[Told] = []
+    if any(map(is_expiry, entry.request_ids)):
+        return told
     for kind, key, value in zip(entry.kinds, entry.keys or (), entry.values, strict=True):
         if key == NO_ITEM_KEY:
             continue

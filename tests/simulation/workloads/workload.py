@@ -191,8 +191,8 @@ class Workload:
         """Record a job's fence, which takes a version and changes no item."""
         self.history.happened(job, owner, "no change", Write((delete(*split_item_key(NO_ITEM_KEY)),)), since_s)
 
-    def _expired(self, bucket: int, horizon: int, since_s: float) -> None:
+    def _expired(self, bucket: int, horizon: int, lowers: bool, since_s: float) -> None:
         """Record a retention horizon that was chosen between `since_s` and now."""
         for owner in self._world.plan.shape.owners:
             if timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS == bucket:
-                self.history.happened("sink", owner, "expire", Expire(horizon), since_s)
+                self.history.happened("sink", owner, "expire", Expire(horizon, lowers), since_s)

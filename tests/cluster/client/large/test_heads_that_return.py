@@ -27,7 +27,7 @@ from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.link import FENCE_KEY, hold_key, horizon_key
 from timetier.cluster.carriers.base import CallError
 from timetier.cluster.client.arguments import append_request
-from timetier.cluster.client.catalog.horizon_reset import reset_horizon
+from timetier.cluster.client.catalog.horizon_lowering import lower_horizon
 from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.large.manifests import Stage, decode_manifest
 from timetier.cluster.client.large.upload import write_large
@@ -214,7 +214,7 @@ async def reset_that_uncovers_a_value(cluster: ClockedCluster, owner: str, *, is
     view, now_us = cluster.store.view, cluster.now_us()
     system, future = system_timeline(bucket_of(timeline_of(cluster, owner))), (now_us + YEAR_US).to_bytes(8, "little")
     await cluster.run(write_one(view, WriteRequest(system, bytes((PUT,)), [horizon_key(b"t")], [future]), TIMEOUT_S))
-    reset = Stepped(reset_horizon(view, "t"))
+    reset = Stepped(lower_horizon(view, "t"))
     await cluster.run(reset.until_it_writes(horizon_key(b"t")))
     request = append_request(b"t", cluster.topology.buckets, 1_000_000, (owner, VALUE, now_us), None)
     writer = Stepped(write_large(view, request, TIMEOUT_S))

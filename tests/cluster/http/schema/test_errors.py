@@ -20,7 +20,14 @@ def sent(error: TimeTierError) -> Any:
 
 @pytest.mark.parametrize("kind", CODES)
 def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError]) -> None:
-    examples = {"retry_after_s": 0.25, "version": 0, "limit": 255, "file": "a.arrow", "offset": 0}
+    examples = {
+        "retry_after_s": 0.25,
+        "version": 0,
+        "limit": 255,
+        "file": "a.arrow",
+        "offset": 0,
+        "expired_before": -(2**63),
+    }
     examples["group"] = "storage group 2"
     fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow"}}
     back = sent(kind("é\0", **fields))
@@ -30,7 +37,7 @@ def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError
 def test_every_error_of_a_call_has_a_code_of_its_own() -> None:
     kinds = {kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TimeTierError)}
     assert kinds - set(CODES) == {errors.BadValue, errors.ConfigError, errors.ProtocolError}
-    assert len({code for code, _ in CODES.values()}) == len(CODES)
+    assert len({code for kind, (code, _) in CODES.items() if kind is not errors.Expired}) == len(CODES) - 1
     assert code_of(Unavailable("")) == ("unavailable", 503)
     assert code_of(OutcomeUnknown("")) == ("outcome_unknown", 504)
 
@@ -59,3 +66,9 @@ def test_a_message_is_short_and_utf8_whatever_it_quotes() -> None:
 
 def test_an_unknown_code_promises_nothing() -> None:
     assert type(error_of(Problem("of_a_later_release", "?"))) is TimeTierError
+
+
+def test_an_expired_item_has_a_code_that_released_clients_know() -> None:
+    error = errors.Expired("too old", expired_before=2**62)
+    assert code_of(error) == ("rejected", 422)
+    assert msgspec.to_builtins(problem_of(error))["expired_before"] == str(2**62)
