@@ -21,7 +21,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import TimeTierError
 from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, Status, StatusRequest
-from timetier.cluster.placement.topology import Restoring, Topology
+from timetier.cluster.placement.topology import Restoring, TablePolicy, Topology
 from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
@@ -117,6 +117,13 @@ class Cluster(InProcessCluster):
     async def set_restoring(self, restore: str, phase: str) -> None:
         """See `restore.RestoreControl`."""
         self.change_topology(restoring=Restoring(restore, phase) if phase else None)
+        self._announce()
+
+    def set_policy(self, table: str, policy: TablePolicy) -> None:
+        self.change_topology(tables={**self.topology.tables, table: policy})
+        self._announce()
+
+    def _announce(self) -> None:
         self._changed.set()
         self._changed.clear()
 

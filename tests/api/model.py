@@ -73,12 +73,16 @@ class Timeline:
 
 
 class Model:
-    """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired."""
+    """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired.
+
+    `policies`: those that were changed.
+    """
 
     def __init__(self) -> None:
         self.day = 0
         self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
         self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
+        self.policies: dict[str, TablePolicy] = {}
 
     def copy(self) -> Model:
         """Return what a backup has."""
@@ -112,6 +116,31 @@ class Model:
         """Return the timestamp at which the present day began."""
         return (START_S + self.day * DAY_S) * policy_of(table).per_second
 
+    def policy(self, table: str) -> TablePolicy:
+        return self.policies.get(table) or policy_of(table)
+
+    def horizon_by_policy(self, table: str) -> int:
+        """Return the horizon that the retention gives at the last midnight."""
+        retention = self.policy(table).retention
+        return self.midnight(table) - retention if retention else LEAST
+
+    def takes_from(self, table: str, now_us: int) -> int:
+        """Return the earliest timestamp that a write may have."""
+        policy = self.policy(table)
+        by_retention = now_us * policy.per_second // 1_000_000 - policy.retention if policy.retention else LEAST
+        return max(by_retention, self.horizons[table])
+
+    def lower_horizon(self, table: str, owners: list[bytes], horizon: int) -> None:
+        """Lower a horizon. What had expired is gone from all versions, and each of the owners gets one more."""
+        for (name, owner), timeline in list(self.timelines.items()):
+            if name == table:
+                timeline.states = [self.items(table, owner, version) for version in range(timeline.version + 1)]
+                timeline.cold = timeline.cold.intersection(timeline.states[-1])
+                timeline.maybe_cold = timeline.maybe_cold.intersection(timeline.states[-1])
+        for owner in owners:
+            self.write(table, owner, span=())
+        self.horizons[table] = horizon
+
     def write(
         self,
         table: str,
@@ -125,7 +154,7 @@ class Model:
         timeline, puts, deleted = self.timeline(table, owner), puts or {}, set(deleted)
         items = timeline.states[-1] | {key: Row(value, timeline.version + 1, self.day) for key, value in puts.items()}
         timeline.dead += len(puts.keys() & timeline.states[-1].keys()) + 2 * len(deleted)
-        timeline.dead += sum(key[0] < self.horizons[table] for key in puts)
+        assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.unread += 1 + len(puts) + len(deleted)
         gone = deleted.union(span or ())
         if span is not None:
@@ -144,9 +173,8 @@ class Model:
 
     def sink(self, table: str, before: int | None, *, is_sure: bool) -> None:
         """Run the sink at the last midnight: by event time, or with None by the table's standing rule."""
-        policy = policy_of(table)
-        if policy.retention:
-            self.horizons[table] = max(self.horizons[table], self.midnight(table) - policy.retention)
+        policy = self.policy(table)
+        self.horizons[table] = max(self.horizons[table], self.horizon_by_policy(table))
         day = self.day - 1 if before is None else math.inf
         end = min(GREATEST, self.midnight(table) - policy.cold_after if before is None else before)
         for (name, owner), timeline in list(self.timelines.items()):

@@ -18,7 +18,7 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.timelines.packed_items import Item
 
 from .bad_values import BadValues, stored
-from .model import DAY_S, POLICIES, START_S, Key, Owner, policy_of, raw
+from .model import DAY_S, POLICIES, START_S, Key, Owner, raw
 from .session import CHOSEN_S
 from .writes import key_of
 
@@ -135,7 +135,7 @@ class Reads(BadValues):
             return
         assert {table for table in written if self.model.owners(table)} <= found.keys()
         for table, facts in found.items():
-            assert (facts.policy, facts.configured) == (policy_of(table), table in POLICIES)
+            assert (facts.policy, facts.configured) == (self.model.policy(table), table in POLICIES)
             counts = [len(self.model.items(table, owner)) for owner in self.model.owners(table)]
             assert not facts.exact or (facts.owners, facts.items) == (len(counts), sum(counts)), facts
 

@@ -1,4 +1,4 @@
-"""Which appends and deletions the store refuses because of the items that a timeline has."""
+"""Which writes the store refuses because of their age, or of the items that a timeline has."""
 
 from __future__ import annotations
 
@@ -12,11 +12,16 @@ IN_THE_WAY, MISSES = "over a week ahead", "only items with an id"
 
 
 def operations_of(method, arguments, options):
-    """Return, by owner, what a call that appends or deletes single items does."""
+    """Return, by owner, what a call that writes or deletes single items does."""
     found = defaultdict(list)
     match method, arguments:
         case "apply", (owner, batch):
             found[raw(owner)] = batch.operations
+        case "put", (owner, time, _):
+            found[raw(owner)].append(Operation("put", time))
+        case "put_many", (items,):
+            for owner, time, *_ in items:
+                found[raw(owner)].append(Operation("put", time))
         case "append", (owner, _):
             found[raw(owner)].append(Operation("append", options.get("timestamp")))
         case "delete", (owner, time):
@@ -28,6 +33,12 @@ def operations_of(method, arguments, options):
             for owner, time, *item_id in keys:
                 found[raw(owner)].append(Operation("delete", time, id=item_id[0] if item_id else None))
     return found
+
+
+def is_too_old(model: Model, table: str, operations, now_us: int) -> bool:
+    """Return whether an item is older than the table's retention or horizon."""
+    times = [one.timestamp for one in operations if one.kind in ("put", "append") and one.timestamp is not None]
+    return any(_timestamp(table, time) < model.takes_from(table, now_us) for time in times)
 
 
 def latest_append(table: str, now_us: int) -> float:

@@ -30,7 +30,7 @@ from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop
-from .model import DAY_S, POLICIES, START_S, Model, Owner, policy_of
+from .model import DAY_S, POLICIES, START_S, Model, Owner
 from .over_http import through_gateway
 
 T = TypeVar("T")
@@ -225,12 +225,14 @@ class Session:
         """
         if any(name.startswith("cold") for name in self.cluster.stopped):
             self.heal()
-        if policy_of(table).retention and not any(self.model.items(*name) for name in list(self.model.timelines)):
+        if self.model.policy(table).retention and not any(
+            self.model.items(*name) for name in list(self.model.timelines)
+        ):
             self.store.table("plain").put("z", 0, b"")  # nothing expires in a cluster without any item
             self.model.write("plain", "z", {(0, b""): b""})
         self.wait(CHOSEN_S)
         self._sinks += 1
-        policy, now_us = policy_of(table), (START_S + self.model.day * DAY_S) * 1_000_000
+        policy, now_us = self.model.policy(table), (START_S + self.model.day * DAY_S) * 1_000_000
         cut_offs = chosen_cut_offs(policy, now_us, before=before, by_event_time=before is not None)
         block_rows = self.cluster.shape.block_rows
         settings = SinkSettings(block_rows=block_rows, file_bytes=1 << 18, orphan_grace_s=0, merge_every_s=0)

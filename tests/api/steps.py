@@ -269,6 +269,8 @@ class Steps:
                 return step("feed", table, self._owners(), pages, limit=limit, **self._span())
 
     def _sink(self) -> Step:
+        if self._table == "expiring" and self._once_in(4):
+            return step("set_retention", self._table, self._random.choice([0, 10, 40]))
         return step("sink", self._table, self._random.choice([GREATEST, GREATEST, None, self._timestamp()]))
 
     def _watch(self) -> Step:

@@ -127,7 +127,7 @@ def test_a_purge_after_a_drop_removes_its_files_within_their_grace(object_store:
 
 
 @both_ways
-def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again(over_http: bool) -> None:
+def test_versions_and_watches_go_on_when_the_name_is_used_again(over_http: bool) -> None:
     with checked(SMALL, over_http=over_http) as api:
         api.put("expiring", "a", START_S * 1_000, b"first")
         api.sink("expiring", GREATEST)
@@ -136,9 +136,9 @@ def test_versions_watches_and_the_horizon_go_on_when_the_name_is_used_again(over
         api.drop_table("expiring")
         api.follow()
         api.drop_table("expiring")
-        for version in (0, 1, 2):
+        for version in (0, 2, 3):
             api.put("expiring", "a", START_S * 1_000 + 1, b"second", if_version=version)
-        api.put("expiring", "a", 0, b"expired")
+        api.put("expiring", "a", 0, b"refused")
         api.sink("expiring", GREATEST)
         assert api.store.table("expiring").timeline("a").version == 4
 

@@ -94,6 +94,11 @@ class LocalChecked(Checked):
             self.model.sink(table, LEAST, is_sure=True)
             self._note_sink(table)
 
+    def _publish_policy(self, table: str) -> None:
+        """The run of the sink comes at once, or a later one that is due would lower the horizon unnoticed."""
+        self.store.set_policy(table, retention=self.model.policy(table).retention / 1_000 or None)
+        self.sink(table)
+
     def restart(self, tier: str = "") -> None:
         self.close()
 

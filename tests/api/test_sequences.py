@@ -15,7 +15,7 @@ from .over_http import both_ways
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of times in other units, which are meant here
 
 NOW_US = START_S * 1_000_000
-EXPIRED_MS = (START_S - 30 * DAY_S) * 1_000
+EXPIRING_MS = (START_S - 9 * DAY_S) * 1_000
 
 
 @pytest.mark.parametrize("span", [{"before": LEAST}, {"after": GREATEST}], ids=str)
@@ -68,12 +68,13 @@ def test_batches_and_conditions_on_items_that_are_cold_or_expired(over_http: boo
     with checked(over_http=over_http) as api:
         now = START_S * 1_000
         api.put_run("expiring", "a", now, 1, 20)
-        api.put("expiring", "a", EXPIRED_MS, b"expires")
+        api.put("expiring", "a", EXPIRING_MS, b"expires")
+        api.pass_days(2)
         api.sink("expiring", GREATEST)
         api.wait()
         api.watch("expiring", "a")
         api.timeline("expiring", "a")
-        for timestamp in (now, EXPIRED_MS):
+        for timestamp in (now, EXPIRING_MS):
             api.put_if_absent("expiring", "a", timestamp, b"first")
             api.pop("expiring", "a", timestamp)
             api.pop("expiring", "a", timestamp)
@@ -90,11 +91,35 @@ def test_batches_and_conditions_on_items_that_are_cold_or_expired(over_http: boo
 def test_a_watch_reports_no_expired_item(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.put("expiring", "a", START_S * 1_000, b"")
+        api.put("expiring", "a", EXPIRING_MS, b"")
+        api.pass_days(2)
         api.sink("expiring")
-        api.watch("expiring", "a")
-        api.put("expiring", "a", EXPIRED_MS, b"")
-        api.follow()
         api.watch("expiring", "a", 0)
+
+
+@pytest.mark.parametrize("days", [0, 40])
+@both_ways
+@pytest.mark.medium
+def test_a_longer_retention_takes_old_items_after_the_next_sink(days: int, over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.put_run("expiring", "a", EXPIRING_MS, DAY_S * 100, 30)
+        api.sink("expiring", GREATEST)
+        api.timeline("expiring", "a")
+        api.watch("expiring", "a", 0)
+        api.consume("expiring")
+        api.pass_days(2)
+        api.sink("expiring")
+        api.set_retention("expiring", days)
+        for _ in ("refused", "taken"):
+            api.put("expiring", "a", EXPIRING_MS + 1, b"put")
+            api.with_key("key", "append", "expiring", "b", b"appended", timestamp=EXPIRING_MS)
+            api.put_many("expiring", [("a", 0, b"state"), ("c", START_S * 1_000, b"new")])
+            api.write("expiring", [("d", EXPIRING_MS, b"written"), ("e", START_S * 1_000, b"new")])
+            api.sink("expiring")
+            api.timeline("expiring", "a")
+            api.follow()
+            api.consume("expiring")
+        assert api.store.table("expiring").get("a", EXPIRING_MS + 1).value == b"put"
 
 
 @pytest.mark.parametrize("keep", ["follow", "mark"])
@@ -113,11 +138,13 @@ def test_a_watcher_begins_anew_after_a_restore(keep: str, over_http: bool) -> No
 
 
 @both_ways
-def test_items_expire_in_a_bucket_that_had_none(over_http: bool) -> None:
+def test_a_bucket_that_had_no_items_gets_the_horizon(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
-        api.put("expiring", "b", EXPIRED_MS, b"")
+        api.put("expiring", "b", EXPIRING_MS, b"")
+        api.pass_days(2)
         api.sink("expiring")
-        api.put("expiring", "a", EXPIRED_MS, b"")
+        api.set_retention("expiring", 0)
+        api.put("expiring", "a", EXPIRING_MS, b"")
         api.count("expiring", "a")
         api.owners("expiring")
 

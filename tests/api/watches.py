@@ -11,6 +11,7 @@ from timetier.cluster.client.changes import BaseWatch, Change
 
 from .bad_values import BadValues, stored
 from .cluster import Shape
+from .horizons import Horizons
 from .model import GREATEST, Key, Owner, raw
 
 _QUIET_S = 0.3  # without a change: then there is none, unless replicas were away
@@ -29,16 +30,20 @@ class _Copy:
 
 @dataclass
 class _Watcher:
-    """`horizon`: the table's, when the watch began. `later`: for each sink since then, the versions and the horizon."""
+    """`horizon`: the table's, when the watch began. `later`: for each sink since then, the versions and the horizon.
+
+    `silent`: the owners and versions by which a horizon was lowered.
+    """
 
     table: str
     watch: BaseWatch
     copies: dict[bytes, _Copy]
     horizon: int
     later: list[tuple[dict[bytes, int], int]] = field(default_factory=list)
+    silent: set[tuple[bytes, int]] = field(default_factory=set)
 
 
-class Watches(BadValues):
+class Watches(BadValues, Horizons):
     def __init__(self, shape: Shape) -> None:
         self.watcher: _Watcher | None = None
         self.left_off: tuple[str, Mapping[Owner, int | str], dict[bytes, _Copy]] | None = None
@@ -94,6 +99,18 @@ class Watches(BadValues):
             versions = {owner: self.model.timeline(table, owner).version for owner in watcher.copies}
             watcher.later.append((versions, self.model.horizons[table]))
 
+    def _note_lowering(self, table: str, owners: list[bytes], horizon: int) -> None:
+        """Copies keep what has expired, so the check forgets it."""
+        old, watcher = self.model.horizons[table], self.watcher
+        super()._note_lowering(table, owners, horizon)
+        copies = [*self.left_off[2].values()] if self.left_off is not None and self.left_off[0] == table else []
+        if watcher is not None and watcher.table == table:
+            copies += watcher.copies.values()
+            watcher.horizon, watcher.later = min(watcher.horizon, horizon), []
+            watcher.silent |= {(owner, self.model.timeline(table, owner).version) for owner in owners}
+        for copy in copies:
+            copy.items = {key: value for key, value in copy.items.items() if key[0] >= old}
+
     def _watch(self, table: str, owners: Any, after: Any, copies: dict[bytes, _Copy]) -> None:
         self._close_watch()
         watch = self._reader(table).asynchronous.watch(owners, after=after)
@@ -139,6 +156,7 @@ class Watches(BadValues):
         if change.kind == "restart":
             copy.items, copy.told, copy.is_anew = {}, set(), True
         assert copy.is_anew or change.version > copy.version, f"{change} comes twice, or late"
+        assert copy.is_anew or (owner, change.version) not in watcher.silent, f"{change} tells of expired items"
         if change.kind == "put":
             horizons = [horizon for versions, horizon in watcher.later if versions[owner] < change.version]
             assert change.timestamp >= max([watcher.horizon, *horizons]), "a watch reports an expired item"

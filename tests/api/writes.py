@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -12,15 +13,16 @@ import pytest
 from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.types import Appended
-from timetier.cluster.errors import InvalidRequest, ItemExists, VersionConflict, WriteManyError
+from timetier.cluster.errors import Expired, InvalidRequest, ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import encode_token, item_key
 
 from .bad_values import BadValues, stored
+from .horizons import Horizons
 from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
-from .refusals import IN_THE_WAY, latest_append, may_be_blocked, operations_of
+from .refusals import IN_THE_WAY, is_too_old, latest_append, may_be_blocked, operations_of
 
 
-class Writes(BadValues):
+class Writes(BadValues, Horizons):
     _key: str | None = None  # the idempotency key of the present step: see `keys.py`
 
     def put(self, table: str, owner: Owner, timestamp: Any, value: bytes, **options: Any) -> None:
@@ -31,6 +33,10 @@ class Writes(BadValues):
     def put_if_absent(self, table: str, owner: Owner, timestamp: Any, value: bytes, id: str | bytes = b"") -> None:
         key = key_of(table, timestamp, id)
         if key not in self.model.items(table, owner):
+            if self._is_too_old(table, [key]):
+                with pytest.raises(Expired):
+                    self._call(table, "put", owner, timestamp, value, id=id, if_absent=True)
+                return
             version = self._call(table, "put", owner, timestamp, value, id=id, if_absent=True)
             assert version == self.model.write(table, owner, {key: value})
             return
@@ -71,7 +77,7 @@ class Writes(BadValues):
                     self._check_place(table, owner, at, time, began_us, lenders, hot)
                 puts[key] = value
                 lenders.add(key)
-                hot |= {key} if key[0] >= self.model.horizons[table] else set()
+                hot.add(key)
                 continue
             if kind == "delete":
                 deleted |= (gone := {key_of(table, time, item_id)})
@@ -91,18 +97,23 @@ class Writes(BadValues):
         versions = self._write(table, [item[0] for item in items], len(items), "put_many", items, **options)
         if versions is not None:
             puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
-            for owner, timestamp, value, *rest in items:
+            written = [
+                (item, version) for item, version in zip(items, versions, strict=True) if isinstance(version, int)
+            ]
+            for (owner, timestamp, value, *rest), _ in written:
                 puts[raw(owner)][key_of(table, timestamp, *rest)] = value
             expected = {owner: self.model.write(table, owner, its) for owner, its in puts.items()}
-            assert versions == [expected[raw(item[0])] for item in items]
+            assert all(version == expected[raw(item[0])] for item, version in written)
 
     def write(self, table: str, items: Sequence[Any]) -> None:
         """Write items that fit into one batch."""
-        assert self.store.table(table).write(Put(*item) if len(item) == 4 else item for item in items) == len(items)
         puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
         for owner, timestamp, value, *rest in items:
             puts[raw(owner)][key_of(table, timestamp, *rest)] = value
-        for owner, its in puts.items():
+        taken = {owner: its for owner, its in puts.items() if not self._is_too_old(table, its)}
+        with nullcontext() if taken == puts else pytest.raises(Expired):
+            assert self.store.table(table).write(Put(*item) if len(item) == 4 else item for item in items) == len(items)
+        for owner, its in taken.items():
             self.model.write(table, owner, its)
 
     def put_run(self, table: str, owner: Owner, first: int, step: int, count: int) -> None:
@@ -145,14 +156,16 @@ class Writes(BadValues):
             with pytest.raises(InvalidRequest, match="there is no table"):
                 self.store.drop_table(table)
             return
+        lowered = self._with_horizon(table)
         dropped, wiped = self.store.drop_table(table), 0
         for owner, timeline in timelines.items():
             # One without items may still have tombstones or expired rows, which the model does not know.
-            if self.model.items(table, owner) or self.store.table(table).timeline(owner).version > timeline.version:
+            unwiped = timeline.version + (owner in lowered)
+            if self.model.items(table, owner) or self.store.table(table).timeline(owner).version > unwiped:
                 self.model.write(table, owner, span=timeline.states[-1])
                 wiped += 1
-        horizon = self.model.horizons[table] if timelines else LEAST
-        assert dropped == (wiped, None if horizon == LEAST else horizon)
+        self._note_lowering(table, lowered, LEAST)
+        assert dropped == (wiped, None)
         assert not self.store.table(table).owners().owners
         self._check_parts(table)
         if not self._may_lag:
@@ -232,15 +245,19 @@ class Writes(BadValues):
             with pytest.raises(InvalidRequest, match="if_version"):
                 call(*arguments, **options)
             return None
-        if wanted is not None and owners and wanted != (present := self.model.timeline(table, owners[0]).version):
-            with pytest.raises(VersionConflict) as conflict:
-                call(*arguments, **options)
-            assert conflict.value.version <= present
-            return None
         began_us, operations = self._now_us(), operations_of(method, arguments, options)
+        too_old = {owner for owner, its in operations.items() if is_too_old(self.model, table, its, began_us)}
+        if wanted is not None and owners and wanted != (present := self.model.timeline(table, owners[0]).version):
+            with pytest.raises((VersionConflict, Expired) if too_old else VersionConflict) as conflict:
+                call(*arguments, **options)
+            assert getattr(conflict.value, "version", 0) <= present
+            return None
         try:
             with self._costs(table, owners, size, parts=parts_of(_bytes_in(arguments))):
-                return call(*arguments, **options)
+                result = call(*arguments, **options)
+        except Expired:
+            assert too_old == set(owners)
+            return None
         except InvalidRequest as error:
             if IN_THE_WAY not in error.message:
                 raise
@@ -248,10 +265,16 @@ class Writes(BadValues):
             return None
         except WriteManyError as error:
             for (owner, *_), result in zip(arguments[0], error.results, strict=True):
-                if isinstance(result, Exception):
+                assert isinstance(result, Expired) == (raw(owner) in too_old)
+                if isinstance(result, Exception) and not isinstance(result, Expired):
                     assert IN_THE_WAY in str(result)
                     assert may_be_blocked(self.model, table, owner, operations[raw(owner)], began_us)
             return error.results
+        assert not too_old, "an item is acknowledged that is older than the retention"
+        return result
+
+    def _is_too_old(self, table: str, keys: Iterable[Key]) -> bool:
+        return min(keys)[0] < self.model.takes_from(table, self._now_us())
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
         if method == "pop":
@@ -275,9 +298,8 @@ class Writes(BadValues):
             self._check_place(table, owner, appended, time, began_us, live, hot)
             puts[key] = value
             live.add(key)
-            if key[0] >= self.model.horizons[table]:
-                hot.add(key)
-        keys = sorted(key for key in live if key[0] >= self.model.horizons[table])
+            hot.add(key)
+        keys = sorted(live)
         is_shortened = kept is not None and len(keys) > kept
         if kept is not None and kept < len(keys) <= kept + kept // 10:  # the store may wait for more
             is_shortened = self.store.table(table).count(owner) < len(keys)

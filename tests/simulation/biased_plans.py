@@ -33,6 +33,7 @@ from .plan import (
     Plan,
     PlannedOperation,
     Shape,
+    in_time,
     make_plan,
     stand_ins,
     stream,
@@ -594,7 +595,7 @@ def doubts(seed: int) -> Plan:
     shape = replace(_plain(seed, random), cold_after_us=100_000, window_us=300_000, retention_us=300_000, clients=6)
     shape = replace(shape, duration_s=3.0, page_items=8, attempt_timeout_s=0.03)
     reads = [replace(one, limit=30) for one in _operations(random, shape, 150, {"page": 1})]
-    fill = _fill(len(reads), shape, [(BASE_US + number * 150_000, b"") for number in range(20)])
+    fill = _fill(len(reads), shape, [(BASE_US + number * 150_000, b"") for number in range(4, 24)])
     faults = _split_views(random, shape, [0.0, 0.2], [])
     faults += [Fault(0, 0.3 + number * 0.5, "sink") for number in range(5)]
     return Plan(seed, shape, [fill, *reads], _numbered(faults))
@@ -1223,7 +1224,9 @@ def _operations(
     planned = []
     kinds = random.choices(list(weights), list(weights.values()), k=count)
     for number, (at_s, kind) in enumerate(zip(moments, kinds, strict=True)):
-        drawn = _OPERATIONS[kind](random, number, shape.owners * 5, [random.choice(keys) for _ in range(5)])
+        drawn = _OPERATIONS[kind](
+            random, number, shape.owners * 5, in_time([random.choice(keys) for _ in range(5)], shape, number, at_s)
+        )
         planned.append(replace(drawn, client=random.randrange(shape.clients), at_s=at_s))
     return planned
 

@@ -6,6 +6,7 @@ listed one by one, so a run can be repeated without some of them; that is how a 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -277,9 +278,17 @@ def _operations(random: Random, shape: Shape, count: int) -> list[PlannedOperati
         kind = random.choices(kinds, weights)[0]
         draw = _OPERATIONS[kind]
         owners = tuple(random.choices(shape.owners, owner_weights, k=5))
-        drawn = draw(random, number, owners, [random.choice(keys) for _ in range(5)])
+        drawn = draw(random, number, owners, in_time([random.choice(keys) for _ in range(5)], shape, number, at_s))
         planned.append(replace(drawn, client=random.randrange(shape.clients), at_s=at_s))
     return planned
+
+
+def in_time(keys: list[tuple[int, bytes]], shape: Shape, number: int, at_s: float) -> list[tuple[int, bytes]]:
+    """Return an operation's keys. Those that the retention would refuse are moved forward, but for every fifth."""
+    if not shape.retention_us or number % 5 == 0:
+        return keys
+    earliest = BASE_US + math.ceil((at_s * 1e6 + 200_000 - shape.retention_us) / 500_000) * 500_000
+    return [(at if at >= earliest else earliest + (earliest - at) % 1_000_000, name) for at, name in keys]
 
 
 Drawn = Callable[[Random, int, tuple[str, ...], list[tuple[int, bytes]]], PlannedOperation]

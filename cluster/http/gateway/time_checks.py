@@ -1,7 +1,6 @@
-"""Checks a write's timestamps against the token's bounds, and for immediate expiry.
+"""Checks a write's timestamps against the token's bounds, and warns of appends in the future.
 
-Python's warnings don't reach an HTTP client, so they become
-warnings in the response. The storage nodes check the table's own bounds (`replica/paxos/time_bounds.py`).
+The storage nodes check the table's own bounds (`replica/paxos/time_bounds.py`, `expired_writes.py`).
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from ...client.timestamp_units import AHEAD_S
 from ...client.types import Appended
 from ...errors import Forbidden, InvalidRequest
 from ...keys import owner_text
-from ...support.formatting import duration, instant
+from ...support.formatting import instant
 from ..schema import types
 from .requests import Request
 
@@ -40,8 +39,7 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
     timestamps = _valid_timestamps(items, policy.per_second)
     if not timestamps:
         return
-    oldest = min(timestamps)
-    for timestamp in (oldest, max(timestamps)):
+    for timestamp in (min(timestamps), max(timestamps)):
         try:
             request.rights.require_time(timestamp, policy.per_second, now_s)
         except Forbidden as error:
@@ -49,16 +47,12 @@ async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
                 raise
             request.key.refusal = error  # defer the error: an earlier attempt may have been within the bounds
             return
-    if _is_beyond_retention(request, oldest, now_s):
-        message = (
-            f"timestamp={oldest} is {_date(request, oldest)}, and table {request.table_name!r} has a retention of "
-            f"{duration(policy.retention / policy.per_second)}: the item expires at once"
-        )
-        request.warnings.append(types.WriteWarning(types.EXPIRED, message))
 
 
 def check_appended(request: Request, items: Iterable[GivenTime], outcomes: Iterable[object]) -> None:
     """Warn if an item that was appended without a timestamp was assigned one far in the future."""
+    if not request.table.policy.has_times:
+        return
     far = (request.store.view.wall_s() + AHEAD_S) * request.table.policy.per_second
     for (owner, given), outcome in zip(items, outcomes, strict=True):
         if given is None and isinstance(outcome, Appended) and outcome.timestamp >= far:
@@ -80,11 +74,6 @@ def _valid_timestamps(items: Iterable[GivenTime], per_second: int) -> list[int]:
         except InvalidRequest:
             continue  # the table refuses the whole call, and its error names the item
     return found
-
-
-def _is_beyond_retention(request: Request, timestamp: int, now_s: float) -> bool:
-    policy = request.table.policy
-    return bool(policy.retention) and timestamp < now_s * policy.per_second - policy.retention
 
 
 def _date(request: Request, timestamp: int) -> str:

@@ -37,7 +37,7 @@ CLUSTER_HEADER = "Versions-Of"  # of a request: the id of the cluster that has i
 UNIT_HEADER = "Units-Per-Second"  # of a request: the unit that its numbers are known to be in
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
-EXPIRED, FUTURE_APPEND = "expired", "future_append"  # codes of `WriteWarning`
+FUTURE_APPEND = "future_append"  # a code of `WriteWarning`
 
 
 class Strict(Struct, forbid_unknown_fields=True, gc=False):
@@ -339,9 +339,8 @@ class RevokeBody(Strict):
 class WriteWarning(Struct):
     """A warning about a write. A response has at most one warning for each `code`. Later releases may add codes.
 
-    `expired` means that an
-    item is older than the table's retention. `future_append` means that an appended item got a timestamp more than a
-    day ahead, because the timeline's newest item is that far in the future.
+    `future_append` means that an appended item got a timestamp more than a day ahead, because the timeline's newest
+    item is that far in the future.
     """
 
     code: str
@@ -565,8 +564,8 @@ class ErasedOwner(Struct):
 class DroppedTable(Struct):
     """The result of dropping a table.
 
-    `timelines` is the number of timelines deleted. If you reuse the table's name, items with timestamps before
-    `expired_before` still count as expired.
+    `timelines` is the number of timelines deleted. `expired_before` is null unless the table's horizon could not be
+    removed: then items with an earlier timestamp are refused until a run of the sink has lowered it.
     """
 
     timelines: int
