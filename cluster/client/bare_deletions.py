@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from ..errors import InvalidRequest, TimeTierError
+from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ..keys import MAX_TIMESTAMP, split_item_key, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, WIPE
 from ..timelines.deleted_spans import span_of
@@ -25,46 +25,75 @@ from .transport.write_requests import WriteRequest
 from .types import Page
 
 ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]
-WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey], Awaitable[Outcomes]]
+WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey | None], Awaitable[Outcomes]]
+Errors = dict[int, TimeTierError]
+"""By the index of a request."""
 
 _READS_AT_ONCE = 64
+_WAITED_S = 0.5
 _INSTANT_BYTES = 8
 
 
 async def check_bare_deletions(
     read: ReadSpan, write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey | None
-) -> None:
-    """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied."""
+) -> Errors:
+    """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied.
+
+    Return the errors of the requests that could not be checked. These must not be applied: see `write_checked`.
+    """
     if key is not None and key.refusal is not None:
-        return
-    try:
-        missing = await _missing(read, requests)
-    except TimeTierError as error:
-        raise error if key is None else key.error_for(error) from None
+        return {}
+    missing, unread = await _read_all(read, requests)
+    refusals: Sequence[int | TimeTierError] = list(missing.values())
     if missing and key is not None:
         # An earlier attempt may have deleted the item. These copies only ask for its answer.
-        outcomes = await write(list(map(replace, requests)), key.with_(refusal=next(iter(missing.values()))))
-        errors = [outcomes[index] for index in missing]
-    else:
-        errors = list(missing.values())
-    for error in errors:
-        if isinstance(error, TimeTierError):
-            raise error
+        outcomes = await write([replace(one) for one in requests], key.with_(refusal=refusals[0]))
+        refusals = [outcomes[index] for index in missing]
+    for refusal in refusals:
+        if isinstance(refusal, TimeTierError):
+            raise refusal
+    return unread if key is None else {index: key.error_for(error) for index, error in unread.items()}
 
 
-async def _missing(read: ReadSpan, requests: Sequence[WriteRequest]) -> dict[int, InvalidRequest]:
-    """Return, by index, the error of each request that has a deletion which would miss."""
+async def write_checked(
+    write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey | None, unread: Errors
+) -> Outcomes:
+    """Write the requests that are not `unread`, since timelines fail independently. Return all outcomes."""
+    checked = [index for index in range(len(requests)) if index not in unread]
+    outcomes: dict[int, int | TimeTierError] = dict(unread)
+    if checked and key is None:
+        outcomes.update(zip(checked, await write([requests[index] for index in checked], None), strict=True))
+    elif checked:  # all attempts must have the same requests
+        for index in unread:
+            requests[index].only_replays = True
+        answers = enumerate(await write(requests, key))
+        outcomes.update((index, one) for index, one in answers if index not in unread or isinstance(one, int))
+    return [outcomes[index] for index in range(len(requests))]
+
+
+async def _read_all(read: ReadSpan, requests: Sequence[WriteRequest]) -> tuple[Errors, Errors]:
+    """Return the refusals of requests with a deletion that would miss, and the errors of those that can't be read."""
     asked = [(index, key) for index, request in enumerate(requests) for key in _doubtful_keys(request)]
-    missing: dict[int, InvalidRequest] = {}
+    missing: Errors = {}
+    unread: Errors = {}
+    now, has_waited = asyncio.get_running_loop().time, False
     for start in range(0, len(asked), _READS_AT_ONCE):
-        part = asked[start : start + _READS_AT_ONCE]
+        part, began = [one for one in asked[start : start + _READS_AT_ONCE] if one[0] not in unread], now()
         found = await asyncio.gather(*[_misses(read, requests[at], key) for at, key in part], return_exceptions=True)
+        failure = None
         for (index, key), misses in zip(part, found, strict=True):
-            if isinstance(misses, BaseException):
+            if isinstance(misses, Unavailable | Corrupt):
+                unread[index] = failure = misses
+            elif isinstance(misses, BaseException):
                 raise misses
-            if misses and index not in missing:
+            elif misses and index not in missing:
                 missing[index] = _refusal(requests[index].timeline, key)
-    return missing
+        # Reads of a group that is known to be down fail at once. Otherwise each part would wait for its time-out.
+        if failure is not None and now() - began > _WAITED_S:
+            if has_waited:
+                return missing, {index: failure for index, _ in asked[start + _READS_AT_ONCE :]} | unread
+            has_waited = True
+    return missing, unread
 
 
 def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:

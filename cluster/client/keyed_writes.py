@@ -106,7 +106,7 @@ class IdempotencyKey(str):
         each = list(requests)
         for request, last in zip(each, last_ids or repeat(b""), strict=False):
             request.request_id, request.alias = request_id, alias + last
-            if self.refusal is not None:
+            if self.refusal is not None or request.only_replays:
                 request.if_version = ONLY_REPLAY
         return each
 

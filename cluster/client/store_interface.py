@@ -294,7 +294,9 @@ class TableStore(Protocol):
         """Apply a request that deletes one item, if that exists. Returns the item."""
 
     @abstractmethod
-    async def check_deletions(self, requests: Sequence[WriteRequest], key: IdempotencyKey | None) -> None:
+    async def check_deletions(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    ) -> dict[int, TimeTierError]:
         """See `bare_deletions.check_bare_deletions`."""
 
     @abstractmethod

@@ -39,6 +39,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     not there. `differed`: it was answered by its alias, see `messages.Written`.
     `unit`: in which the caller's times were converted, if it has any.
     `without_id`: the keys of deletions whose caller has left out the id, see `bare_deletions.py`.
+    `only_replays`: under a key it gets the answer of an earlier attempt, and is not applied itself.
     """
 
     timeline: bytes
@@ -59,6 +60,7 @@ class WriteRequest(msgspec.Struct, gc=False):
     differed: bool = False
     unit: TableUnit | None = None
     without_id: set[bytes] | None = None
+    only_replays: bool = False
 
     @property
     def size_bytes(self) -> int:

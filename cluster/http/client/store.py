@@ -362,8 +362,11 @@ class RemoteStore(TableStore):
         popped = await self._write(request, key, "POST", path, types.Popped)
         return None if popped.item is None else _item(popped.item)
 
-    async def check_deletions(self, requests: Sequence[WriteRequest], key: IdempotencyKey | None) -> None:
+    async def check_deletions(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    ) -> dict[int, TimeTierError]:
         """Nothing: the gateway checks them, also for a token that may not read."""
+        return {}
 
     async def agree_on_batch(
         self, table: bytes, key: IdempotencyKey, first: int, rows: int, timeline: bytes = b""

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from clusters.many_groups import FAULTS, SUNK_BEFORE, ManyGroups, play
-from timetier import Feed, InvalidRequest, OutcomeUnknown, PartialFeed, Unavailable, to_json
+from timetier import Feed, InvalidRequest, OutcomeUnknown, PartialFeed, Unavailable, WriteManyError, to_json
 from timetier.cluster.cache.reader.silent_groups import FORGOTTEN_AFTER_S
 from timetier.cluster.config.defaults import CLIENT_TIMEOUT_S
 from timetier.cluster.http.gateway.tokens import tokens_timeline
@@ -107,6 +107,36 @@ def test_a_short_stop_or_a_slow_group_fails_no_call(tmp_path: Path, group: str, 
         await asyncio.gather(*calls)
 
     play(tmp_path, steps, **TWO_GROUPS)
+
+
+@both_tiers
+@pytest.mark.parametrize("key", [None, "deletion"])
+def test_deletions_without_an_id_spare_only_the_timelines_that_cannot_be_read(tmp_path, group, key):
+    async def steps(cluster: ManyGroups) -> None:
+        table, (healthy, lost) = cluster.table, await fill(cluster, group)
+        keys = [(owner, at + 100 * n) for n in range(9) for at, owner in enumerate(OWNERS)]
+        with cluster.down(group):
+            took_s, error = await cluster.timed(table.delete_many(keys, idempotency_key=key))
+            assert isinstance(error, WriteManyError) and took_s < 3 * TIMEOUT_S
+            assert {owner for (owner, _), one in zip(keys, error.results, strict=True) if one == 2} == set(healthy)
+            if group == COLD:
+                assert await table.delete(lost[0], 1, id=b"") == 2
+        await asyncio.sleep(5)
+        assert all(page.items for page in await table.timelines(lost))
+        await table.delete_many(keys, idempotency_key=key)
+        assert not any(page.items for page in await table.timelines(OWNERS))
+        assert {page.version for page in await table.timelines(healthy)} == {2 if key else 3}
+
+    play(tmp_path, steps, **TWO_GROUPS)
+
+
+def test_many_deletions_without_an_id_do_not_wait_one_after_another(tmp_path):
+    async def steps(cluster: ManyGroups) -> None:
+        with cluster.down("storage group 0"):
+            took_s, error = await cluster.timed(cluster.table.delete_many([(f"o{n}", 1) for n in range(1_000)]))
+        assert isinstance(error, WriteManyError) and len(error.results) == 1_000 and took_s < 3 * TIMEOUT_S
+
+    play(tmp_path, steps, storage_groups=1)
 
 
 def test_with_one_storage_group_each_call_waits(tmp_path: Path) -> None:
