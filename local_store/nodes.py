@@ -120,7 +120,9 @@ class Nodes:
 
     def swept_s(self) -> float:
         """Return the time before which the storage node has erased all that was deleted; 0 before its first sweep."""
-        return float(self._services[STORAGE].status()["space"]["erased_until_us"]) / 1e6
+        storage = self._services[STORAGE]
+        assert isinstance(storage, StorageService)
+        return storage.status()["space"]["erased_until_us"] / 1e6
 
     def update(self, topology: Topology) -> None:
         """Give the nodes a changed topology."""

@@ -119,13 +119,13 @@ def test_the_process_that_takes_a_store_over_follows_the_schedule(tmp_path):
     with timetier.local(tmp_path, config=CONFIG | {"sink": {"every": "1s"}}) as first:
         program = SHORT_PROGRAM + "input()"
         with subprocess.Popen([sys.executable, "-c", program, tmp_path], stdin=-1, stdout=-1) as second:
-            second.stdout.readline()
+            assert second.stdout and second.stdout.readline()
             first.table("short").append("a", b"1")
             host = host_of(tmp_path)
             first.close()
             until(lambda: host_of(tmp_path) not in (0, host), "it is taken over")
             before = time.time()
-            until(lambda: read_state(state_path(tmp_path)).scheduled_at > before, "the sink has run")
+            until(lambda: (read_state(state_path(tmp_path)).scheduled_at or 0) > before, "the sink has run")
             host = host_of(tmp_path)
             second.communicate(b"\n")
     wait_for_end(host)
