@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -115,7 +115,18 @@ def start_cluster(
     if Config.from_json(running_config).cache.follows_load:
         start_autoscaler(cluster_namespace)
     wait_until_ready(nodes, away, topology.cluster_id, deadline, report, cluster_namespace)
+    await_conversion(router, max(CALL_S, deadline - time.monotonic()), lambda text: report(0, 1, text))
     return cluster_status(cluster_namespace, patience_s=max(STATUS_S, deadline - time.monotonic()))
+
+
+def await_conversion(router: Any, timeout_s: float, tell: Callable[[str], None]) -> None:
+    """Wait until an old cluster has no values in chunks, which counts would include. Else the Router keeps trying."""
+    topology = current_topology(router)
+    if not topology.began_without_chunks and topology.restoring is None and hasattr(router, "convert_chunks"):
+        try:
+            call_actor(router, "convert_chunks", timeout_s=timeout_s)
+        except TimeTierError as error:
+            tell(f"note: large values of an earlier release may not be converted yet: {error.message}")
 
 
 def stop_cluster(namespace: str = "timetier", *, address: str | None = None) -> list[str]:

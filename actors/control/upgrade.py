@@ -43,7 +43,7 @@ from ..web.dashboard import start_dashboard
 from .change_lock import change_lock
 from .environment_check import check_environment
 from .gateways import start_gateway, start_stand_in, waits_for_port, wanted_gateways
-from .launch import create_router
+from .launch import await_conversion, create_router
 from .restart import HOLD_S, RollingRestart, wait_while
 from .restart_rules import why_not_serving
 
@@ -97,6 +97,8 @@ def upgrade_cluster(
         finally:
             with contextlib.suppress(TimeTierError):  # the hold expires anyway
                 call_actor(find_actor(ROUTER, namespace) or router, "hold_sink", 0.0, timeout_s=STOP_S)
+        if not undo:
+            await_conversion(running_router(namespace), timeout_s, tell)
     return {"version": goal.version, "python": goal.python, "restarted": restarted}
 
 

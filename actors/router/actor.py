@@ -193,6 +193,12 @@ class Router(BaseRouter):
         """See `Settings.rotate_secret`."""
         await self._commit(lambda state: state.settings.rotate_secret(step))
 
+    async def convert_chunks(self) -> None:
+        """Return once the large values that an earlier release stored in chunks are converted. Raises TimeTierError."""
+        service = await self._startup.confirmed()
+        if service.storage is not None:
+            await service.storage.convert_chunks()
+
     async def environments(self, is_finished: bool = False) -> dict[str, Any]:
         """Save the `EnvironmentRecord`, and return it as a JSON object. `is_finished`: drop the former environment."""
         service = await self._startup.opened()

@@ -53,15 +53,20 @@ def with_large_values(batch: pa.RecordBatch, read_parts: ReadParts, read_item: R
                 yield whole
 
 
+def still_in_chunks(owner: bytes) -> Unavailable:
+    """Return the error of a dataset that meets a value which has not been converted."""
+    return Unavailable(
+        f"a large value of {owner_text(owner)} is still in the chunks of an earlier release: run `timetier sink`, and "
+        "try again. If that does not help, a read of this timeline names the item that lacks chunks"
+    )
+
+
 def _without_chunks(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Leave out chunks and placeholders, which are no items. Raises Unavailable for a value that is still in chunks."""
     rows = list(zip(_owners(batch), batch.column("id").to_pylist(), batch.column("value").to_pylist(), strict=True))
     for owner, item_id, value in rows:
         if chunks_of(0, item_id, value):
-            raise Unavailable(
-                f"a large value of {owner_text(owner)} is still in the chunks of an earlier release: run `timetier "
-                "sink`, and try again. If that does not help, a read of this timeline names the item that lacks chunks"
-            )
+            raise still_in_chunks(owner)
     kept = [not is_in_chunks(item_id, value) for _, item_id, value in rows]
     return batch if all(kept) else batch.filter(pa.array(kept))
 

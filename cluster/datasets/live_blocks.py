@@ -24,7 +24,9 @@ from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.chunks import is_chunk_key
 from ..timelines.deleted_spans import DeletedSpan
+from .large_values import still_in_chunks
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
 
 
@@ -95,10 +97,21 @@ def live_blocks(
     total, done = view.routing.topology.buckets, 0
     for buckets in parts_of(view, settings):
         for facts in (yield from read_overlays(view, table, buckets, settings)):
+            _refuse_chunks(facts)
             builder.add(blocks_of(facts), view.routing)
         done += len(buckets)
         progress(done, total)
     return builder.fragments()
+
+
+def _refuse_chunks(facts: HiddenRows) -> None:
+    """Blocks go to the reader undecoded. But a value in chunks shows in the links: a full chunk has its own block."""
+    for link in facts.links:
+        for block in link.blocks:
+            if is_chunk_key(block.low) and (block.first_owner, block.low) not in facts.items:
+                place = block.file, block.offset
+                if any(live.is_whole and (live.file, live.offset) == place for live in blocks_of(facts)):
+                    raise still_in_chunks(block.first_owner)
 
 
 def blocks_of(facts: HiddenRows) -> Iterator[LiveBlock]:

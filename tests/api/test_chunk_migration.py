@@ -185,7 +185,8 @@ def test_a_writer_of_the_earlier_release_may_pause_for_an_hour(api: Upgraded) ->
     slow, dead = (OldUpload(api.table, "o", 1, SHORT, reserve(api.table, "o", 1)).send() for _ in range(2))
     reserve(api.table, "reserved", 1)
     api.run()
-    with pytest.raises(Unavailable, match="still being written"):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Unavailable, match="still being written"):
+        patch.setattr(api.client.view, "wall_s", lambda: api._now_us() / 1e6)
         api.viewed("o")
     assert slow.commit() and has_chunks(api.table, "reserved")
     api.model.day += 1
@@ -202,10 +203,13 @@ def test_a_start_converts_every_tier_once_and_stops_no_run(api: Upgraded) -> Non
         api.sink("plain", GREATEST)
         api.wait(SWEPT_S)
     put_in_chunks(api.table, "hot", 1, SHORT)
+    with pytest.raises(Unavailable, match="'cold' is still in the chunks"):
+        api.table.cold_dataset()
     running = Epoch(api.client.view, api.settings, "run", api._now_us())
     api.loop.run(drive(running.take(), api.client.carrier))
     api.start()
     assert (api.stored("cold") == [LARGE], api.stored("hot")) == (True, [SHORT])
+    api.table.cold_dataset()
     api.start()
     assert (api.sent[AskChunks], api.sent[Write]) == (0, 0)
     api.loop.run(drive(running.write(ended_us=1), api.client.carrier))

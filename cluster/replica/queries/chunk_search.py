@@ -1,4 +1,4 @@
-"""Compatibility code: a replica's search of its rows for chunks (*pure*); see `sink/chunk_search.py`."""
+"""Migration: a replica's search of its rows for chunks (*pure*); see `sink/chunk_search.py`."""
 
 from __future__ import annotations
 

@@ -41,6 +41,23 @@ with timetier.connect() as store:
     print(json.dumps([[item.timestamp, item.value.decode()] for who in {OWNERS!r} for item in table.iterate(who)]))
 """
 
+WRITE_CHUNKS = f"""
+import timetier
+with timetier.connect() as store:
+    files = store.table("files")
+    for n in (1, 20):
+        timetier.LargeValues(files).put("a", {BASE} + n, bytes([n]) * 1_500_000)
+    print(files.count("a"))
+"""
+
+# A count converts nothing, as a read of values would.
+COUNT_AND_READ = """
+import json, timetier
+with timetier.connect() as store:
+    files = store.table("files")
+    print(json.dumps([files.count("a"), [[len(item.value), *set(item.value)] for item in files.iterate("a")]]))
+"""
+
 
 def items(count: int) -> list[list[object]]:
     return [[BASE + n, f"{who}{n}"] for who in OWNERS for n in reversed(range(count))]
@@ -60,6 +77,9 @@ def test_up_opens_the_data_of_an_old_release(
         old.run("up", "--config", "cluster.yaml")
         assert old.program(WRITE_AND_READ, "0", "20") == items(20)
         assert old.json("sink", "--before", str(BASE + 10), "--by-event-time")["rows"] == 10 * len(OWNERS)
+        if has_chunks := version == "0.2.1":
+            assert old.program(WRITE_CHUNKS) == 8
+            assert old.json("sink", "--table", "files", "--before", str(BASE + 10), "--by-event-time")["rows"] == 4
 
         refused = subprocess.run(new.command("status"), env=new.variables, capture_output=True, text=True, check=False)
         assert f"the cluster runs timetier {version}" in refused.stderr and UPGRADE_WITH_OUTAGE in refused.stderr
@@ -67,6 +87,7 @@ def test_up_opens_the_data_of_an_old_release(
 
         started = new.run("up", "--json")
         assert "There is no way back" in started.stderr
+        assert not has_chunks or new.program(COUNT_AND_READ) == [2, [[1_500_000, 20], [1_500_000, 1]]]
         versions = json.loads(started.stdout)["versions"]
         assert list(versions["releases"]) == [__version__]
         assert (versions["cluster_version"], versions["upgrade"]["state"]) == (OLDEST_CLUSTER_VERSION, "unfinished")
