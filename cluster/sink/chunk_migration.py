@@ -13,11 +13,11 @@ from ..client.large.chunk_conversion import ABANDONED_S, PAGE_ITEMS, Conversion,
 from ..client.spans import TimelineSpan, read_span
 from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import wipe_of
-from ..client.types import Item
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import bucket_of, decode_token, item_key
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.packed_items import Item
 from .chunk_search import BucketsMoving, UnfencedRecord, search_chunks
 from .report import SinkReport
 from .run import ObjectStores, SinkRun

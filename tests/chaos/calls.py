@@ -38,7 +38,7 @@ class Calls:
 
     def counted(self, thing: T) -> T:
         """Return a proxy of a public object that counts its calls, and those of the objects that they return."""
-        return cast(T, _Proxy(self, thing)) if isinstance(thing, CLASSES) else thing
+        return cast(T, _Proxy(self, thing)) if isinstance(thing, tuple(CLASSES)) else thing
 
     def make(self, name: str, function: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
         """Make a call, and count it under `name`."""

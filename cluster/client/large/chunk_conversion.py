@@ -20,13 +20,13 @@ from ...messages import DELETE, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.chunks import Chunks, Place, chunks_at, chunks_of, is_in_chunks, is_reserved
+from ...timelines.packed_items import Item
 from ..chunk_notes import ANNOUNCED, note_key, notes_timeline
 from ..spans import TimelineSpan, read_span
 from ..transport.batch import describe_timeline
 from ..transport.reads_and_writes import write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
-from ..types import Item
 from .upload import Upload, large_in
 
 ABANDONED_S = 3_600  # a writer that has paused for so long is given up

@@ -6,6 +6,7 @@ It uses nothing of `cluster/timelines/chunks.py`, so that a change of the form t
 from __future__ import annotations
 
 import secrets
+from typing import Any
 
 from timetier import Item, Table
 from timetier.cluster.client.chunk_notes import ANNOUNCED, note_key, notes_timeline
@@ -70,7 +71,7 @@ def put_stored(table: Table, owner: str, rows: list[tuple[int, bytes, bytes]], i
 
 def stored_items(table: Table, owner: str) -> list[Item]:
     """Return a timeline as it is stored, oldest first. That converts nothing."""
-    span, items = TimelineSpan(_timeline(table, owner), b"", b"", oldest=True), []
+    span, items = TimelineSpan(_timeline(table, owner), b"", b"", oldest=True), list[Item]()
     while True:
         page = _run(table, read_span, span, 1_000)
         items += page.items
@@ -85,14 +86,15 @@ def has_chunks(table: Table, owner: str) -> bool:
 
 def announce(table: Table, owner: str) -> None:
     """Write the note that release 0.8 wrote before it passed chunks on."""
-    timeline, notes = _timeline(table, owner), notes_timeline(table.asynchronous.store.view)
+    store: Any = table.asynchronous.store
+    timeline, notes = _timeline(table, owner), notes_timeline(store.view)
     _run(table, write_one, WriteRequest(notes, bytes([PUT]), [note_key(ANNOUNCED, timeline)], [timeline]))
 
 
-def _timeline(table, owner):
+def _timeline(table: Table, owner: str) -> bytes:
     return timeline_key(table.name.encode(), owner.encode(), table.asynchronous.store.buckets)
 
 
-def _run(table, script, *arguments):
-    store = table.asynchronous.store
+def _run(table: Table, script: Any, *arguments: Any) -> Any:
+    store: Any = table.asynchronous.store
     return table.store.run(drive(script(store.view, *arguments, 30.0), store.carrier))

@@ -137,7 +137,7 @@ def test_an_export_has_no_chunks_and_lacks_no_value(shell: Shell) -> None:
     put_in_chunks(table, "a", 1, b"in two chunks")
     shell.run("export", "t", "t.parquet", status=1)
     assert "a large value of 'a' is still in the chunks of an earlier release" in shell.errors
-    assert table.get("a", 1).value == b"in two chunks"
+    assert [item.value for item in table.iterate("a")] == [b"in two chunks"]
     OldUpload(table, "a", 2, b"abandoned").send()
     reserve(table, "a", 3)
     assert shell.keys() == [("a", 1)]
