@@ -74,8 +74,7 @@ class Threads:
     def __init__(self, table: AsyncTable) -> None:
         self.table = table
         self._items = SharedItems(table)
-        self._policy = table.policy
-        if self._policy.retention or self._policy.keep_last:
+        if table.policy.retention or table.policy.keep_last:
             raise InvalidRequest(
                 f"table {table.name!r} has a retention or keep_last, which would delete parts of threads: "
                 "use idle_after, or prune"
@@ -233,7 +232,7 @@ class Threads:
         except ValueError:
             return _OTHER_IDS, start
         steps = (uuid.int >> 80 << 12 | uuid.int >> 64 & 0xFFF) - _UUID_EPOCH if uuid.version == 6 else 0
-        return max(steps * self._policy.per_second // 10_000_000, _OTHER_IDS), start
+        return max(steps * self.table.policy.per_second // 10_000_000, _OTHER_IDS), start
 
 
 def _hashed(namespace: str) -> bytes:

@@ -121,6 +121,10 @@ class AsyncLocalStore(LocalClient):
         self._check_open()
         if not isinstance(before, int | str | None):
             raise InvalidRequest(f"before={before!r}: pass a timestamp or an ISO date")
+        if isinstance(before, int):
+            from ..cluster.connection.sink_run import check_cut_off  # only now: it imports the whole sink
+
+            await check_cut_off(self, None, before)
         options = SinkOptions(before, bool(by_event_time), purge=bool(purge))
         report = await self._run_sink(options)
         if report["state"] != SUCCEEDED:

@@ -171,7 +171,8 @@ export class Table<V> {
     owners: readonly t.Name[],
     { signal, ...options }: t.FeedOptions & { partial?: boolean } = {},
   ): Promise<t.Feed<V> | t.PartialFeed<V>> {
-    const span = { before: wire.inFeed(options.before), after: wire.inFeed(options.after) };
+    const { since, before, after } = options;
+    const span = { since: wire.inFeed(since), before: wire.inFeed(before), after: wire.inFeed(after) };
     const body = { ...wire.fieldsOf({ ...options, ...span }), owners: wire.ownersOf(owners) };
     const found = await this.post<wire.Feed>("feed", body, { signal });
     const items = found.items.map((one) =>

@@ -7,9 +7,12 @@ export type { OnceKey };
 
 /** An owner or an id. In results it is a string if its bytes are UTF-8. */
 export type Name = string | Uint8Array;
-/** A count of the table's unit, a Date, or ISO 8601. Never a number: it would be rounded, or count milliseconds. */
+/**
+ * A count of the table's unit, a Date, or ISO 8601: a date, or a time with a zone. Never a number: it would be rounded,
+ * or count milliseconds. A bigint that is plainly in another unit is refused.
+ */
 export type Time = bigint | Date | string;
-/** A time, the `next` of a page, or an item. A time excludes all items of its instant, and an item only itself. */
+/** A time, the `next` of a page, or an item. A time stands for all items of its instant. */
 export type Bound = Time | Position;
 /** What a table with the codec `bytes` takes besides a Uint8Array. It is read to its end before it is sent. */
 export type Raw = Blob | ArrayBuffer | ReadableStream<Uint8Array>;
@@ -27,7 +30,7 @@ export interface ConnectOptions {
   retryMs?: number;
   /** After how long a silent connection counts as broken: 45,000 by default, three heartbeats of a watch. */
   silenceMs?: number;
-  /** Gets the gateway's doubts about writes, such as a time in another unit. By default they go to the console. */
+  /** Gets the gateway's warnings about writes. By default they go to the console. */
   onWarning?: (warning: Warning) => void;
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
 }
@@ -53,13 +56,15 @@ export interface WriteOptions extends KeyedOptions {
 }
 
 export interface TimedWriteOptions extends WriteOptions {
-  /** Take times that look like another unit than the table's. */
+  /** Take bigints in another unit than the table's, as a copy of stored items may need. */
   anyUnit?: boolean;
 }
 
-/** Exclusive bounds. Null is no bound. */
+/** `since` is inclusive and `before` exclusive, so that days and months add up. Null is no bound. */
 export interface Span {
+  since?: Bound | null;
   before?: Bound | null;
+  /** Exclusive. In reads a bare date counts as `since`, and `deleteRange` refuses it. */
   after?: Bound | null;
 }
 

@@ -36,7 +36,7 @@ export type Problem = {
 };
 export type Outcome = { error?: Problem; item?: Item; page?: Page };
 
-const BOUNDS = ["before", "after"];
+const BOUNDS = ["since", "before", "after"];
 const NAMES = ["owner", "id", "prefix"];
 
 // ------------------------------------------------------------ requests

@@ -18,6 +18,7 @@ All three kinds of batch share the loop of `batch.py`. The rules for one request
 | INVALID | InvalidRequest | InvalidRequest, or OutcomeUnknown if the outcome of an earlier attempt is unknown |
 | TOO_FAR_AHEAD, TOO_FAR_BEHIND, IN_THE_WAY | | like INVALID |
 | EXPIRED | | like INVALID, but Expired |
+| UNIT_CHANGED | | like INVALID once the client knows the new unit; until then like MISPLACED |
 | FULL | | TooLarge: the timeline has too many deleted spans |
 | TOO_MANY_KEYS | | TooLarge: the timeline remembers too many idempotency keys |
 | KEY_REUSED | | KeyReused |
@@ -63,6 +64,7 @@ from ...messages import (
     TOO_MANY_KEYS,
     UNAVAILABLE,
     UNCHANGED,
+    UNIT_CHANGED,
     Damage,
     FoundItems,
     Message,
@@ -78,6 +80,7 @@ from ...messages import (
     unpack_i64,
 )
 from ...node_names import tier_of
+from ...placement.topology import CHECKED_UNITS
 from ...scripting.clocks import MAX_STEP_US
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.health.outages import Outages, why_refused
@@ -86,6 +89,7 @@ from ...support.formatting import duration, instant
 from ...timelines.deleted_spans import MAX_DELETED_SPANS
 from ...timelines.fences import NO_GUARD
 from ...timelines.request_stamps import is_keyed
+from ..table_unit import changed_unit
 from .batch import (
     MAX_MESSAGE_BYTES,
     MAX_MESSAGE_ITEMS,
@@ -124,6 +128,7 @@ from .write_requests import (
     picked,
     popped_in,
     timelines_in,
+    units_in,
 )
 
 __all__ = ["WriteRequest", "query_status", "read_items", "read_pages", "write"]
@@ -358,6 +363,7 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             guards_in(self.requests, indices),
             popped_in(self.requests, indices),
             aliases_in(self.requests, indices),
+            units_in(self.requests, indices) if CHECKED_UNITS.is_open(topology.cluster_version) else [],
         )
 
     def mark_unknown(self, indices: Sequence[int]) -> None:
@@ -482,6 +488,8 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             self.results[index] = reused = _key_reused(request.timeline, version)
             if request.guard != NO_GUARD:  # an earlier attempt may arrive once the key has expired, and needs its parts
                 self.reject(index, reused)
+        elif outcome == UNIT_CHANGED:
+            self._take_other_unit(node, index)
         elif outcome == TOO_MANY_KEYS:
             message = (
                 f"{describe_timeline(request.timeline)} remembers the idempotency keys of {version} versions, the most "
@@ -500,6 +508,16 @@ class WriteBatch(RequestBatch[WriteRequest, int]):
             # An append is written even if it can't be counted.
             is_counted = request.keep_last and request.kinds[0] == ERASE
             self.retry_outcome(node, index, outcome, _NOT_COUNTED if is_counted else "")
+
+    def _take_other_unit(self, node: str, index: int) -> None:
+        """The replica may be the one that is behind, or may have meant another request of the message."""
+        unit = self.requests[index].unit
+        policy = unit and self.view.routing.topology.policy(unit.table)
+        if unit and policy and policy.per_second != unit.per_second:
+            self.reject(index, changed_unit(unit.table, policy.per_second))
+        else:
+            self.view.on_stale()
+            self.retry(node, [index], "it has another timestamp_unit for the table than this client", wait=True)
 
     def _take_forgotten(self, node: str, index: int) -> None:
         """A replica that has lagged knows fewer entries than the others, so it takes a majority to end a request."""
