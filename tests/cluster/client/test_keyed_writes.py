@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
-from clusters.storage_cluster import StorageCluster
+from clusters.storage_cluster import StorageCluster, topology
 from fakes.client_model import PATIENT, FixedSource
+from msgspec.structs import replace
 from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
@@ -26,6 +27,7 @@ from timetier.cluster.client.transport.write_requests import UnsureConflict
 from timetier.cluster.errors import (
     InvalidRequest,
     ItemExists,
+    KeyReused,
     OutcomeUnknown,
     TooLarge,
     Unavailable,
@@ -33,7 +35,7 @@ from timetier.cluster.errors import (
     WriteManyError,
 )
 from timetier.cluster.http.schema.idempotency_header import parse_key
-from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of
+from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of, timeline_key
 from timetier.cluster.scripting.view import ClientSettings
 
 KEPT = 8  # request_id_entries, log_keep_entries
@@ -126,21 +128,70 @@ def test_attempts_at_the_same_time_and_a_first_one_that_comes_last_are_applied_o
 
 
 @pytest.mark.long
-def test_another_scope_or_another_request_with_the_key_is_another_write(tmp_path: Path) -> None:
+def test_a_key_belongs_to_its_scope_and_counts_for_each_timeline(tmp_path: Path) -> None:
     async def body() -> None:
         async with two_stores(tmp_path) as (_, a, b):
             key = uuid.uuid4()
             assert await a.put("alice", 1, b"x", idempotency_key=key) == 1
             assert await b.put("alice", 1, b"x", idempotency_key=str(key)) == 1
-            assert await b.put("alice", 1, b"x", idempotency_key=parse_key(str(key), "token")) == 2
-            assert await b.put("alice", 1, b"y", idempotency_key=key) == 3
+            assert await b.put("alice", 1, b"y", idempotency_key=parse_key(str(key), "token")) == 2
             items = [(owner, 1, b"x") for owner in ("alice", *map(str, range(99)))]
-            assert await b.put_many(items, idempotency_key=key) == [4] + [1] * 99
-            assert await b.put_many(([*item] for item in items), idempotency_key=key) == [4] + [1] * 99  # type: ignore[misc]
-            with pytest.raises(VersionConflict):
-                await b.put("alice", 1, b"x", if_version=0, idempotency_key=key)
-            with pytest.raises(ItemExists):
-                await b.put("alice", 1, b"x", if_absent=True, idempotency_key=key)
+            assert await b.put_many(items, idempotency_key=key) == [1] * 100
+            assert await a.put_many(([*item] for item in items[::-2]), idempotency_key=key) == [1] * 50  # type: ignore[misc]
+            with pytest.raises(WriteManyError) as raised:
+                await a.put_many([*items[1:], ("alice", 1, b"z"), ("new", 1, b"z")], idempotency_key=key)
+            *same, other, new = raised.value.results
+            assert (same, type(other), new) == ([1] * 99, KeyReused, 1)
+            assert (await a.timeline("alice")).version == 2
+
+    asyncio.run(body())
+
+
+@pytest.mark.long
+def test_no_kind_of_write_is_applied_under_the_key_of_another(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with two_stores(tmp_path) as (_, a, b):
+            await a.append("alice", b"first", idempotency_key="k")
+            await outrun_the_log(a)
+            before = await a.timeline("alice")
+            for call in [write(b) for write in WRITES]:
+                if call.func != b.write:  # type: ignore[attr-defined]  # its batches have keys of their own
+                    with pytest.raises((KeyReused, WriteManyError), match="has written other content, as version 1,"):
+                        await call(idempotency_key="k")
+            assert await a.timeline("alice") == before
+
+    asyncio.run(body())
+
+
+@pytest.mark.long
+def test_a_replica_that_lags_gives_no_conflict_in_the_place_of_the_first_answer(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with two_stores(tmp_path) as (cluster, a, b):
+            await a.put("alice", 1, b"x")
+            await cluster.agree()
+            lagging, *peers = a.store.view.routing.storage_order(timeline_key(b"t", b"alice", a.store.buckets))
+            for other in ("a", *peers):
+                cluster.network.cut(lagging, other)
+            first = await a.append("alice", b"paid", if_version=1, idempotency_key="k")
+            assert await b.append("alice", b"paid", if_version=0, idempotency_key="k") == first
+
+    asyncio.run(body())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("versions", [(6, 7), (7, 6)], ids=str)
+def test_clients_with_and_without_tags_recognise_the_calls_of_each_other(tmp_path: Path, versions: Any) -> None:
+    async def body() -> None:
+        async with two_stores(tmp_path) as (cluster, _, _):
+            answers = []
+            for version in versions:
+                topology = replace(cluster.topology, cluster_version=version)
+                carrier = cluster.network.carrier(f"of version {version}")
+                async with AsyncStore(carrier, topology, FixedSource(), settings=PATIENT) as store:
+                    answers.append(
+                        (await answers_of_all_writes(store.table("t")), await store.table("t").timeline("bob"))
+                    )
+            assert answers[0] == answers[1]
 
     asyncio.run(body())
 
@@ -174,6 +225,9 @@ def test_a_condition_on_an_item_that_the_log_cannot_judge_is_refused_for_all_att
                 with pytest.raises(VersionConflict) as raised:
                     await table.store.write_one(request, IdempotencyKey("k"))
                 assert raised.value.version == 3 * KEPT + 2
+            request = arguments.delete_request(b"t", a.store.buckets, ("alice", 1, b""), 3 * KEPT + 2, 1)
+            request.by_item = True
+            assert await a.store.write_one(request, IdempotencyKey("k")) == 3 * KEPT + 3, "the key is still free"
 
     asyncio.run(body())
 
@@ -195,9 +249,9 @@ def test_a_timeline_with_too_many_keys_refuses_only_new_ones(tmp_path: Path) -> 
 def test_keys_move_with_their_buckets(tmp_path: Path) -> None:
     async def job(table: AsyncTable, owner: str, is_wiped: bool) -> list[Any]:
         appended = await table.append(owner, b"x", idempotency_key="k")
-        popped = await table.pop(owner, appended.timestamp, id=appended.id, idempotency_key="k")
-        await table.append(owner, b"y", idempotency_key="k")
-        return [appended, popped, is_wiped and await table.delete_timeline(owner, idempotency_key="k")]
+        popped = await table.pop(owner, appended.timestamp, id=appended.id, idempotency_key="pop")
+        await table.append(owner, b"y", idempotency_key="y")
+        return [appended, popped, is_wiped and await table.delete_timeline(owner, idempotency_key="wipe")]
 
     async def body() -> None:
         async with RebalancingCluster(tmp_path, batch=64) as cluster:
@@ -209,6 +263,9 @@ def test_keys_move_with_their_buckets(tmp_path: Path) -> None:
             await cluster.move(2)
             async with connect(cluster, "b") as store:
                 assert [await job(store.table("t"), *one) for one in jobs] == answers
+                for owner, _ in jobs:
+                    with pytest.raises(KeyReused):
+                        await store.table("t").append(owner, b"other", idempotency_key="k")
 
     asyncio.run(body())
 
@@ -240,7 +297,7 @@ def test_after_a_conflict_that_is_not_final_no_error_says_that_nothing_was_appli
 
     request = arguments.delete_request(b"t", 64, ("alice", 1, b""), 1)
     with pytest.raises(OutcomeUnknown) as raised:
-        asyncio.run(write_one_once(write, request, parse_key("k;first", "")))
+        asyncio.run(write_one_once(write, write, topology(), request, parse_key("k;first", "")))
     assert "not applied" not in raised.value.message
 
 
@@ -273,4 +330,12 @@ def test_a_bad_key_is_refused(tmp_path: Path, key: Any) -> None:
 )
 def test_the_id_of_a_call_stays_what_receipts_on_disk_have(owners: str, expected: str) -> None:
     requests = arguments.put_requests(b"t", 64, [(owner, 1, b"x") for owner in owners]).requests
-    assert {one.request_id.hex() for one in IdempotencyKey("k").applied_to(requests)} == {expected}
+    assert {one.request_id.hex() for one in IdempotencyKey("k").applied_to(requests, topology())} == {expected}
+
+
+def test_the_tag_of_a_write_stays_what_receipts_on_disk_have() -> None:
+    puts = arguments.put_requests(b"t", 64, [(owner, 1, b"x") for owner in "ab"]).requests
+    appends = [arguments.append_request(b"t", 64, per_second, ("a", b"x", None), 5) for per_second in (1, 1_000_000)]
+    calls = [puts, list(puts)[:1], appends[:1], appends[1:]]
+    tags = [one.alias[-16:].hex() for call in calls for one in IdempotencyKey("k").applied_to(call, topology())]
+    assert tags == ["f70560d8929f2e41159ee00ace01669e"] * 3 + ["f70560d8929f2e41159ee00adf3337c0"] * 2

@@ -8,9 +8,10 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -19,12 +20,12 @@ import pyarrow as pa
 import pydantic
 import pytest
 import timetier
-from clusters.storage_cluster import POLICY
+from clusters.storage_cluster import POLICY, topology
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S
-from timetier import Batch, InvalidRequest, ItemExists, Put, Store, Table
+from timetier import Batch, InvalidRequest, ItemExists, KeyReused, Put, Store, Table, VersionConflict
 from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
@@ -191,26 +192,79 @@ def test_a_repetition_gets_the_first_answer_and_writes_nothing(
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_calls_that_differ_in_anything_but_an_order_that_means_nothing_are_all_applied(site: Site, way: str) -> None:
+def test_calls_that_differ_in_anything_but_a_version_or_an_order_that_means_nothing_are_refused(
+    site: Site, way: str
+) -> None:
     value = {"x": [1, 2], "y": None}
     with site.connect(way) as store:
-        table, key = store.table("t", values="json"), dict[str, Any](idempotency_key="differ")
-        version = table.timeline("a").version
-        versions = [
-            table.put("a", DATE, value, **key),
-            table.put("a", DATE, value | {"x": [2, 1]}, **key),
-            table.put("a", DATE, value | {"x": ["1", 2]}, **key),
-            table.put("a", DATE, value, id="i", **key),
-            table.put("a", DATE + timedelta(microseconds=1), value, **key),
-            table.put("a", DATE, value, if_version=version + 5, **key),
-            table.append("a", value, timestamp=DATE, **key).version,
-            table.append("a", value, timestamp=DATE, keep_last=50, **key).version,
-            table.append("a", value, **key).version,
-            table.delete("a", DATE, **key),
-            table.put("a", DATE, value, if_absent=True, **key),
+        table = store.table("t", values="json")
+        calls: list[Callable[..., Any]] = [
+            partial(table.put, "a", DATE, value),
+            partial(table.put, "a", DATE, value | {"x": [2, 1]}),
+            partial(table.put, "a", DATE, value | {"x": ["1", 2]}),
+            partial(table.put, "a", DATE, value, id="i"),
+            partial(table.put, "a", DATE + timedelta(microseconds=1), value),
+            partial(table.append, "a", value, timestamp=DATE),
+            partial(table.append, "a", value, timestamp=DATE, keep_last=50),
+            partial(table.append, "a", value),
+            partial(table.delete, "a", DATE, id=b""),
+            partial(table.put, "a", DATE, value, if_absent=True),
+            partial(table.pop, "a", DATE),
         ]
-        assert versions == list(range(version + 1, version + 12))
-        assert table.pop("a", DATE, **key) is not None
+        for number, call in enumerate(calls):
+            key = f"differ {number}"
+            first, version = call(idempotency_key=key), table.timeline("a").version
+            for other in calls[:number] + calls[number + 1 :]:
+                with pytest.raises(KeyReused) as raised:
+                    other(idempotency_key=key)
+                assert raised.value.version == version
+            for if_version in (0, version, version + 5) if number < len(calls) - 2 else ():
+                assert call(if_version=if_version, idempotency_key=key) == first
+            assert table.timeline("a").version == version
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_refused_call_leaves_its_key_free(site: Site, way: str) -> None:
+    with site.connect(way) as store:
+        table, key = store.table("t"), f"refused {way}"
+        version = table.put("a", 1, b"x")
+        with pytest.raises(VersionConflict):
+            table.append("a", b"10", if_version=version - 1, idempotency_key=key)
+        assert table.append("a", b"20", if_version=version, idempotency_key=key).version == version + 1
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_of_concurrent_calls_with_one_key_those_with_the_first_content_succeed(site: Site, way: str) -> None:
+    with site.connect(way) as store, ThreadPoolExecutor(16) as pool:
+        table = store.table("t")
+
+        def attempt(number: int) -> Any:
+            with suppress(KeyReused):
+                return table.append("a", b"%d" % (number // 2), idempotency_key=f"race {way} {number // 8}")
+
+        places = list(pool.map(attempt, range(48)))
+        applied = {b"%d" % (number // 2): place for number, place in enumerate(places) if place}
+        assert places[::2] == places[1::2] and len(applied) == 6
+        assert {item.value: item.id for item in table.iterate("a")} == {value: at.id for value, at in applied.items()}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_large_values_and_bulk_writes_are_compared_too(site: Site, way: str) -> None:
+    large = bytes(MAX_VALUE_BYTES + 1)
+    with site.connect(way) as store:
+        table, key = store.table("t"), dict[str, Any](idempotency_key=f"large {way}")
+        first = table.append("a", large, **key)
+        assert table.append("a", large, if_version=first.version, **key) == first
+        assert table.write([("b", 1, b"x"), ("c", 1, b"x")], **key) == 2
+        before = site.state("a", "b", "c")
+        for call in (
+            partial(table.append, "a", large + b"!"),
+            partial(table.append_many, [("a", b"small")]),
+            partial(table.write, [("b", 2, b"x"), ("c", 1, b"x")]),
+        ):
+            with pytest.raises(KeyReused):
+                call(**key)
+        assert site.state("a", "b", "c") == before
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -334,8 +388,8 @@ def test_the_alias_of_a_call_stays_what_receipts_on_disk_have() -> None:
     value, key = codec.encoding.encode(VALUES[Struct](MEMBERS)), codec.keyed("k")
     key = with_digest(key, "t", append_rows([("a", value, DATE)]))
     assert key is not None
-    (request,) = key.applied_to([append_request(b"t", 64, 1_000, ("a", value, DATE), None)])
-    assert request.alias.hex() == "f7039b9663a3093e176d5cac362825c0"
+    (request,) = key.applied_to([append_request(b"t", 64, 1_000, ("a", value, DATE), None)], topology())
+    assert request.alias[:16].hex() == "f7039b9663a3093e176d5cac362825c0"
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from fakes.client_model import PATIENT, FixedSource
 from support.markers import marker
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.errors import OutcomeUnknown
+from timetier.cluster.errors import KeyReused, OutcomeUnknown
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +34,7 @@ def test_keys_outlast_the_loss_of_every_folder_in_turn(tmp_path: Path) -> None:
         async with ErasingGroup(tmp_path) as group, connect(group) as store:
             table = store.table("t")
             appended = await table.append("alice", b"x", idempotency_key="k")
-            popped = await table.pop("alice", appended.timestamp, id=appended.id, idempotency_key="k")
+            popped = await table.pop("alice", appended.timestamp, id=appended.id, idempotency_key="pop")
             await table.delete_timeline("alice")
             for number in range(3):
                 await group.stop(number)
@@ -42,7 +42,9 @@ def test_keys_outlast_the_loss_of_every_folder_in_turn(tmp_path: Path) -> None:
                 await group.start(number, may_format=False, may_learn=True)
                 await group.ready()
             assert await table.append("alice", b"x", idempotency_key="k") == appended
-            assert await table.pop("alice", appended.timestamp, id=appended.id, idempotency_key="k") == popped
+            assert await table.pop("alice", appended.timestamp, id=appended.id, idempotency_key="pop") == popped
+            with pytest.raises(KeyReused):
+                await table.append("alice", b"y", idempotency_key="k")
 
     asyncio.run(scenario())
 

@@ -48,6 +48,21 @@ def test_each_writing_route_is_applied_once_through_two_gateways(a: ServedGatewa
         assert b.request(method, path, headers={"Idempotency-Key": "a b"}).status == 400
 
 
+def test_a_key_that_returns_with_other_content_gets_422(a: ServedGateway) -> None:
+    path, item = "/v1/tables/t/owners/reused/items", {"owner": "reused", "value": "other"}
+    first = a.request("POST", path, b"x", headers=KEY | {"If-Match": '"0"'})
+    assert a.request("POST", path, b"x", headers=KEY | {"If-Match": '"1"'}).json == first.json
+    for method, its_path, body in (
+        ("POST", path, b"other"),
+        ("POST", "/v1/tables/t/append", {"items": [item]}),
+        ("POST", f"{path}/1/pop", None),
+        ("DELETE", "/v1/tables/t/owners/reused", None),
+    ):
+        reply = a.request(method, its_path, body, headers=KEY)
+        assert (reply.error, reply.json["version"]) == ((422, "key_reused"), 1)
+    assert a.request("GET", path).json["version"] == 1
+
+
 def test_a_key_outlasts_the_renewal_of_its_token(a: ServedGateway) -> None:
     path = "/v1/tables/t/owners/renewed/items"
     first = a.request("POST", path, b"x", token=a.new_token(name="app"), headers=KEY)
@@ -82,7 +97,8 @@ def test_a_retry_gets_its_answer_when_its_token_no_longer_allows_its_time(
     ]
 
     def replies(key: str) -> list[Any]:
-        return [a.request(*one[:3], token=token, headers=one[3] | {"Idempotency-Key": key}) for one in requests]
+        keys = [{"Idempotency-Key": f"{key}{number}"} for number in range(len(requests))]
+        return [a.request(*one[:3], token=token, headers=one[3] | its) for one, its in zip(requests, keys, strict=True)]
 
     firsts = [reply.json for reply in replies("k")]
     monkeypatch.setattr(a.store.view, "wall_s", lambda: now_s + 7_200)
@@ -93,26 +109,30 @@ def test_a_retry_gets_its_answer_when_its_token_no_longer_allows_its_time(
 
 @pytest.mark.parametrize("key", ["plain", "any text; é" * 40])
 def test_a_job_that_is_run_again_by_the_light_client_writes_once(a: ServedGateway, key: str) -> None:
-    owner, once = key[:5], dict[str, Any](idempotency_key=key)
+    owner = key[:5]
 
     def job() -> list[Any]:
+        keys = (dict[str, Any](idempotency_key=f"{key}{step}") for step in range(99))
         with timetier.connect(a.url, token=a.token) as store:
             table = store.table("t", values="text")
-            answers: list[Any] = [table.pop(owner, 2, **once), table.put(owner, 1, "a", if_absent=True, **once)]
+            answers: list[Any] = [
+                table.pop(owner, 2, **next(keys)),
+                table.put(owner, 1, "a", if_absent=True, **next(keys)),
+            ]
             with pytest.raises(timetier.ItemExists):
-                table.put(owner, 1, "b", if_absent=True, **once)
+                table.put(owner, 1, "b", if_absent=True, **next(keys))
             return [
                 *answers,
-                table.pop(owner, 1, **once),
-                table.append(owner, "c", **once),
-                table.append_many([(owner, "d")], **once),
-                table.apply(owner, timetier.Batch[str]().clear().append("e"), **once),
-                table.write([(owner, 3, "f")], **once),
-                table.delete(owner, 3, **once),
-                table.delete_many([(owner, 4)], **once),
-                table.delete_range(owner, keep_last=1, **once),
-                table.delete_timeline(owner, **once),
-                table.put_many([(owner, 2, "g")], **once),
+                table.pop(owner, 1, **next(keys)),
+                table.append(owner, "c", **next(keys)),
+                table.append_many([(owner, "d")], **next(keys)),
+                table.apply(owner, timetier.Batch[str]().clear().append("e"), **next(keys)),
+                table.write([(owner, 3, "f")], **next(keys)),
+                table.delete(owner, 3, **next(keys)),
+                table.delete_many([(owner, 4)], **next(keys)),
+                table.delete_range(owner, keep_last=1, **next(keys)),
+                table.delete_timeline(owner, **next(keys)),
+                table.put_many([(owner, 2, "g")], **next(keys)),
                 table.timeline(owner),
             ]
 

@@ -11,6 +11,8 @@ from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, op
 from timetier.cluster.keys import priority
 from timetier.cluster.messages import (
     DELETE,
+    INVALID,
+    KEY_REUSED,
     OK,
     TOO_MANY_KEYS,
     UNAVAILABLE,
@@ -23,7 +25,8 @@ from timetier.cluster.messages import (
 )
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
-from timetier.cluster.timelines.request_stamps import KEYED
+from timetier.cluster.timelines.holds import Hold
+from timetier.cluster.timelines.request_stamps import HOLD, KEYED, TAG
 
 SETTINGS = ReplicaSettings(request_id_entries=3, log_keep_entries=3, transfer_bytes=1_500, slice_rows=4)
 HOUR_S = 3_600
@@ -195,6 +198,52 @@ def test_a_proposer_with_a_wrong_time_neither_shortens_a_key_nor_keeps_it(error_
     assert put(group, SECOND, 1) == (OK, 1)
     sweep_after(group, 25 * HOUR_S)
     assert rows(group, SECOND) == 0
+
+
+def with_alias(number: int, alias: bytes) -> Write:
+    message = write_message(ALICE, keyed(number), [(1, b"", b"x")])
+    message.aliases = [alias]
+    return message
+
+
+def test_a_tag_finds_its_key_on_every_replica_and_leaves_no_row() -> None:
+    group, key = ScriptedGroup(1, SETTINGS), TAG + bytes(range(10))
+    assert call(group, FIRST, with_alias(1, key + b"same")).outcomes[0] == OK
+    group.run(0.1)
+    for replica in range(3):
+        same, other = (call(group, replica, with_alias(2, key + content)) for content in (b"same", b"else"))
+        assert (same.outcomes[0], other.refusals[0], unpack_i64(same.versions + other.versions)) == (
+            OK,
+            KEY_REUSED,
+            [1, 1],
+        )
+    sweep_after(group, 25 * HOUR_S)
+    assert [rows(group, replica) for replica in range(3)] == [0] * 3
+
+
+def test_a_held_receipt_stays_until_the_holds_of_all_its_requests_have_ended() -> None:
+    group, holds = ScriptedGroup(1, SETTINGS), [Hold(ALICE, b"position", at, b"record", "0123") for at in (1, 2)]
+    messages = [with_alias(at, keyed(100 + at) + hold.listed()) for at, hold in enumerate(holds)]
+    put(group, FIRST, 9)
+    both = merged(with_alias(8, b""), *messages)  # the first one keeps the others waiting, so they share an entry
+    both.aliases = [b"", *[one.aliases[0] for one in messages]]
+    assert unpack_i64(call(group, FIRST, both).versions) == [2, 3, 3]
+    sweep_after(group, 1_000 * HOUR_S)
+    for replica in range(3):
+        assert unpack_i64(call(group, replica, with_alias(7, keyed(101))).versions) == [3]
+        sweeps = group.replica(replica).old_receipts
+        name, found = sweeps.held.popitem()
+        assert found == set(holds) and not sweeps.held
+        sweeps.released[name] = group.replica(replica).core.wall_us()
+    sweep_after(group, 0.9 * HOUR_S)
+    assert put(group, SECOND, 1) == (OK, 3)
+    sweep_after(group, 1.1 * HOUR_S)
+    assert [rows(group, replica) for replica in range(3)] == [0] * 3
+
+
+@pytest.mark.parametrize("alias", [TAG, 2 * TAG.ljust(16), HOLD.ljust(16), keyed(2) + HOLD.ljust(16), bytes(16)])
+def test_a_malformed_alias_is_refused(alias: bytes) -> None:
+    assert call(ScriptedGroup(1, SETTINGS), FIRST, with_alias(1, alias)).outcomes[0] == INVALID
 
 
 def test_a_full_timeline_takes_keys_again_when_old_ones_expire() -> None:
