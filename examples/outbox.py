@@ -54,7 +54,7 @@ class Bank:
 
     def outbox(self, account: str) -> list[timetier.Item]:
         """Return the transfers from an account that may not have arrived."""
-        return list(self._accounts.iterate(account, after=RECEIVED, before=BALANCE))
+        return list(self._accounts.iterate(account, since=OUTBOX, before=BALANCE))
 
     def send(self, sender: str, receiver: str, amount: int, *, reference: str) -> None:
         """Take an amount from the sender, once for each reference. Raises Overdrawn, KeyError, ValueError."""

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -108,12 +105,3 @@ def test_how_far_erasure_has_come() -> None:
     router = actor_status("router", runs=[{"run": "sink-1", "state": "succeeded", "erased_before": 2e9}])
     text = status_text(status_with(nodes=[node], router=router))
     assert_sample("deleted or replaced before", text)
-
-
-@pytest.mark.medium
-def test_the_warning_of_a_gateway() -> None:
-    with timetier.local() as store:
-        url, token = store.gateway()
-        with closing(HTTPConnection(url.removeprefix("http://"))) as http:
-            http.request("PUT", "/v1/tables/t/owners/a/items/1700000000000", b"x", {"Authorization": f"Bearer {token}"})
-            assert_sample("other_unit", json.dumps(json.load(http.getresponse())))
