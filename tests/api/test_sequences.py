@@ -209,3 +209,19 @@ def test_failed_work_is_retried_by_an_operator(over_http: bool) -> None:
         api.retry_group("plain")
         api.write("plain", [("a", NOW_US, b"one"), (b"\xff", NOW_US, b"two")])
         api.retry_group("plain")
+
+
+@both_ways
+@pytest.mark.medium
+def test_a_mistyped_year_and_a_missing_id_are_refused(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.append("plain", "a", b"post", timestamp=NOW_US)
+        api.sink("plain", GREATEST)
+        api.wait()
+        api.delete("plain", "a", NOW_US)
+        api.put("plain", "a", "2099-01-15", b"typo")
+        api.append_many("plain", [("a", b"refused"), ("b", b"written")])
+        assert api.model.timeline("plain", "a").version == 2
+        api.delete_many("plain", [("a", "2099-01-15")])
+        api.append("plain", "a", b"today")
+        assert len(api.model.items("plain", "a")) == 2

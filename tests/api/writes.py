@@ -19,7 +19,7 @@ from timetier.cluster.keys import encode_token, item_key
 from .bad_values import BadValues, stored
 from .horizons import Horizons
 from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
-from .refusals import IN_THE_WAY, is_too_old, latest_append, may_be_blocked, operations_of
+from .refusals import IN_THE_WAY, MISSES, is_too_old, latest_append, may_be_blocked, operations_of, would_miss
 
 
 class Writes(BadValues, Horizons):
@@ -252,8 +252,13 @@ class Writes(BadValues, Horizons):
                 call(*arguments, **options)
             assert getattr(conflict.value, "version", 0) <= present
             return None
+        if any(would_miss(self.model, table, owner, its) for owner, its in operations.items()):
+            with pytest.raises(InvalidRequest, match=MISSES):
+                call(*arguments, **options)
+            return None
+        reads = sum(one.kind == "delete" and one.id is None for its in operations.values() for one in its)
         try:
-            with self._costs(table, owners, size, parts=parts_of(_bytes_in(arguments))):
+            with self._costs(table, owners, size + reads, pages=1 + 2 * reads, parts=parts_of(_bytes_in(arguments))):
                 result = call(*arguments, **options)
         except Expired:
             assert too_old == set(owners)

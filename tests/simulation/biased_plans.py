@@ -25,6 +25,7 @@ from .plan import (
     BUCKETS,
     COLD_NODES,
     LONG_KEEP_S,
+    MISTYPED_US,
     RECENT_US,
     TABLE,
     TURNS_S,
@@ -516,6 +517,16 @@ def time_bounds(seed: int) -> Plan:
     faults.append(Fault(len(faults), 0.0, "set clock", node, amount=error_s))
     later = [replace(one, at_s=1.0 + one.at_s * 0.75) for one in faults]  # when the replicas have heard one another
     return Plan(seed, shape, _operations(random, shape, 60, kinds, keys), later)
+
+
+def mistakes(seed: int) -> Plan:
+    """Items with a mistyped year come and go among appends, and deletions leave out the id, while replicas lag."""
+    random = stream(seed, "mistakes")
+    shape = replace(_plain(seed, random), duration_s=3.0, idle_after_us=0)
+    keys = [(MISTYPED_US, b""), *((timestamp, item_id) for timestamp, _ in _KEYS[:2] for item_id in (b"", b"x"))]
+    kinds = {"put": 6, "delete": 7, "delete_bare": 6, "append": 8, "append_many": 2, "wipe": 1, "page": 2}
+    faults = _faults_and_sinks(random, 16, ["isolate", "isolate", "pause", "crash", "sink"], shape)
+    return Plan(seed, shape, _operations(random, shape, 90, kinds, keys), faults)
 
 
 def drops(seed: int) -> Plan:
@@ -1333,6 +1344,7 @@ PLANS: dict[str, Planner] = {
     "dead movers": dead_movers,
     "new groups": new_groups,
     "upgrades": upgrades,
+    "mistakes": mistakes,
     **TABLE_PLANS,
     **OBJECT_PLANS,
 }

@@ -17,6 +17,7 @@ RESET_TABLE = "reset"  # the only one whose horizon goes back
 BUCKETS = 128  # the minimum for two groups
 TABLE = "t"
 BASE_US = 1_700_000_000_000_000
+MISTYPED_US = BASE_US + 70 * 365 * 86_400_000_000
 DEFAULT_OPERATIONS = 100
 LONG_KEEP_S = 600.0  # no log entry of a run gets that old
 TURNS_S = (0.002, 0.01, 0.03)  # of a slow node: duration of one callback; a write needs about ten of them
@@ -314,6 +315,12 @@ def _delete(random: Random, number: int, owners: tuple[str, ...], keys: list[tup
     return PlannedOperation(number, 0, 0, "delete", owners[:1], (keys[0],))
 
 
+def _delete_bare(
+    random: Random, number: int, owners: tuple[str, ...], keys: list[tuple[int, bytes]]
+) -> PlannedOperation:
+    return replace(_delete(random, number, owners, keys), kind="delete_bare")
+
+
 def _delete_if(random: Random, number: int, owners: tuple[str, ...], keys: list[tuple[int, bytes]]) -> PlannedOperation:
     return replace(_delete(random, number, owners, keys), condition=random.choice(["seen", "old"]))
 
@@ -461,6 +468,7 @@ _OPERATIONS: dict[str, Drawn] = {
     "get_many": _get_many,
     "page": _page,
     "walk": _walk,
+    "delete_bare": _delete_bare,
     "append": _append,
     "append_many": _append_many,
     "feed": _feed,

@@ -29,6 +29,7 @@ from timetier.cluster.storage import context, life_cycle
 from .checks.independence import check_independence, check_sinks_go_on
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
+from .checks.refusals import check_refusals
 from .checks.truth import History
 from .checks.unforeseen import UNFORESEEN, check_of, is_slip
 from .environment import earlier_release
@@ -497,6 +498,7 @@ class _Run:
     def _check_history(self) -> None:
         self.workload.place_appends()
         operations = self.workload.history.operations
+        check_refusals(self.plan, operations, self.world.checks.truth, self.report)
         later = operations[self._before_losses :]
         for owner in self.plan.shape.owners:
             history = self.world.checks.truth.of(timeline_key(TABLE.encode(), owner.encode(), BUCKETS))

@@ -38,6 +38,21 @@ test("a mark is a condition only in the cluster that has issued it", async () =>
   assert.equal((await table.get("marked", 1n))?.value, "c");
 });
 
+test("a mistyped year refuses appends, and its deletion needs its id", async () => {
+  const [owner, timestamp] = ["mistakes", "2099-01-15"];
+  await table.put(owner, timestamp, "a", { id: "typo" });
+  await assert.rejects(table.append(owner, "b"), { code: "invalid_request", message: /2099-01-15.*typo/ });
+  const misses = { code: "invalid_request", message: /only items with an id/ };
+  await assert.rejects(table.delete(owner, timestamp), misses);
+  await assert.rejects(table.deleteMany([{ owner, timestamp }]), misses);
+  await assert.rejects(table.apply(owner, [{ op: "delete", timestamp }]), misses);
+  await table.delete(owner, timestamp, { id: "" });
+  await table.deleteMany([{ owner, timestamp, id: "" }]);
+  await table.apply(owner, [{ op: "delete", timestamp, id: "" }]);
+  await table.delete(owner, timestamp, { id: "typo" });
+  assert.equal((await table.append(owner, "b")).version, 6);
+});
+
 test("each kind of write, with its conditions", async () => {
   const owner = "writes";
   const version = await table.put(owner, 1n, "a", { ifVersion: 0 });

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
-from timetier import Appended, Batch, FeedItem, Item, ItemExists, Put, Table, VersionConflict
+from timetier import Appended, Batch, FeedItem, InvalidRequest, Item, ItemExists, Put, Table, VersionConflict
 
 from ..settings import SINK_BEFORE, TIMESTAMPS
 from .context import Context, expect, expect_error
@@ -54,6 +55,13 @@ class Timeline:
         key = self._used_key()
         self._wrote(self._retry(self._table.delete, self.owner, key[0], id=key[1]))
         del self.items[key]
+
+    def make_mistakes(self) -> None:
+        """A mistyped year refuses appends until it is deleted, which needs its id."""
+        self._wrote(self._retry(self._table.put, self.owner, "2099-01-15", self._value(), id="typo"))
+        for call, arguments in ((self._table.append, self._value()), (self._table.delete, "2099-01-15")):
+            expect_error(InvalidRequest, partial(self._retry, call, self.owner, arguments), f"mistake in {self.owner}")
+        self._wrote(self._retry(self._table.delete, self.owner, "2099-01-15", id="typo"))
 
     def delete_range(self) -> None:
         middle = self._used_key()[0]
@@ -191,6 +199,7 @@ class TableTimeline(Timeline):
         steps: list[Callable[[], None]] = [self.put, self.put_many, self.write, self.append, self.append_many]
         steps += [self.apply, self.pop, self.delete, self.delete_many, self.delete_range, self.delete_timeline]
         steps += [self.break_conditions, self.get, self.get_many, self.count, self.timeline, self.timelines, self.feed]
+        steps += [self.make_mistakes]
         self._context.random.shuffle(steps)
         return steps
 

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import warnings
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -134,21 +134,22 @@ def test_nothing_is_deleted_if_the_warning_is_an_error() -> None:
     assert model.entries() == 0
 
 
-def test_an_append_behind_an_item_of_the_far_future_warns_and_its_advice_helps(tmp_path: Path) -> None:
+def test_an_append_behind_an_item_some_days_ahead_warns_and_its_advice_helps(tmp_path: Path) -> None:
     with tiers_in_thread(tmp_path) as tiers, warnings.catch_warnings():
         warnings.simplefilter("error")
         table = tiers.table()
         second = table.policy.per_second
         now = datetime.now(UTC)
-        table.put_many([("alice", "9000-01-01", b"x"), ("bob", "9000-01-01", b"x")])
+        soon, later = ((now + timedelta(days=days)).date() for days in (3, 4))
+        table.put_many([("alice", soon, b"x"), ("bob", soon, b"x")])
         table.put("carol", (int(now.timestamp()) + 3_600) * second, b"by a clock that is an hour ahead")
         table.append("carol", b"x")
-        table.append("alice", b"as it was asked for", timestamp="9000-01-01")
-        table.append_many([("carol", b"x"), ("bob", b"x", "9001-01-01")])
-        with pytest.warns(UserWarning, match=r"'alice'.* is 9000-01-01.*delete_range\(owner, after=now\)"):
+        table.append("alice", b"as it was asked for", timestamp=soon)
+        table.append_many([("carol", b"x"), ("bob", b"x", later)])
+        with pytest.warns(UserWarning, match=rf"'alice'.* is {soon}.*delete_range\(owner, after=now\)"):
             table.append("alice", b"x")
         table.append("alice", b"once for each timeline")
-        with pytest.warns(UserWarning, match=r"'bob'.* is 9001-01-01") as found:
+        with pytest.warns(UserWarning, match=rf"'bob'.* is {later}") as found:
             table.append_many([("carol", b"x"), ("bob", b"x"), ("bob", b"x")])
         assert len(found) == 1
         table.delete_range("alice", after=now)

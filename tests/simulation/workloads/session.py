@@ -28,6 +28,7 @@ from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
+from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
 from ..histories.history import (
     Arguments,
     Conflict,
@@ -105,6 +106,12 @@ class Session:
             (delete(timestamp, item_id),),
             condition,
             lambda: self._table.delete(owner, timestamp, id=item_id, if_version=condition),
+        )
+
+    async def _delete_bare(self, planned: PlannedOperation) -> None:
+        (owner, *_), ((timestamp, _), *_) = planned.owners, planned.keys
+        await self._write(
+            BARE_DELETION, owner, (delete(timestamp),), None, lambda: self._table.delete(owner, timestamp)
         )
 
     async def _wipe(self, planned: PlannedOperation) -> None:
@@ -312,6 +319,8 @@ class Session:
         newest = max((key for key in hot if key >= expired), default=b"")
         for time, key in zip(times, keys, strict=True):
             is_right = item_key(key[0], key[1].encode("latin-1")) > newest if time is None else key[0] == time
+            if follows_mistake(time, key[0]):
+                self._world.report("a mistyped time dates no append", f"{self._name}: version {version} of {owner}")
             if not is_right:
                 told = f"{owner}: version {version} has put {key} with time {time} behind {newest!r}"
                 self._world.report("appended items come last", f"{self._name}: {told}")
@@ -337,6 +346,10 @@ class Session:
             self._world.counters["expired writes"] += 1
             # With a key, an attempt through the other gateway may have come in time, and still be on its way.
             result = Unknown() if self._world.plan.shape.has_keys else Refused()
+        elif isinstance(outcome, InvalidRequest) and outcome.fields.get("reason") in ("item ahead", "no id"):
+            operation.kind = BLOCKED_APPEND if outcome.fields["reason"] == "item ahead" else MISSED_DELETION
+            self._world.counters[f"{operation.kind}s"] += 1
+            result = Refused()
         elif isinstance(outcome, InvalidRequest) and any(
             one.action == "put" and one.key and self._world.clocks.is_out_of_bounds(one.key[0]) for one in mutations
         ):
@@ -581,6 +594,7 @@ _DOES: dict[str, Callable[[Session, PlannedOperation], Coroutine[Any, Any, None]
     "get_many": Session._get_many,
     "page": Session._page,
     "walk": Session._walk,
+    BARE_DELETION: Session._delete_bare,
     "append": Session._append,
     "append_many": Session._append_many,
     "feed": Session._feed,

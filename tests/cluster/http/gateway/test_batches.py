@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -17,7 +18,7 @@ from timetier import Batch, InvalidRequest, ItemExists, Table, TooLarge, Version
 
 pytestmark = pytest.mark.long
 
-FUTURE = 5_000_000_000_000_000
+FUTURE = time.time_ns() // 1_000 + 20 * 3_600_000_000
 
 
 @pytest.fixture(scope="module")

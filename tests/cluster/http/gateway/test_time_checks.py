@@ -150,7 +150,7 @@ def test_other_doubts_are_warnings_in_every_response(gateway: ServedGateway, way
 @pytest.mark.parametrize("way", APPENDS)
 def test_an_append_that_lands_in_the_future_has_a_warning(gateway: ServedGateway, way: str) -> None:
     writer = Writer(gateway, way, "t")
-    assert warnings_in(writer.write(None)) == warnings_in(writer.write(MAX_TIMESTAMP)) == []
+    assert warnings_in(writer.write(None)) == warnings_in(writer.write(NOW_US + 3 * DAY_US)) == []
     assert warnings_in(writer.write(None)) == warnings_in(writer.write(None)) == ["future_append"]
 
 
