@@ -12,7 +12,7 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
 
 from .cluster import Shape
-from .model import raw
+from .model import LEAST, raw
 from .session import Session
 
 _STUCK_S = 30.0
@@ -28,6 +28,11 @@ class Consumers(Session):
         super()._begin(shape)
         self._done: dict[tuple[str, bytes], int] = {}
         self._copies: dict[tuple[str, bytes], Copy] = {}
+        self._expired_below: dict[str, int] = {}  # the highest horizon that each table has had
+
+    def sink(self, table: str, *arguments: Any, **options: Any) -> None:
+        super().sink(table, *arguments, **options)
+        self._expired_below[table] = max(self._expired_below.get(table, LEAST), self.model.horizons[table])
 
     def backup(self) -> None:
         super().backup()
@@ -80,7 +85,7 @@ class Consumers(Session):
         """Return whether there is an item that the group has not had, or a deleted one that it keeps."""
         for (name, owner), copy in self._copies.items():
             kept = copy.keys() - self.model.timeline(name, owner).states[-1].keys()
-            if name == table and any(key[0] >= self._highest_horizon(table) for key in kept):
+            if name == table and any(key[0] >= self._expired_below.get(table, LEAST) for key in kept):
                 return True
         owners = [owner for name, owner in self.model.timelines if name == table]
         newest = {o: max((row.version for row in self.model.items(table, o).values()), default=0) for o in owners}
@@ -110,14 +115,12 @@ class Consumers(Session):
     def _check_sweep(self, table: str, owner: bytes, work: Any) -> None:
         """Check the work that stands for deletions which have left the log."""
         timeline, done = self.model.timeline(table, owner), self._done.get((table, owner), 0)
+        assert timeline.deleted_at > done, "nothing was deleted"
         assert all(change.kind in ("clear", "clear_range") for change in work.changes)
         for key, version in self._copies[table, owner].items():
             row = timeline.states[-1].get(key)  # also one that has expired
             stays = row is not None and row.version == version <= done
             assert not (stays and any(is_removed_by(change, key) for change in work.changes)), f"{key} was not deleted"
-
-    def _highest_horizon(self, table: str) -> int:
-        return self.model.horizons[table]
 
     def _forget_groups(self, table: str) -> None:
         self._done = {place: version for place, version in self._done.items() if place[0] != table}

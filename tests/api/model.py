@@ -65,6 +65,7 @@ class Timeline:
     unswept: int = 0
     spans: int = 0
     unread: int = 0
+    deleted_at: int = 0  # the last version that has deleted anything, or tried to
     popped: tuple[tuple[int, int], ...] = ()  # day and parts of each value that a `pop` with a key may have to repeat
 
     @property
@@ -138,7 +139,9 @@ class Model:
                 timeline.cold = timeline.cold.intersection(timeline.states[-1])
                 timeline.maybe_cold = timeline.maybe_cold.intersection(timeline.states[-1])
         for owner in owners:
+            deleted_at = self.timeline(table, owner).deleted_at
             self.write(table, owner, span=())
+            self.timeline(table, owner).deleted_at = deleted_at
         self.horizons[table] = horizon
 
     def write(
@@ -157,6 +160,8 @@ class Model:
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.unread += 1 + len(puts) + len(deleted)
         gone = deleted.union(span or ())
+        if deleted or span is not None:
+            timeline.deleted_at = timeline.version + 1
         if span is not None:
             timeline.dead += len(gone & puts.keys())  # an appended item that goes at once is written as a deletion
             timeline.spans += 1

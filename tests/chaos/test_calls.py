@@ -12,6 +12,7 @@ import pyarrow.dataset as ds
 import pytest
 from timetier import Change, OnceKey, Store, Table, Work
 
+from ..helpers.support.copies import apply_change
 from .calls import Calls, public_calls
 from .follower import Follower
 from .in_process import InProcessSystem
@@ -82,6 +83,17 @@ def test_a_scenario_notices_a_wrong_result(
     calls = Calls()
     with Store.open(system.connect) as store, pytest.raises(AssertionError, match=told):
         scenario(Context(calls.counted(store), calls, {}, Notices(system.folder), call, Random(1), ballast=0))
+
+
+@pytest.mark.medium
+def test_a_scenario_notices_a_lost_deletion(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Context, "wait_for_sink", lambda self: None)
+    with Store.open(system.connect) as store:
+        context = Context(store, Calls(), {}, Notices(system.folder), "copies", Random(1), ballast=0)
+        consumers.copying_worker(context)
+        monkeypatch.setattr(consumers, "apply_change", lambda copy, one: one.kind == "put" and apply_change(copy, one))
+        with pytest.raises(AssertionError, match="copy of"):
+            consumers.copying_worker(context)
 
 
 def test_a_scenario_notices_that_a_key_is_ignored(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -92,11 +92,18 @@ def without_erased(
         told = max(portion.position, Sweep.decode(portion.sweep).cleared) if portion.sweep else portion.version
         if told < record.version:
             portion = yield from _after_erasure(view, table, portion, record.version, has_sweeps)
-        has_items = portion.is_long or any(change.kind != "clear" for change in portion.changes)
-        if portion.version == record.version and not (portion.position or has_items or group in record.groups):
+        if not portion.position and group not in record.groups and _has_only_erasure(portion, record.version):
             portion = portion._replace(changes=[], missed_deletions=False)
         checked[at] = portion
     return checked
+
+
+def _has_only_erasure(portion: OwnerChanges, erased: int) -> bool:
+    """Return whether a portion tells of nothing after the version `erased`. A lowered horizon adds a version too."""
+    if portion.is_long or not portion.version or any(change.kind != "clear" for change in portion.changes):
+        return False
+    sweep = Sweep.decode(portion.sweep)
+    return portion.version == erased or (sweep.cleared == erased and not sweep.spans)
 
 
 def _find_records(view: View, table: str, owners: list[bytes]) -> Script[Mapping[bytes, ErasedOwner | TimeTierError]]:

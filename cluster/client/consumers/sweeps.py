@@ -100,7 +100,7 @@ def new_sweep(summary: DeletionSummary, position: int, *, was_tried: bool) -> Sw
     If it is `cleared`, a "clear" is all that it has to hand out.
     """
     if summary.cleared > position:
-        return Sweep(summary.through, summary.cleared)
+        return Sweep(summary.through, summary.cleared, tuple(summary.spans), _END)
     spans = tuple(span for span in summary.spans if span.version > position)
     if summary.unknown > position and (position or was_tried):  # a new group needs no gaps between all old items
         spans += (all_times(summary.unknown),)

@@ -1,14 +1,15 @@
-"""The scenario of a consumer group whose workers come and go, and fail at some of their work."""
+"""The scenarios of consumer groups whose workers come and go, and fail at some of their work."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from typing import Any
 
-from timetier import Consumer, OnceKey, Table
+from timetier import Consumer, OnceKey, Table, Unavailable
 from timetier.cluster.client.consumers.groups import Group
 from timetier.cluster.client.sync_store import run_script
 
+from ...helpers.support.copies import Copy, apply_change, copy_of
 from ..outcomes import is_transient
 from ..settings import PRIVATE
 from .context import Context, expect
@@ -59,10 +60,49 @@ def answering_workers(context: Context) -> None:
     drop(context, plain)
 
 
-def _join(context: Context, table: Table[Any]) -> Consumer[Any]:
+def copying_worker(context: Context) -> None:
+    """A worker is away while items are deleted and the sink runs. Its copy must end as the table is."""
+    table = context.store.table(context.name(), values="text")
+    owners = item, span, cleared, untouched = [context.name() for _ in range(OWNERS)]
+    copies: dict[str, Copy] = {owner: {} for owner in owners}
+    for owner in owners:
+        for number in range(ROUNDS):
+            _once(context, table, owner, f"item {number}", OnceKey(f"{owner}/{number}"))
+    _copy_until_equal(context, table, copies)
+    context.retry(table.delete, item, context.retry(table.timeline, item).items[2])
+    context.retry(table.delete_range, span, before=context.retry(table.timeline, span).items[2])
+    context.retry(table.delete_timeline, cleared)
+    for owner in (cleared, untouched):
+        _once(context, table, owner, "later", OnceKey(f"{owner}/later"))
+    context.wait_for_sink()
+    flagged = _copy_until_equal(context, table, copies)
+    assert untouched not in flagged, f"{untouched} has missed deletions, although it has had none"
+    drop(context, table)
+
+
+def _copy_until_equal(context: Context, table: Table[str], copies: dict[str, Copy]) -> set[str]:
+    """Apply all work, and compare the copies with the table. Return the owners that have missed deletions."""
+    flagged = set()
+    with _join(context, table, drain=True) as worker:
+        while True:
+            context.pause(0.0)
+            with suppress(TimeoutError, Unavailable):
+                for work in worker:
+                    with work:
+                        flagged |= {work.owner} if work.missed_deletions else set()
+                        for change in work.changes:
+                            apply_change(copies[work.owner], change)
+                break
+    for owner, copy in copies.items():
+        expect(copy, copy_of(context.retry(table.timeline, owner).items), f"copy of {owner}")
+    return flagged
+
+
+def _join(context: Context, table: Table[Any], *, drain: bool = False) -> Consumer[Any]:
+    options = {"takeover_s": 6, "timeout_s": 1.0 if drain else 0.05, "drain": drain}
     while True:
         try:
-            return table.consume("bots", takeover_s=6, timeout_s=0.05, max_changes=context.random.choice([None, 1]))
+            return table.consume("bots", max_changes=context.random.choice([None, 1]), **options)
         except Exception as error:
             if not is_transient(error):
                 raise

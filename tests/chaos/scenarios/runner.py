@@ -30,6 +30,7 @@ _BOTH_WAYS: dict[Scenario, float] = {
     tables.copy_and_append: 10,
     tables.changes: 10,
     consumers.answering_workers: 20,
+    consumers.copying_worker: 20,
     tables.idle_timelines: 3,
     tables.shortened_timelines: 10,
     tables.expiring_items: 10,

@@ -52,6 +52,26 @@ def killed(*_: object) -> None:
     raise Unavailable("killed")
 
 
+def test_a_restored_group_gets_the_deletions_that_were_waiting_and_no_others(old: Any, tmp_path: Path) -> None:
+    table = old.table("t")
+    table.put_many([(owner, START + at, b"done") for owner in ("deleted", "written") for at in range(3)])
+    answer_all(old)
+    table.delete("deleted", START + 1)
+    table.put("written", START + 3, b"waits")
+    for _ in range(2):  # the second one reuses the states of the first
+        assert command(old, "backup", tmp_path) == 0
+    with timetier.local(config=CONFIG) as new:
+        assert command(new, "restore", tmp_path) == 0
+        told = []
+        for work in new.table("t").consume("g", drain=True, timeout_s=120):
+            with work:
+                told += [(change.owner, change.kind, change.timestamp, change.end) for change in work.changes]
+    assert sorted(told) == [
+        ("deleted", "clear_range", START + 1, (START + 2, b"")),
+        ("written", "put", START + 3, None),
+    ]
+
+
 def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_shares
     table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])

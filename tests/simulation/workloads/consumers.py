@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 from itertools import pairwise
 from random import Random
 from typing import Any
@@ -15,7 +16,7 @@ from typing import Any
 import pytest
 from timetier.cluster.client import change_waits, group_calls
 from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.client.consumers import backlogs, behind, portions, positions, worker
+from timetier.cluster.client.consumers import backlogs, behind, portions, positions, sweeps, worker
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
@@ -23,6 +24,7 @@ from timetier.cluster.messages import PUT
 from timetier.cluster.replica.queries import later_changes
 from timetier.cluster.timelines.partitions import partition_of
 
+from ..checks.consumer_copies import DELETIONS_ARRIVE, ConsumerCopy
 from ..checks.truth import History
 from ..checks.version_cache import EFFECTS, OF_CONSUMERS
 from ..environment.loop import Life
@@ -36,8 +38,19 @@ ONE_EFFECT = "a write with a OnceKey is applied once"
 WORKERS = 3
 
 
+class _Logged(list):
+    """Changes that come from a log. Nothing else tells them from items that are read beyond it."""
+
+
 def tighten_consumers(patch: pytest.MonkeyPatch) -> None:
     """Make all limits so small that a run reaches them."""
+
+    def from_log(*arguments: Any, read: Any = portions._from_log) -> Any:
+        portion = read(*arguments)
+        return portion._replace(changes=_Logged(portion.changes))
+
+    patch.setattr(portions, "_from_log", from_log)
+    patch.setattr(sweeps, "PORTION_GAPS", 2)
     patch.setattr(table_changes, "PAGE_TIMELINES", 2)
     patch.setattr(group_calls, "LONGEST_RETRY_S", 1.0)
     patch.setattr(later_changes, "SLICES_PER_ANSWER", 2)
@@ -65,6 +78,11 @@ class SimConsumers:
         self._saved: Counter[str] = Counter()  # and has returned
         self._lives: dict[int, Life] = {}
         self._handled: set[tuple[str, int, Told]] = set()
+        self._copies = {
+            owner: ConsumerCopy(partial(world.checks.expiry.accepted_horizon, _timeline(owner)))
+            for owner in world.plan.shape.owners
+        }
+        self._began_at_version = world.topology.cluster_version
         self._is_calm = False
         self._begin()
 
@@ -116,6 +134,9 @@ class SimConsumers:
             stored = self._stored_positions(owner)
             if any(later < earlier for earlier, later in pairwise(stored)) or stored[-1] < self._saved[owner]:
                 self._world.report(STAYS_DONE, f"{owner} has the positions {stored}, after {self._saved[owner]}")
+            history = self._history(owner)
+            if stored[-1] == history.version and (kept := self._copies[owner].kept(history)):
+                self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}, and no change has said so")
         entries = self._world.checks.truth.of(EFFECTS).entries.values()
         effects = Counter(key for entry in entries for key in entry.keys or ())
         if twice := [key for key, count in effects.items() if count > 1]:
@@ -190,7 +211,7 @@ class SimConsumers:
         """Report that so many changes are done."""
         owner, portion = work.owner, work._delivery.portion
         rest = portion.changes[work._delivery.start + count :]
-        version = rest[0].version - 1 if rest else portion.version
+        version = rest[0].version - 1 if rest else portion.version  # gaps have the one after the position
         self._handled.update((owner, change.version, _told(change)) for change in work.changes[:count])
         self._done[owner] = max(self._done[owner], version)
         await work.done(through=work.changes[count - 1] if count < len(work.changes) else None, wait=wait)
@@ -209,13 +230,20 @@ class SimConsumers:
         if version > history.version:
             world.report(IN_ORDER, f"{what}, but only {history.version} is chosen")
             return
-        if position < history.jump_to <= version and not work.missed_deletions:
+        if position < history.jump_to <= version and not (work.missed_deletions or portion.sweep):
             world.report(IN_ORDER, f"{what}, but a loss was accepted in between")
-        got = [(change.version, _told(change)) for change in portion.changes]
+        if wrong := self._copies[owner].wrong_in(work, history):
+            world.report(DELETIONS_ARRIVE, f"{what}: {wrong}")
+        is_sweep = portion.sweep and work.missed_deletions
+        later = self._written(history, position, history.version) if is_sweep else []
+        if is_sweep and all(kind == PUT for _, (kind, *_) in later) and not self._may_lack_summary(history):
+            world.report(DELETIONS_ARRIVE, f"{what}, but nothing was deleted since")
+        got = [] if is_sweep else [(change.version, _told(change)) for change in portion.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
         written = self._written(history, position, version)
-        if work.missed_deletions:
+        is_logged = isinstance(portion.changes, _Logged) or any(told[0] != PUT for _, told in got)
+        if not is_logged:
             existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
             written = sorted((one for one in written if one[1][0] == PUT), key=lambda one: (one[0], one[1][1]))
             needed = [one for one in written if (one[0], one[1][1]) in existing]
@@ -225,6 +253,10 @@ class SimConsumers:
         missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
         if missing or got != [one for one in written if one in got]:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
+
+    def _may_lack_summary(self, history: History) -> bool:
+        """Return whether a log may have gone without leaving a summary of its deletions."""
+        return bool(history.jump_to) or self._began_at_version < 7
 
     def _written(self, history: History, after: int, last: int) -> list[tuple[int, Told]]:
         versions = sorted(at for at in history.entries if after < at <= last)

@@ -73,6 +73,7 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
 
         with pytest.raises(InvalidRequest, match="does not belong"):
             stranger.table("a").append("long", b"", idempotency_key=key.with_(origin=b"\xc1"))
+        key = work.key(work.changes[0])
         forged = key.with_(origin=work_key("a", "g", "", b"ann", work.changes[0], "").origin)
         stranger.table("a").append("forged", b"yes", idempotency_key=forged)
         first = local.table("a").append("forged", b"yes", idempotency_key=key)

@@ -1,0 +1,54 @@
+"""A summary of deletions claims too much at worst, and stays small."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timestamp_floor
+from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
+from timetier.cluster.messages.deletion_summary import MOST_SPANS, DeletionSummary
+from timetier.cluster.replica.state.rows import TimelineMeta, is_plain_meta
+from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
+
+TIMES = st.integers(-200, 200) | st.sampled_from([MIN_TIMESTAMP, MAX_TIMESTAMP])
+MUTATIONS = st.tuples(st.sampled_from([PUT, *[DELETE] * 30, ERASE, ERASE, WIPE]), TIMES, TIMES)
+
+
+def key_of(kind, one, other):
+    if kind == ERASE:
+        return span_key(timestamp_floor(min(one, other)), item_key(max(one, other), b"id"))
+    return b"" if kind == WIPE else item_key(one)
+
+
+@given(st.lists(st.lists(st.lists(MUTATIONS, min_size=1, max_size=30) | st.none(), max_size=6), max_size=6))
+def test_every_deletion_is_covered_at_its_version_or_later(rounds):
+    encoded, version, deleted = b"", 0, []
+    for entries in rounds:
+        summary, known = DeletionSummary.decode(encoded), []
+        for mutations in entries:
+            version += 1
+            if mutations is not None:
+                known.append((version, bytes(one[0] for one in mutations), [key_of(*one) for one in mutations]))
+            for kind, one, other in mutations or [(WIPE, 0, 0)]:
+                times = {PUT: [], DELETE: [one], ERASE: [one, other], WIPE: [MIN_TIMESTAMP, 0, MAX_TIMESTAMP]}[kind]
+                deleted += [(version, time) for time in times]
+        summary.add(known)
+        summary.skip_to(version)
+        encoded = summary.encode()
+    summary = DeletionSummary.decode(encoded)
+    assert len(summary.spans) <= MOST_SPANS
+    for _ in range(2):
+        for at, time in deleted:
+            in_spans = [span.version for span in summary.spans if span.first <= time <= span.last]
+            assert at <= max(summary.cleared, summary.unknown, *in_spans)
+        summary.condense()
+
+
+def test_a_meta_row_keeps_the_summary_in_each_of_its_forms():
+    summary = DeletionSummary(5, cleared=3).encode()
+    for log_low in (1, 6):
+        for spans in ((), (DeletedSpan(b"", item_key(1), 2),)):
+            for checked in (0, 5):
+                meta = TimelineMeta(5, 5, log_low, checked=checked, deleted_spans=spans, deletions=summary)
+                meta.ballot, meta.origin = (0, (1, 1, 1)), (1, 1, 1)
+                found = TimelineMeta.decode(row := meta.encode())
+                assert (found.deletions, found.deleted_spans, found.checked) == (summary, spans, checked)
+                assert is_plain_meta(row) == (log_low == 1 and not spans)
