@@ -201,9 +201,13 @@ class AskHorizons(Message):
 
 
 class Horizons(Message):
-    """Response to `AskHorizons`. `highest`: by table, in any bucket. `held`: tables whose lowering has not ended."""
+    """Response to `AskHorizons`. `highest`: by table, in any bucket. `held`: tables whose lowering has not ended.
+
+    `horizon_hash`: see `Same`.
+    """
 
     gate: ClassVar[Gate] = LOWERED_HORIZONS
 
     highest: dict[bytes, int]
     held: list[bytes]
+    horizon_hash: int

@@ -289,7 +289,7 @@ def _horizons(replica: Replica, _: AskHorizons) -> Slices[Answer]:
         if bucket in replica.owned_set and not replica.core.quarantine.covers_bucket(bucket_prefix(bucket)):
             replica.links.summary(bucket, b"")
             yield
-    return Horizons(summaries.highest(), summaries.held_tables()), 0
+    return Horizons(summaries.highest(), summaries.held_tables(), summaries.horizon_hash), 0
 
 
 def _items(replica: Replica, message: AskItems) -> Slices[Answer]:

@@ -4,18 +4,23 @@ An item is too old if it is older than its table's retention, by the time that d
 horizon of its bucket. While a horizon is being lowered, its hold counts in its place: a peer may still go by the old
 one, and readers go by the greatest that they hear of (`client/catalog/horizon_lowering.py`).
 
+A replica may lack a horizon that was chosen. So it leaves an item to the other replicas if that lies below a horizon
+that it has accepted, or that a peer has told of (`storage/peer_horizons.py`), or if it is older than a retention that
+has ended since a peer was last heard.
+
 As in `time_bounds.py`, this holds only for the times that callers give to puts and appends.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Sequence
 
 from ...blocks.link import decode_horizon, horizon_key
 from ...errors import TimeTierError
 from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
-from ...messages import APPEND, CLOCK_TOLERANCE_US, EXPIRED, EXPIRED_WRITES, PUT, UNAVAILABLE, Write
+from ...messages import APPEND, CLOCK_TOLERANCE_US, EXPIRED, EXPIRED_WRITES, PUT, UNAVAILABLE, Horizons, Write
 from ...placement.topology import TablePolicy, Topology
 from ..state.core import Core
 from ..state.expiry import Settle
@@ -25,23 +30,40 @@ from .appends import TIMESTAMP_BYTES
 from .time_bounds import OutOfBounds
 
 _ASK_ANOTHER = OutOfBounds(UNAVAILABLE, 0)
+_MOST_EARLIER = 16
 
 
 class ExpiredWrites:
-    """Judges the writes that one replica is sent."""
+    """Judges the writes that one replica is sent. `needs_peer`: it waits to `hear` one that has the same horizons."""
 
     def __init__(self, core: Core, links: LinkIndex, settle: Settle) -> None:
+        self.needs_peer = False
         self._core = core
         self._links = links
         self._settle = settle
         self._topology: Topology | None = None  # while nothing is refused
         self._has_retention = False
+        self._earlier: deque[Topology] = deque(maxlen=_MOST_EARLIER)  # with other policies, since a peer was heard
+        self._of_peer: dict[bytes, int] = {}  # by table, its highest horizon
 
     def update(self, topology: Topology) -> None:
         """Take the current policies of the tables."""
-        self._topology = topology if EXPIRED_WRITES.is_open(topology.cluster_version) else None
+        if not EXPIRED_WRITES.is_open(topology.cluster_version):
+            return
+        before, self._topology = self._topology, topology
+        if before is not None and (before.tables, before.default_table) == (topology.tables, topology.default_table):
+            return
+        self.needs_peer = bool(self._core.peers)
+        if before is not None and self.needs_peer:
+            self._earlier.append(before)
         policies = [*topology.tables.values(), topology.default_table]
         self._has_retention = any(policy and policy.retention for policy in policies)
+
+    def hear(self, peer: Horizons) -> None:
+        """Take the horizons of a peer, which was asked after the last `update`."""
+        self.needs_peer = peer.horizon_hash != self._core.summaries.horizon_hash
+        self._of_peer = peer.highest if self.needs_peer else {}
+        self._earlier.clear()
 
     def refusals(self, message: Write, lows: Sequence[int], now_us: int, now: float) -> dict[int, OutOfBounds]:
         """Return the requests with an item that is too old, by index. `lows`: where the items of each begin.
@@ -49,9 +71,8 @@ class ExpiredWrites:
         `now_us`: the time for writes.
         """
         summaries = self._core.summaries
-        if self._topology is None or not (self._has_retention or summaries.moving or summaries.highest()):
-            return {}
-        if not (suspects := self._suspects(message, lows, now_us)):
+        is_idle = not (self._has_retention or self.needs_peer or summaries.moving or summaries.highest())
+        if self._topology is None or is_idle or not (suspects := self._suspects(message, lows, now_us)):
             return {}
         found, deletion_time_us = {}, self._core.deletion_time_us()
         for index in suspects:
@@ -65,13 +86,15 @@ class ExpiredWrites:
                 limit = MIN_TIMESTAMP if policy is None else policy.expired_before(deletion_time_us)
                 if refusal := self._judge(bucket_of(timeline), table, min(times), limit, now):
                     found[index] = refusal
+                elif min(times) < self._may_be_missed(table, deletion_time_us):
+                    found[index] = _ASK_ANOTHER
         return found
 
     def _suspects(self, message: Write, lows: Sequence[int], now_us: int) -> set[int]:
         """Return the requests that may be too old. One comparison for each item clears nearly all of them."""
         summaries, bound = self._core.summaries, MIN_TIMESTAMP
         for table in {timeline[5 : 5 + timeline[4]] for timeline in message.timelines if len(timeline) > 5}:
-            bound = max(bound, summaries.highest().get(table, bound))
+            bound = max(bound, summaries.highest().get(table, bound), self._may_be_missed(table, now_us))
             if (policy := self._policy_of(table)) and policy.retention:
                 bound = max(bound, (now_us + CLOCK_TOLERANCE_US) * policy.per_second // 1_000_000 - policy.retention)
         found = set()
@@ -104,6 +127,13 @@ class ExpiredWrites:
         if core.summaries.doubted(bucket, now):
             self._settle(system, now)
         return _ASK_ANOTHER  # it has accepted a horizon that would hide the item, and that may have been chosen
+
+    def _may_be_missed(self, table: bytes, now_us: int) -> int:
+        """Return how high a horizon can be that this replica lacks, and that the table's retention does not explain."""
+        if not self.needs_peer:
+            return MIN_TIMESTAMP
+        policies = filter(None, [topology.policy(table.decode(errors="replace")) for topology in self._earlier])
+        return max([self._of_peer.get(table, MIN_TIMESTAMP), *(policy.expired_before(now_us) for policy in policies)])
 
     def _policy_of(self, table: bytes) -> TablePolicy | None:
         return self._topology.policy(table.decode(errors="replace")) if table and self._topology else None

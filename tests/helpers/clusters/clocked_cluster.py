@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 from support import virtual_time
 from timetier.cluster.carriers.base import Handler
+from timetier.cluster.client.catalog.horizon_lowering import lower_horizons
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, PeerBatch, SingleMessage
@@ -148,9 +149,11 @@ class ClockedCluster(InProcessCluster):
         self._runs, now_us = self._runs + 1, self.now_us() + self.skew_us[0]
         cut_offs = chosen_cut_offs(self.policy, now_us, before=before, by_event_time=before is not None)
         tasks = [TableSink(b"t", self.policy, cut_offs)]
+        failures = await self.run(lower_horizons(self.store.view, range(self.topology.storage_groups)))
         report = await self.run(
             sink(self.store.view, tasks, run=f"run{self._runs}", now_us=now_us, settings=SINK, **options)
         )
+        report.errors += failures
         await asyncio.sleep(0.5)
         return report
 

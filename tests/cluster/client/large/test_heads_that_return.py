@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from clusters.clocked_cluster import HEARD_S, YEAR_US, ClockedCluster, play
@@ -38,6 +39,7 @@ from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.keys import bucket_of, is_system, parts_timeline, system_timeline
 from timetier.cluster.messages import APPEND, PUT, Dump, Message, Write
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
+from timetier.cluster.replica.paxos.expired_writes import ExpiredWrites
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.scripting.health.speed_watch import SpeedWatch
@@ -210,7 +212,10 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
 
 
 async def reset_that_uncovers_a_value(cluster: ClockedCluster, owner: str, *, is_located: bool = True) -> Stepped:
-    """Return a reset that is about to lower a horizon, which hides a large value that it has not deleted."""
+    """Return a reset that is about to lower a horizon, which hides a large value that it has not deleted.
+
+    Its write was taken by a replica that did not know of the horizon yet.
+    """
     view, now_us = cluster.store.view, cluster.now_us()
     system, future = system_timeline(bucket_of(timeline_of(cluster, owner))), (now_us + YEAR_US).to_bytes(8, "little")
     await cluster.run(write_one(view, WriteRequest(system, bytes((PUT,)), [horizon_key(b"t")], [future]), TIMEOUT_S))
@@ -218,7 +223,8 @@ async def reset_that_uncovers_a_value(cluster: ClockedCluster, owner: str, *, is
     await cluster.run(reset.until_it_writes(horizon_key(b"t")))
     request = append_request(b"t", cluster.topology.buckets, 1_000_000, (owner, VALUE, now_us), None)
     writer = Stepped(write_large(view, request, TIMEOUT_S))
-    await cluster.run(writer.until(lambda: bool(request.appended) and not is_located))
+    with mock.patch.object(ExpiredWrites, "refusals", lambda *_: {}):
+        await cluster.run(writer.until(lambda: bool(request.appended) and not is_located))
     return reset
 
 
@@ -282,10 +288,10 @@ def test_an_interrupted_reset_holds_up_the_collector_only_while_a_replica_is_awa
     async def steps(cluster: ClockedCluster) -> None:
         reset = await reset_that_uncovers_a_value(cluster, "a")
         await cluster.run(reset.until_it_writes(hold_key(b"t")))  # and is never heard of again
-        await cluster.table.put("a", cluster.now_us(), VALUE, id="gone")
+        await cluster.table.append("a", VALUE)
         await cluster.table.apply("a", Batch[bytes]().clear().append(VALUE))
         await cluster.stop_nodes(cluster.names[2])
-        with pytest.raises(Unavailable, match="`timetier clocks --reset-horizon t` has not ended"):
+        with pytest.raises(Unavailable, match="only be lowered while all storage replicas serve"):
             await collect(cluster)
         await cluster.start()
         assert (await collect(cluster), await cluster.values("a")) == (2, [VALUE])
