@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from timetier import Batch, ItemExists, OutcomeUnknown
+from timetier import Batch, ItemExists, KeyReused, OutcomeUnknown
 from timetier.cluster.keys import MAX_VALUE_BYTES
 
 from ..outcomes import is_transient
@@ -46,6 +46,10 @@ def repeated_job(context: Context) -> None:
             again = _answer(context, name, job[name])
             if _ERASED not in (again, answers[name]):
                 expect(again, answers[name], f"answer to {name} in {owner}")
+        changed = partial(table.put, owner, 1, b"other")
+        expect(_answer(context, "put with a version", changed), KeyReused, f"answer to other content in {owner}")
+        again = _answer(context, "append", partial(job["append"], if_version=0))
+        expect(again, answers["append"], f"answer to append with a version in {owner}")
         found = context.retry(lambda: [item.value for item in table.iterate(owner, oldest_first=True)])
         expect(found, [b"many", b"new", b"replaced", large, b"first", b"second", b"last"], f"items of {owner}")
 
@@ -60,8 +64,8 @@ def _answer(context: Context, key: str, call: Callable[..., object]) -> object:
     while True:
         try:
             return call(idempotency_key=key)
-        except ItemExists:
-            return ItemExists
+        except (ItemExists, KeyReused) as error:
+            return type(error)
         except Exception as error:
             if not is_transient(error):
                 raise
