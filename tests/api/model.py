@@ -17,18 +17,19 @@ from timetier.cluster.timelines.heads import PART_BYTES, is_head
 LEAST, GREATEST = -(2**63), 2**63 - 1
 DAY_S = 86_400
 START_S = 19_800 * DAY_S  # of the cluster's clock: 18 March 2024
+BOUNDS = ("since", "after", "before")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def _policy(per_second: int, *, retention_days: int = 0, keep_last: int = 0) -> TablePolicy:
+def _policy(per_second: int, *, retention_days: int = 0, **more: Any) -> TablePolicy:
     day = DAY_S * per_second
-    return TablePolicy(per_second, cold_after=day, window=day, retention=retention_days * day, keep_last=keep_last)
+    return TablePolicy(per_second, cold_after=day, window=day, retention=retention_days * day, **more)
 
 
 POLICIES = {
     "plain": _policy(1_000_000),
     "expiring": _policy(1_000, retention_days=10),
-    "short": _policy(1, keep_last=20),
+    "short": _policy(1, keep_last=20, has_times=False),
 }
 DEFAULT_POLICY = _policy(1_000_000_000)
 
@@ -101,9 +102,9 @@ class Model:
         horizon = self.horizons[table]
         return {key: row for key, row in self.timeline(table, owner).states[version].items() if key[0] >= horizon}
 
-    def keys(self, table: str, owner: Owner, after: Any = None, before: Any = None) -> list[Key]:
+    def keys(self, table: str, owner: Owner, after: Any = None, before: Any = None, since: Any = None) -> list[Key]:
         """Return the keys of a span, oldest first."""
-        return sorted(filter(between(table, after, before), self.items(table, owner)))
+        return sorted(filter(between(table, after, before, since), self.items(table, owner)))
 
     def parts(self, table: str, owner: Owner) -> int:
         """Return the number of parts that the items of a timeline need."""
@@ -229,8 +230,16 @@ def place(table: str, bound: Any) -> tuple[Any, ...]:
     return (instant(table, bound),)
 
 
-def between(table: str, after: Any, before: Any) -> Callable[[Key], bool]:
-    """Return whether a key is strictly between two bounds."""
+def is_bare_date(time: Any) -> bool:
+    return isinstance(time, str) and len(time) == len("2024-01-15") and time.count("-") == 2
+
+
+def between(table: str, after: Any, before: Any, since: Any = None) -> Callable[[Key], bool]:
+    """Return whether a key is within the bounds, of which `since` is inclusive, and a bare date as `after`."""
+    if is_bare_date(after):
+        later, within = between(table, None, None, after), between(table, None, before, since)
+        return lambda key: later(key) and within(key)
+    first = (-math.inf,) if since is None else place(table, since)
     low = (-math.inf,) if after is None else place(table, after)
     high = (math.inf,) if before is None else place(table, before)
-    return lambda key: low < key[: len(low)] and key[: len(high)] < high
+    return lambda key: first <= key[: len(first)] and low < key[: len(low)] and key[: len(high)] < high

@@ -18,8 +18,9 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.timelines.packed_items import Item
 
 from .bad_values import BadValues, stored
-from .model import DAY_S, POLICIES, START_S, Key, Owner, raw
+from .model import BOUNDS, DAY_S, POLICIES, START_S, Key, Owner, raw
 from .session import CHOSEN_S
+from .units import REFUSAL, is_mistaken
 from .writes import key_of
 
 _LARGE_BYTES = 1 << 20  # of all values: from here on a page may be short of its limit
@@ -41,6 +42,8 @@ class Reads(BadValues):
 
     def timeline(self, table: str, owner: Owner, pages: int = 1, **options: Any) -> None:
         """Read some pages, each from the `next` of the one before."""
+        if self._is_refused_read(table, "timeline", owner, options):
+            return
         keys, limit = self._keys(table, owner, options), options.get("limit", 20)
         for _ in range(pages):
             with self._costs(table, [owner], min(limit, len(keys)), limit=limit):
@@ -54,9 +57,10 @@ class Reads(BadValues):
     def spans_at_once(self, table: str, spans: list[tuple[Owner, dict[str, Any]]]) -> None:
         """Read and count spans in concurrent calls, which share messages."""
         handle = self.store.table(table).asynchronous
+        spans = [span for span in spans if not self._is_refused_read(table, "timeline", *span)]
 
         async def read(owner: Owner, options: dict[str, Any]) -> tuple[Page, int]:
-            bounds = {name: options.get(name) for name in ("after", "before")}
+            bounds = {name: options.get(name) for name in BOUNDS}
             return await asyncio.gather(handle.timeline(owner, **options), handle.count(owner, **bounds))
 
         async def read_all() -> list[tuple[Page, int]]:
@@ -68,6 +72,8 @@ class Reads(BadValues):
             assert count == len(keys)
 
     def timelines(self, table: str, owners: list[Owner], **options: Any) -> None:
+        if self._is_refused_read(table, "timelines", owners, options):
+            return
         before, limit = options.get("before"), options.get("limit", 20)
         bounds = before if isinstance(before, list) else [before] * len(owners)
         each = [self._keys(table, owner, {"before": bound}) for owner, bound in zip(owners, bounds, strict=True)]
@@ -77,18 +83,24 @@ class Reads(BadValues):
             self._check_page(table, owner, page, keys, limit)
 
     def iterate(self, table: str, owner: Owner, **options: Any) -> None:
+        if self._is_refused_read(table, "iterate", owner, options):
+            return
         keys, limit = self._keys(table, owner, options), options.get("limit_per_page", 1_000)
         with self._costs(table, [owner], len(keys), pages=1 + len(keys) // limit, limit=limit):
             items = list(self._reader(table).iterate(owner, **options))
         self._check_items(table, owner, items, keys)
 
     def count(self, table: str, owner: Owner, **options: Any) -> None:
+        if self._is_refused_read(table, "count", owner, options):
+            return
         expected = len(self._keys(table, owner, options))
         with self._costs(table, [owner], expected, limit=10_000):
             assert self.store.table(table).count(owner, **options) == expected
 
     def feed(self, table: str, owners: list[Owner], pages: int = 1, **options: Any) -> None:
         """Read some pages, each from the `next` of the one before."""
+        if self._is_refused_read(table, "feed", owners, options):
+            return
         names = {raw(owner): owner for owner in reversed(owners)}
         each = [(key, len(name), name) for name in names for key in self._keys(table, name, options)]
         left, limit = sorted(each, reverse=True), options.get("limit", 20)
@@ -224,8 +236,15 @@ class Reads(BadValues):
         for table, owner in list(self.model.timelines):
             self.timeline(table, owner, pages=100, limit=10_000)
 
+    def _is_refused_read(self, table: str, method: str, owners: Any, options: dict[str, Any]) -> bool:
+        if not is_mistaken(table, method, (owners,), options):
+            return False
+        with pytest.raises(InvalidRequest, match=REFUSAL):
+            next(getattr(self.store.table(table), method)(owners, **options))
+        return True
+
     def _keys(self, table: str, owner: Owner, options: dict[str, Any]) -> list[Key]:
-        keys = self.model.keys(table, owner, options.get("after"), options.get("before"))
+        keys = self.model.keys(table, owner, options.get("after"), options.get("before"), options.get("since"))
         return keys if options.get("oldest_first") else keys[::-1]
 
     def _is_large(self, table: str, owner: Owner) -> bool:

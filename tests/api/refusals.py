@@ -66,7 +66,9 @@ def would_miss(model: Model, table: str, owner, operations) -> bool:
     named = {
         _timestamp(table, one.timestamp) for one in operations if one.kind in ("put", "delete") and one not in bare
     }
-    spans = [between(table, one.after, one.before) for one in operations if one.kind in ("delete_range", "clear")]
+    spans = [
+        between(table, one.after, one.before, one.since) for one in operations if one.kind in ("delete_range", "clear")
+    ]
     items = model.items(table, owner)
     keys = {(timestamp, b"") for timestamp, _ in items} - items.keys()
     keys &= {(_timestamp(table, one.timestamp), b"") for one in bare}

@@ -15,7 +15,7 @@ from timetier.cluster.timelines.packed_items import Item
 
 from .checked import Checked
 from .cluster import Shape
-from .model import DAY_S, EPOCH, GREATEST, LEAST, START_S, Key, Owner, instant, policy_of
+from .model import BOUNDS, DAY_S, EPOCH, GREATEST, LEAST, START_S, Key, Owner, instant, policy_of
 
 TABLES = ["plain", "plain", "plain", "expiring", "expiring", "expiring", "short", "unlisted"]
 OWNERS: list[Owner] = ["a", b"a", "ab", "é", b"\x00", b"\xff" * 255, 7]
@@ -46,17 +46,17 @@ _VALID: dict[str, dict[str, Any]] = {
     "delete_many": {"keys": [], "if_version": None},
     "get_many": {"keys": []},
     "delete_timeline": {"owner": "a", "if_version": None},
-    "delete_range": {"owner": "a", "after": None, "before": 0, "keep_last": None, "if_version": None},
-    "timeline": {"owner": "a", "after": None, "before": None, "limit": 1},
-    "iterate": {"owner": "a", "after": None, "before": None, "limit_per_page": 1},
-    "count": {"owner": "a", "after": None, "before": None},
+    "delete_range": {"owner": "a", "since": None, "after": None, "before": 0, "keep_last": None, "if_version": None},
+    "timeline": {"owner": "a", "since": None, "after": None, "before": None, "limit": 1},
+    "iterate": {"owner": "a", "since": None, "after": None, "before": None, "limit_per_page": 1},
+    "count": {"owner": "a", "since": None, "after": None, "before": None},
     "timelines": {"owners": ["a"], "before": None, "limit": 1},
-    "feed": {"owners": ["a"], "after": None, "before": None, "limit": 1},
+    "feed": {"owners": ["a"], "since": None, "after": None, "before": None, "limit": 1},
     "watch": {"owners": ["a"], "after": None},
     "owners": {"prefix": "", "after": None, "limit": 1},
 }
 _BAD_LIMITS = [0, -1, 10_001, None, True]
-_BAD_TIMES = [LEAST - 1, GREATEST + 1, 1.5, True, "not a time", "20240115", datetime(2024, 1, 1)]
+_BAD_TIMES = [LEAST - 1, GREATEST + 1, 1.5, True, "not a time", "20240115", datetime(2024, 1, 1), "2024-01-01T12:00"]
 _BAD: dict[str, list[Any]] = {
     "owner": ["", b"", b"x" * 256, "é" * 128, "\ud800", None, True, 1.0],
     "owners": [[""], ["a", b"x" * 256], ["a"] * 10_001, None],
@@ -70,7 +70,7 @@ _BAD: dict[str, list[Any]] = {
     "if_version": [-1, GREATEST + 1, "1", True],
     "keep_last": [0, -1, GREATEST + 1, 1.0],
     **dict.fromkeys(["limit", "limit_per_page"], _BAD_LIMITS),
-    **dict.fromkeys(["timestamp", "after", "before"], _BAD_TIMES),
+    **dict.fromkeys(["timestamp", *BOUNDS], _BAD_TIMES),
 }
 
 
@@ -158,6 +158,8 @@ class Steps:
         match self._random.choice(["put", "put_many", "append", "append", "append_many", "append_at_once"]):
             case "put":
                 timestamp, item_id = self._address()
+                if self._once_in(5):  # an item in any unit can be copied
+                    timestamp, item_id = Appended(*self._key(), 1), b""
                 return step("put", table, owner, timestamp, self._value(), id=item_id or None, **self._condition())
             case "put_many":
                 places = [(self._any_owner(), *self._address()) for _ in self._few()]
@@ -181,7 +183,7 @@ class Steps:
                 operations = [self._operation() for _ in range(self._random.choice([2, 4, 8, 1, 0]))]
                 return step("apply", table, owner, operations, **self._condition())
             case "pop":
-                return step("pop", table, owner, timestamp, item_id)
+                return step("pop", table, owner, timestamp, item_id or None)
             case _:
                 return step("put_if_absent", table, owner, timestamp, self._value(), item_id)
 
@@ -219,10 +221,10 @@ class Steps:
             ["span", "span", "span", "span", "newest", "each", "each", "one", "many", "all", "edge", "edge", "gaps"]
         ):
             case "span":
-                bounds = choice([["after"], ["before"], ["after", "before"]])
+                bounds = choice([["after"], ["since"], ["before"], ["after", "before"], ["since", "before"], BOUNDS])
                 return step("delete_range", table, owner, **{at: self._bound() for at in bounds}, **self._condition())
             case "edge":
-                edge = {choice(["after", "before"]): choice([LEAST, GREATEST])}
+                edge = {choice(BOUNDS): choice([LEAST, GREATEST])}
                 return step("delete_range", table, owner, **edge)
             case "gaps":
                 return step("delete_gaps", table, owner, choice([3, 60]))
@@ -326,6 +328,8 @@ class Steps:
                 return step(other)
 
     def _refused(self) -> Step:
+        if self._once_in(5):
+            return step("put_in_former_unit", self._table, self._owner)
         method = self._random.choice(list(_VALID))
         name = self._random.choice(list(_VALID[method]))
         return Step("refused", (self._table, method), {**_VALID[method], name: self._random.choice(_BAD[name])})
@@ -369,7 +373,7 @@ class Steps:
         if self._once_in(4):
             return choice([LEAST, LEAST, GREATEST, GREATEST, LEAST + 1, GREATEST - 1, 0, -1])
         if self._once_in(6):
-            return min(START_S * policy_of(self._table).per_second * 1_000, 4 * 10**18)  # in the wrong unit
+            return START_S * choice([1, 1_000, 1_000_000, 1_000_000_000])  # mostly in another unit
         days = choice([-1, 0, -3, -9, -10, -10, -11, -30, 2])
         return model.midnight(self._table) + days * DAY_S * policy_of(self._table).per_second + choice([0, -1, 1])
 
@@ -407,7 +411,10 @@ class Steps:
 
     def _bound(self) -> Any:
         timestamp, item_id = self._key()
-        match self._random.choice(["time"] * 5 + ["token", "token", "item", "appended", "between"]):
+        match self._random.choice(["time"] * 5 + ["token", "token", "item", "appended", "date", "between"]):
+            case "date":
+                days = self._api.model.day + self._random.choice([0, -1, -3, -10, 2])
+                return str((EPOCH + timedelta(seconds=START_S, days=days)).date())
             case "time":
                 return self._time(timestamp)
             case "token":
@@ -422,4 +429,4 @@ class Steps:
                 return self._random.choice([midnight + timedelta(microseconds=500), *ends])
 
     def _span(self) -> dict[str, Any]:
-        return {name: self._bound() for name in ("after", "before") if self._once_in(3)}
+        return {name: self._bound() for name in BOUNDS if self._once_in(4)}

@@ -30,7 +30,7 @@ CONFIG = {
     "tables": {
         "plain": DAILY,
         "expiring": DAILY | {"timestamp_unit": "ms", "retention": "10d"},
-        "short": DAILY | {"timestamp_unit": "s", "keep_last": 20},
+        "short": DAILY | {"timestamp_unit": "s", "keep_last": 20, "timestamps": "numbers"},
     },
     "default_table": DAILY | {"timestamp_unit": "ns"},
 }

@@ -12,14 +12,17 @@ from typing import Any
 import pytest
 from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
+from timetier.cluster.client.table import with_unit
+from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import Expired, InvalidRequest, ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import encode_token, item_key
 
 from .bad_values import BadValues, stored
 from .horizons import Horizons
-from .model import GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
+from .model import BOUNDS, GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
 from .refusals import IN_THE_WAY, MISSES, is_too_old, latest_append, may_be_blocked, operations_of, would_miss
+from .units import REFUSAL, is_mistaken
 
 
 class Writes(BadValues, Horizons):
@@ -31,6 +34,8 @@ class Writes(BadValues, Horizons):
             assert version == self.model.write(table, owner, {key_of(table, timestamp, options.get("id", b"")): value})
 
     def put_if_absent(self, table: str, owner: Owner, timestamp: Any, value: bytes, id: str | bytes = b"") -> None:
+        if self._is_refused(table, "put", owner, timestamp, value, id=id, if_absent=True):
+            return
         key = key_of(table, timestamp, id)
         if key not in self.model.items(table, owner):
             if self._is_too_old(table, [key]):
@@ -46,8 +51,10 @@ class Writes(BadValues, Horizons):
             self.model.write_nothing(table, owner)
         assert exists.value.version == self.model.timeline(table, owner).version
 
-    def pop(self, table: str, owner: Owner, timestamp: Any, id: str | bytes = b"") -> None:
-        key = key_of(table, timestamp, id)
+    def pop(self, table: str, owner: Owner, timestamp: Any, id: str | bytes | None = None) -> None:
+        if self._is_refused(table, "pop", owner, timestamp, id=id):
+            return
+        key = key_of(table, timestamp, id or b"")
         row, item = self.model.items(table, owner).get(key), self._call(table, "pop", owner, timestamp, id=id)
         assert (item and item[:4]) == (row and (key[0], row.value, key[1], row.version))
         if row is not None:
@@ -59,7 +66,11 @@ class Writes(BadValues, Horizons):
 
     def apply(self, table: str, owner: Owner, operations: list[Operation], **options: Any) -> None:
         began_us, timeline = self._now_us(), self.model.timeline(table, owner)
-        void = [one for one in operations if one.kind == "delete_range" and not _has_room(table, one.after, one.before)]
+        void = [
+            one
+            for one in operations
+            if one.kind == "delete_range" and not _has_room(table, one.after, one.before, one.since)
+        ]
         try:
             applied = self._write(table, [owner], len(operations), "apply", owner, Batch(operations), **options)
         except InvalidRequest:
@@ -70,7 +81,7 @@ class Writes(BadValues, Horizons):
         lenders, places = set(self.model.items(table, owner)), iter(applied.appended)
         hot, puts = lenders - timeline.maybe_cold, dict[Key, bytes]()
         deleted, spanned, spans = set[Key](), set[Key](), 0
-        for kind, time, value, item_id, after, before in operations:
+        for kind, time, value, item_id, after, before, since in operations:
             if kind in ("put", "append"):
                 key = key_of(table, time, item_id) if kind == "put" else (at := next(places))[:2]
                 if kind == "append":
@@ -82,7 +93,7 @@ class Writes(BadValues, Horizons):
             if kind == "delete":
                 deleted |= (gone := {key_of(table, time, item_id)})
             else:
-                spanned |= (gone := set(filter(between(table, after, before), [*timeline.states[-1], *puts])))
+                spanned |= (gone := set(filter(between(table, after, before, since), [*timeline.states[-1], *puts])))
                 spans += 1
             timeline.dead += len(gone & puts.keys())
             puts, hot = {key: value for key, value in puts.items() if key not in gone}, hot - gone
@@ -173,19 +184,19 @@ class Writes(BadValues, Horizons):
             assert listed == ([(0, 0, 0, True)] if table in POLICIES else [])
 
     def delete_range(self, table: str, owner: Owner, **options: Any) -> None:
-        after, before, kept = options.get("after"), options.get("before"), options.get("keep_last")
-        keys, present = self.model.keys(table, owner, after, before), self.model.timeline(table, owner).version
+        since, after, before, kept = map(options.get, (*BOUNDS, "keep_last"))
+        keys, present = self.model.keys(table, owner, after, before, since), self.model.timeline(table, owner).version
         try:
             version = self._write(table, [owner], min(kept or 0, len(keys)), "delete_range", owner, **options)
         except InvalidRequest:
-            assert not _has_room(table, after, before), "a span is refused that can have items"
+            assert not _has_room(table, after, before, since), "a span is refused that can have items"
             return
         if version is None:
             return
         doomed = keys[:-kept] if kept else keys
-        if not doomed and kept and self._key and _has_room(table, after, before):
+        if not doomed and kept and self._key and _has_room(table, after, before, since):
             assert version == self.model.write_nothing(table, owner)
-        elif not doomed and (kept or (version == present and not _has_room(table, after, before))):
+        elif not doomed and (kept or (version == present and not _has_room(table, after, before, since))):
             assert version == present, "nothing is written if there is nothing to delete"
         else:
             assert version == self.model.write(table, owner, span=doomed)
@@ -236,7 +247,9 @@ class Writes(BadValues, Horizons):
             self._take_appended(table, owner, items, began_us, None)
 
     def _write(self, table: str, owners: list[Owner], size: int, method: str, *arguments: Any, **options: Any) -> Any:
-        """Make a call. Return its result, or None if its condition does not hold."""
+        """Make a call. Return its result, or None if it is refused."""
+        if self._is_refused(table, method, *arguments, **options):
+            return None
         call = partial(self._call, table, method)
         owners, wanted = list(dict.fromkeys(map(raw, owners))), options.get("if_version")
         if wanted is not None and wanted % 2 and wanted < 1 << 62:  # a mark of this cluster means the same
@@ -280,6 +293,21 @@ class Writes(BadValues, Horizons):
 
     def _is_too_old(self, table: str, keys: Iterable[Key]) -> bool:
         return min(keys)[0] < self.model.takes_from(table, self._now_us())
+
+    def _is_refused(self, table: str, method: str, /, *arguments: Any, **options: Any) -> bool:
+        """Make a call if its times are mistaken. Later steps show that it has changed nothing."""
+        if not is_mistaken(table, method, arguments, options):
+            return False
+        with pytest.raises(InvalidRequest, match=f"{REFUSAL}|nothing between|each has its own versions"):
+            self._call(table, method, *arguments, **options)
+        return True
+
+    def put_in_former_unit(self, table: str, owner: Owner) -> None:
+        """Put an item whose date was converted before the table got its unit."""
+        handle = self.store.table(table).asynchronous
+        former = TableUnit(table, 1 if handle.policy.per_second > 1 else 1_000)
+        with pytest.raises(InvalidRequest, match=r"counts \w+ now"):
+            self.loop.run(with_unit(handle, former).put(owner, "2024-03-18", b"lost"))
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
         if method == "pop":
@@ -357,9 +385,12 @@ def _run(first: int, step: int, count: int) -> list[Key]:
     return [(first + number * step, b"" if step else b"%05d" % number) for number in range(count)]
 
 
-def _has_room(table: str, after: Any, before: Any) -> bool:
+def _has_room(table: str, after: Any, before: Any, since: Any) -> bool:
     """Return whether any key lies between two bounds."""
     low = (LEAST - 1,) if after is None else place(table, after)
     first = max(LEAST, low[0] // 1 + (len(low) == 1 or len(low[1]) == 255))
     key = first, (low[1] + b"\x00" if len(low) == 2 and len(low[1]) < 255 else b"")
-    return bool(first <= GREATEST) and between(table, after, before)(key)
+    if since is not None:
+        start = place(table, since)
+        key = max(key, start if len(start) == 2 else (-(-start[0] // 1), b""))
+    return bool(key[0] <= GREATEST) and between(table, after, before, since)(key)

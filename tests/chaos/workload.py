@@ -215,7 +215,7 @@ class Workload:
     async def _apply(self) -> None:
         owner, (low, high) = self._owner(appends=True), self._span()
         first, second = self._value(owner), self._value(owner)
-        batch = Batch().delete_range(after=low - 1, before=high).put(low, first).delete(high, id=b"").append(second)
+        batch = Batch().delete_range(since=low, before=high).put(low, first).delete(high, id=b"").append(second)
         write = Write((erase(key_of(low), key_of(high)), put(low, first), delete(high), append(second)))
         with self._recorded("apply", (owner, write)) as (operation,):
             applied = await self._table.apply(owner, batch)
@@ -318,7 +318,7 @@ class Workload:
         """Read oldest first. The history has the page as one, newest first, of exactly the span that it covers."""
         owner, low = self._owner(), self._random.randrange(SINK_BEFORE)
         with self._recorded("forward", (owner, ReadPage(None, PAGE, key_of(low)))) as (operation,):
-            page = await self._table.timeline(owner, limit=PAGE, after=low - 1, oldest_first=True)
+            page = await self._table.timeline(owner, limit=PAGE, since=low, oldest_first=True)
             if page.next is not None:
                 end = key_after(_seen(page.items[-1]).key) if page.items else key_of(low)
                 operation.arguments = ReadPage(end, PAGE, key_of(low))
@@ -348,7 +348,7 @@ class Workload:
     async def _count(self) -> None:
         owner, low = self._owner(), self._random.randrange(TIMESTAMPS)
         with self._recorded("count", (owner, Count(key_of(low)))) as (operation,):
-            self._recorder.returned(operation, Counted(await self._table.count(owner, after=low - 1)))
+            self._recorder.returned(operation, Counted(await self._table.count(owner, since=low)))
 
     async def _owners(self) -> None:
         owner = self._owner()

@@ -529,6 +529,15 @@ def mistakes(seed: int) -> Plan:
     return Plan(seed, shape, _operations(random, shape, 90, kinds, keys), faults)
 
 
+def former_units(seed: int) -> Plan:
+    """Some puts were converted to a unit that the table does not have. They share messages with the others."""
+    random = stream(seed, "former units")
+    shape = replace(_small(seed, random), duration_s=2.0, former_units=True, has_keys=False, upgrades=False)
+    kinds = {"put": 10, "put_many": 3, "delete": 2, "page": 5}
+    faults = _faults_and_sinks(random, 4, ["isolate", "pause", "sink"], shape)
+    return Plan(seed, shape, _operations(random, shape, 40, kinds, _KEYS), faults)
+
+
 def drops(seed: int) -> Plan:
     """The table is dropped again and again while it is written and sinks, and replicas fall behind."""
     plan, random = sinks(seed), stream(seed, "drops")
@@ -1286,6 +1295,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "backups": backups,
     "horizon resets": horizon_resets,
     "time bounds": time_bounds,
+    "former units": former_units,
 }
 
 PLANS: dict[str, Planner] = {

@@ -76,6 +76,7 @@ class Shape:
     cold_url: str = ""  # the prefix in an object store that the cluster is created with; "" for disks
     changes_store: bool = False  # blocks move between disks and object stores
     idle_after_us: int = 0  # 0: no timeline is deleted as idle
+    former_units: bool = False  # some puts were converted to another unit than the table has
     time_bound_us: int = 0  # the table's `max_ahead` and `max_behind`
     exact_clocks: bool = False  # all clocks are right but for the faults "set clock", so that times can be checked
     merges: bool = False  # the sink merges old windows, and cuts them into several files

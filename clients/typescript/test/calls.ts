@@ -116,14 +116,35 @@ test("mistakes are refused, by the types and without them", async () => {
   assert.equal(await table.count("kept"), 1);
 });
 
+test("days add up, and mistaken times are refused", async () => {
+  const [table, owner, ms] = [store.table("t"), "days", 1_700_000_000_000n];
+  await table.putMany(["2024-01-01", "2024-01-02"].map((day) => ({ owner, timestamp: day, value: day })));
+  assert.equal(await table.count(owner, { since: "2024-01-01", before: "2024-01-02" }), 1);
+  assert.equal(await table.count(owner, { since: new Date("2024-01-02"), before: null }), 1);
+  const [newest] = (await table.feed([owner])).items;
+  assert.deepEqual(valuesOf((await table.feed([owner], { since: newest! })).items), ["2024-01-02"]);
+  const mistakes = [
+    () => table.put(owner, ms, "a"),
+    () => table.put(owner, "2024-01-01T09:30", "a"),
+    () => table.count(owner, { since: ms }),
+    () => table.delete(owner, ms),
+    () => table.deleteRange(owner, { after: "2024-01-01" }),
+  ];
+  for (const mistake of mistakes) await assert.rejects(mistake, { code: "invalid_request" }, String(mistake));
+  await table.put(owner, ms, "a copy", { anyUnit: true });
+  await table.delete(owner, ms, { id: "" });
+  await table.apply(owner, [{ op: "delete_range", since: "2024-01-02" }]);
+  assert.deepEqual(valuesOf((await table.timeline(owner)).items), ["2024-01-01"]);
+});
+
 test("warnings are passed on", async () => {
   const warnings: Warning[] = [];
-  await connect(url, { token, onWarning: (one) => warnings.push(one) })
-    .table("t")
-    .put("ms", 1_700_000_000_000n, "a");
+  const table = connect(url, { token, onWarning: (one) => warnings.push(one) }).table("t");
+  await table.put("ahead", new Date(Date.now() + 3 * 86_400_000), "a");
+  await table.append("ahead", "b");
   assert.deepEqual(
     warnings.map((one) => one.code),
-    ["other_unit"],
+    ["future_append"],
   );
 });
 
@@ -224,7 +245,8 @@ test("a write does not fail by its warning, nor by text that was cut within an e
   const onWarning = () => {
     throw new Error("expected");
   };
-  assert.equal(await connect(url, { token, onWarning }).table("t").put("warned", 1_700_000_000_000n, "a"), 1);
+  await store.table("t").put("warned", new Date(Date.now() + 3 * 86_400_000), "a");
+  assert.equal((await connect(url, { token, onWarning }).table("t").append("warned", "b")).version, 2);
   const issued = await store.issueToken("ann", { verbs: ["append", "read"], owners: ["emoji"], authorField: "by" });
   const [own, value] = [connect(url, issued).table("t", json()), { by: "ann", text: "hi 😀".slice(0, 4) }];
   await own.append("emoji", value);

@@ -311,8 +311,8 @@ class RemoteStore(TableStore):
         """Make a call whose times the table has checked and converted. The gateway refuses it if that unit is stale."""
         try:
             return await self._call(method, path, result, body, per_second=per_second, **options)
-        except InvalidRequest:
-            if per_second is not None:
+        except (InvalidRequest, WriteManyError) as error:  # the latter if only the replicas know of the change yet
+            if per_second is not None and (isinstance(error, InvalidRequest) or error.rejected):
                 await self._read_policies()
             raise
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -65,7 +66,7 @@ class Timeline:
 
     def delete_range(self) -> None:
         middle = self._used_key()[0]
-        self._wrote(self._retry(self._table.delete_range, self.owner, after=middle - 3, before=middle + 3))
+        self._wrote(self._retry(self._table.delete_range, self.owner, since=middle - 2, before=middle + 3))
         self.items = {key: value for key, value in self.items.items() if abs(key[0] - middle) >= 3}
 
     def delete_timeline(self) -> None:
@@ -179,6 +180,20 @@ class TableTimeline(Timeline):
         first = self._used_key()[0]
         wanted = sum(timestamp >= first for timestamp, _ in self.items)
         expect(self._retry(self._table.count, self.owner, after=first - 1), wanted, f"count of {self.owner}")
+        expect(self._retry(self._table.count, self.owner, since=first), wanted, f"count of {self.owner}")
+
+    def mistake_times(self) -> None:
+        """Nothing is written, as the versions of later calls show."""
+        now_s, table, owner = int(time.time()), self._table, self.owner
+        wrong = now_s * (1_000 if table.policy.per_second == 1 else 1)
+        for call in (
+            partial(table.put, owner, wrong, self._value()),
+            partial(table.delete_range, owner, since=wrong),
+            partial(table.delete_range, owner, after="1970-01-01"),
+            partial(table.delete_range, owner, before="2100-01-01T00:00"),
+            partial(table.count, owner, before=wrong),
+        ):
+            expect_error(InvalidRequest, call, f"mistaken time in {owner}")
 
     def timelines(self) -> None:
         self._used_key()
@@ -200,6 +215,7 @@ class TableTimeline(Timeline):
         steps += [self.apply, self.pop, self.delete, self.delete_many, self.delete_range, self.delete_timeline]
         steps += [self.break_conditions, self.get, self.get_many, self.count, self.timeline, self.timelines, self.feed]
         steps += [self.make_mistakes]
+        steps += [self.mistake_times]
         self._context.random.shuffle(steps)
         return steps
 

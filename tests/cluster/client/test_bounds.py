@@ -105,11 +105,17 @@ def write_edges(table: Table, owner: str) -> int:
 
 NOTHING: list[dict[str, Any]] = [
     *[{"before": bound} for bound in (MIN_TIMESTAMP, (MIN_TIMESTAMP, b""), EARLIEST, "1600-01-01")],
-    *[{"after": bound} for bound in (MAX_TIMESTAMP, (MAX_TIMESTAMP, LAST_ID), LATEST, "2300-01-01")],
+    *[{"after": bound} for bound in (MAX_TIMESTAMP, (MAX_TIMESTAMP, LAST_ID), LATEST, "2300-01-01T00:00Z")],
+    *[{"since": bound} for bound in (LATEST, "2300-01-01")],
     {"after": EARLIEST, "before": "1600-01-01"},
-    {"after": "2300-01-01", "before": LATEST},
+    {"since": "2300-01-01", "before": LATEST},
 ]
-EVERYTHING: list[dict[str, Any]] = [{"before": LATEST}, {"after": EARLIEST}, {"after": EARLIEST, "before": LATEST}]
+EVERYTHING: list[dict[str, Any]] = [
+    {"before": LATEST},
+    {"after": EARLIEST},
+    {"since": MIN_TIMESTAMP},
+    {"after": EARLIEST, "before": LATEST},
+]
 
 
 def test_a_span_outside_of_all_timestamps_has_nothing_and_deleting_it_writes_nothing(tiers: TiersInThread) -> None:

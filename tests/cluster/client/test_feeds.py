@@ -13,9 +13,10 @@ from clusters.sync_tiers import tiers_in_thread
 from fakes.client_model import FixedSource, ModelStore, make_topology
 from support import virtual_time
 from support.topologies import small_topology
-from timetier.cluster.client.bounds import FeedPosition, after_key, before_key, feed_position, feed_token
+from timetier.cluster.client.bounds import FeedPosition, after_key, before_key, feed_span, feed_token
 from timetier.cluster.client.feeds import FeedItem, FeedQuery, read_feed
 from timetier.cluster.client.store import AsyncStore
+from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.errors import InvalidRequest, TooLarge
 from timetier.cluster.keys import encode_token, item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import AskReads, FeedPart, ReadAges, unpack_i64
@@ -177,8 +178,8 @@ def test_bounds_mean_the_same_in_every_form() -> None:
         assert after_key(when, per_second) == timestamp_floor(above + 1) == after_key(above, per_second)
     key = item_key(7, b"id")
     assert before_key(encode_token(key), 1) == key and after_key(encode_token(key), 1) > key
-    assert feed_position(feed_token(key, b"owner"), 1) == (key, b"owner")
-    assert feed_position(encode_token(key), 1) == (key, b"")
+    assert feed_span(TableUnit("t", 1), None, None, feed_token(key, b"owner"))[1] == (key, b"owner")
+    assert feed_span(TableUnit("t", 1), None, None, encode_token(key))[1] == (key, b"")
     for wrong in (True, 1.5, b"1", "nonsense", when.replace(tzinfo=None), 1 << 63, feed_token(key, b"owner")):
         for bound in (before_key, after_key):
             with pytest.raises(InvalidRequest):

@@ -77,7 +77,11 @@ class Given(NamedTuple):
     b: str = "b"
 
 
-TIMES = {"integers": (5, 9), "dates": (DATE, DATE + timedelta(days=1)), "text": ("2024-05-01T00:00:00.5", "2024-06-01")}
+TIMES = {
+    "integers": (5, 9),
+    "dates": (DATE, DATE + timedelta(days=1)),
+    "text": ("2024-05-01T00:00:00.5Z", "2024-06-01T00Z"),
+}
 CALLS: dict[str, Callable[..., Any]] = {
     "Table.put": lambda call, it, **key: call(it.a, it.later, it.value, id="i", **key),
     "Table.append": lambda call, it, **key: call(it.a, it.value, **key),

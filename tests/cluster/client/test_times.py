@@ -16,7 +16,7 @@ import pytest
 from clusters.sync_tiers import tiers_in_thread
 from fakes.client_model import POLICY, FixedSource, ModelStore, make_topology
 from support.client_settings import client_settings
-from timetier.cluster.client.bounds import after_key, before_key
+from timetier.cluster.client.bounds import after_key, before_key, since_key
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.times import checked_timestamp
 from timetier.cluster.client.types import Put
@@ -39,17 +39,17 @@ HALF_PAST_NINE = (DAY_S + 34_200) * NS
         (np.datetime64("2024-01-15"), DAY_S * NS),
         (np.datetime64("2024-01"), (DAY_S - 14 * 86_400) * NS),
         (np.datetime64(3, ("s", 10)), 30 * NS),
-        ("2024-01-15T09", HALF_PAST_NINE - 1_800 * NS),
-        ("2024-01-15T09:30", HALF_PAST_NINE),
+        ("2024-01-15T09Z", HALF_PAST_NINE - 1_800 * NS),
+        ("2024-01-15T09:30Z", HALF_PAST_NINE),
         ("2024-01-15 09:30:00 UTC", HALF_PAST_NINE),
         ("2024-01-15t09:30:00z", HALF_PAST_NINE),
         ("2024-01-15T10:30:00+01:00", HALF_PAST_NINE),
         ("2024-01-15T04:00-0530", HALF_PAST_NINE),
         ("20240115T093000Z", HALF_PAST_NINE),
-        ("2024-01-15T09:30:00,5", HALF_PAST_NINE + NS // 2),
+        ("2024-01-15T09:30:00,5Z", HALF_PAST_NINE + NS // 2),
         ("2024-01-15T09:30:00.1234567899Z", HALF_PAST_NINE + 123_456_789),
-        ("1969-12-31T23:59:59.75", -NS // 4),
-        (np.str_("2024-01-15T09:30"), HALF_PAST_NINE),
+        ("1969-12-31T23:59:59.75Z", -NS // 4),
+        (np.str_("2024-01-15T09:30Z"), HALF_PAST_NINE),
         (datetime(2024, 1, 15, 10, 30, 0, 7, timezone(timedelta(hours=1))), HALF_PAST_NINE + 7_000),
         (pd.Timestamp("2024-01-15T10:30:00.000000001+01:00"), HALF_PAST_NINE + 1),
         (np.datetime64("2024-01-15T09:30:00.000000001"), HALF_PAST_NINE + 1),
@@ -60,8 +60,8 @@ def test_a_time_is_exact_in_every_unit(time: Any, time_ns: int) -> None:
     for per_second in (1, 1_000, 1_000_000, NS):
         timestamp, rest = divmod(time_ns * per_second, NS)
         assert checked_timestamp(time, per_second) == timestamp
-        assert after_key(time, per_second) == timestamp_floor(timestamp + 1)
-        assert before_key(time, per_second) == timestamp_floor(timestamp + bool(rest))
+        assert after_key(time, per_second) == timestamp_floor(timestamp + (len(str(time)) > len("2024-01-15")))
+        assert before_key(time, per_second) == since_key(time, per_second) == timestamp_floor(timestamp + bool(rest))
 
 
 @pytest.mark.parametrize(
@@ -130,11 +130,11 @@ def test_every_call_takes_times_in_the_unit_of_its_table(per_second: int) -> Non
             assert [item.timestamp for item in items] == stamps
             assert await table.get("alice", "2024-01-15") == items[0]
             assert await table.get_many([("alice", days[1]), ("alice", days[2], "id")]) == items[1:3]
-            assert await table.count("alice", after=days[0], before="2024-01-18") == 2
+            assert await table.count("alice", since=days[0], before="2024-01-18") == 3
             assert (await table.timeline("alice", before="2024-01-16")).items == items[:1]
             for before in ("2024-01-16", ["2024-01-16"]):
                 assert (await table.timelines(["alice"], before=before))[0].items == items[:1]
-            feed = await table.feed(["alice"], after="2024-01-15", before="2024-01-17")
+            feed = await table.feed(["alice"], since="2024-01-16", before="2024-01-17")
             assert [item.value for item in feed.items] == [b"1"]
             await table.delete("alice", days[0])
             await table.delete_many([("alice", "2024-01-16"), ("alice", days[2], "id")])

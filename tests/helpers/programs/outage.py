@@ -220,7 +220,7 @@ class Load:
             phase, began_s = self._present, time.monotonic()
             try:
                 if kind == "write":
-                    await self.table.put(owner, 10**12 + at, b"x" * VALUE_BYTES)
+                    await self.table.put(owner, 10**15 + at, b"x" * VALUE_BYTES)
                 else:
                     await self.table.timeline(owner, limit=10)
             except Exception:
@@ -364,7 +364,7 @@ async def measure(
             await asyncio.sleep(steady_s)
             load.begin("filling")
             await make_long(store, long)
-            fill_s = await fill(store, owners, writes, first=10**9)
+            fill_s = await fill(store, owners, writes, first=10**14)
 
             keys = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in [*owners, LONG]]
             present = [await versions_of(store, replica, keys) for replica in range(2)]

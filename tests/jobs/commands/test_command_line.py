@@ -341,8 +341,10 @@ def test_the_sink_is_run_and_followed_and_everything_stays_readable(shell: Shell
     items = shell.quick("timeline", "--table", "commits", "old")["items"]
     assert [(item["timestamp"], item["value"]) for item in items] == [(3, "v3"), (2, "v2"), (1, "v1")]
     assert shell.json("status")["router"]["runs"][-1]["run"] == done["id"]
-    assert_one_error_line(shell.run("sink", "--before", str(1_700_000_000 * 10**9), "--json"), 2, "commits", "--yes")
-    done = shell.json("sink", "--table", "commits", "--before", "1970-01-02 00:00", "--by-event-time")
+    assert_one_error_line(
+        shell.run("sink", "--before", str(1_700_000_000 * 10**9), "--json"), 1, "commits", "in nanoseconds"
+    )
+    done = shell.json("sink", "--table", "commits", "--before", "1970-01-02 00:00Z", "--by-event-time")
     assert (done["state"], done["rows"]) == ("succeeded", 1)
     assert shell.json("sink", "--purge", "--table", "commits")["purged"]
     assert_one_error_line(shell.run("sink", "--namespace", "nowhere"), 1, "nowhere", "timetier up")

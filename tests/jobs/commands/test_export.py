@@ -170,7 +170,9 @@ def test_owners_and_a_span_select_items(shell: Shell) -> None:
     ]
     assert shell.keys("--before", "1970-01-01") == [(owner, -1) for owner in "abc"]
     assert shell.keys("--owner", "nobody") == [] and "exported 0 items" in shell.errors
-    assert shell.keys("--after", "1700000000") == [] and "If it is in seconds" in shell.errors
+    for option in ("--since", "--after"):
+        assert shell.keys("--owner", "a", option, "1970-01-01") == [("a", at) for at in (0, 1, 2)]
+    assert shell.keys("--owner", "a", "--since", "1", "--before", "2") == [("a", 1)]
 
 
 def test_what_is_refused_changes_no_file(shell: Shell) -> None:
@@ -182,7 +184,8 @@ def test_what_is_refused_changes_no_file(shell: Shell) -> None:
         (["t", ""], 2, "URI is empty"),
         (["t", "-", "--json"], 2, "--json needs a file"),
         (["t", "new.csv", "--owner", ""], 1, "owner is empty"),
-        (["t", "new.csv", "--after", "2", "--before", "1"], 2, "no time is both"),
+        (["t", "new.csv", "--after", "2", "--before", "1"], 2, "no time lies within"),
+        (["t", "new.csv", "--since", "1700000000"], 1, "If it is in seconds"),
     ]:
         assert shell.run("export", *arguments, status=status) == b"" and words in shell.errors
     assert {path.name: path.read_text() for path in shell.folder.iterdir()} == {"old.csv": "old"}

@@ -8,6 +8,7 @@ import json
 import os
 import pty
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -131,10 +132,10 @@ def test_errors_keep_what_was_typed_and_show_it_harmlessly(
 
 
 def test_a_warning_is_one_line_without_code(store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    put = run("put", "--table", "moments", "alice", "1700000000", "x")
+    monkeypatch.setattr(type(store.table("moments")), "put", lambda *_, **__: warnings.warn("a doubt", stacklevel=1))
+    put = run("put", "--table", "moments", "alice", "1", "x")
     told = in_a_file(monkeypatch, tmp_path / "err", put, "stderr").decode()
-    assert told.startswith("timetier: timestamp=1700000000 is 1970-01-01 in table 'moments'")
-    assert told.count("\n") == 1
+    assert told == "timetier: a doubt\n"
 
 
 def test_a_negative_number_that_looks_like_an_option_gets_the_remedy(

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 GUARANTEE = "no single clock"
 _SLACK_US = CLOCK_TOLERANCE_US + 2_000_000  # what replicas tolerate, and the delay of a reading
 
+IN_FORMER_UNIT = b"in a former unit"  # the value of puts that no replica may take
+
 
 class ClockChecks:
     """The checks of one run.
@@ -53,6 +55,8 @@ class ClockChecks:
         for kind, key in zip(entry.kinds, entry.keys or (), strict=False) if table == TABLE.encode() else ():
             if kind == PUT and self.is_out_of_bounds(timestamp := split_item_key(key)[0]):
                 world.report("times are within bounds", f"{show_timeline(timeline)} has taken an item at {timestamp}")
+        if IN_FORMER_UNIT in (entry.values or ()):
+            world.report("times are in the table's unit", f"{show_timeline(timeline)} has an item in a former unit")
         senders = [self._sent[one] for one in entry.request_ids if one in self._sent]
         for sender, sent_s in senders if table == TABLE.encode() else ():
             if WIPE in entry.kinds and sender.startswith("drop"):

@@ -114,7 +114,13 @@ BUGS = [
         [Edit("AsyncTable.timeline", "older.next is None", "False")],
         schedule="test_a_page_does_not_end_a_timeline_whose_rest_has_expired_meanwhile",
     ),
-    # ---- max_ahead and max_behind
+    # ---- units, max_ahead and max_behind
+    Bug(
+        "write in a former unit",
+        "no write is stored in a unit that its table no longer has",
+        [Edit("TimeBounds._in_other_unit", "policy.per_second != per_second", "False")],
+        plans="former units",
+    ),
     Bug(
         "item too far ahead",
         "a table takes no item beyond its `max_ahead`",

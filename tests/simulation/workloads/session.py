@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from timetier.cluster.client.batches import Batch
+from timetier.cluster.client.table import with_unit
+from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.errors import (
     Expired,
     InvalidRequest,
@@ -28,6 +32,7 @@ from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
+from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
 from ..histories.history import (
     Arguments,
@@ -82,7 +87,10 @@ class Session:
     async def do(self, planned: PlannedOperation) -> None:
         """Execute one operation."""
         self._world.trace.note(self._name, f"begins operation {planned.number}: {planned.kind} {planned.owners}")
-        await _DOES[planned.kind](self, planned)
+        if self._world.plan.shape.former_units and planned.kind == "put" and planned.number % 3 == 0:
+            await asyncio.gather(self._put_in_former_unit(planned.owners[0]), _DOES[planned.kind](self, planned))
+        else:
+            await _DOES[planned.kind](self, planned)
 
     # ------------------------------------------------------------ writes
 
@@ -96,6 +104,11 @@ class Session:
             condition,
             lambda: self._table.put(owner, timestamp, value, id=item_id, if_version=condition),
         )
+
+    async def _put_in_former_unit(self, owner: str) -> None:
+        """It is not in the history, so the checks find any effect."""
+        with contextlib.suppress(TimeTierError):
+            await with_unit(self._table, TableUnit(TABLE, 1_000)).put(owner, 0, IN_FORMER_UNIT)
 
     async def _delete(self, planned: PlannedOperation) -> None:
         (owner, *_), ((timestamp, item_id), *_) = planned.owners, planned.keys

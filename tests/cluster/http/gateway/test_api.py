@@ -133,7 +133,7 @@ def test_deletions(gateway: ServedGateway, owner: str) -> None:
         *("/items?before=2&before=9", "/items?before=9&keep_last=null", "/items?before=9&keep_last=0"),
         *("/items?after=0&before_id=a", "/items?before=soon", "/items/", "/items/1.0", "/items/1_0", "%/items/1"),
         *(f"/items/{MAX_TIMESTAMP + 1}", "/items/" + "9" * 5_000, "/items/1?id=%f"),
-        *("/items?before=1700000000000000000", "/items?before=1700000000000&before_id=a"),  # in other units
+        *("/items?before=1700000000000000000", "/items?after=1970-01-01", "/items?before=2100-01-01T00:00"),
     ],
     ids=lambda rest: rest[:40],
 )
@@ -142,11 +142,10 @@ def test_a_mistaken_deletion_deletes_nothing(gateway: ServedGateway, owner: str,
     assert gateway.tiers.table().count(owner) == 3
 
 
-@pytest.mark.filterwarnings("ignore:delete_range")
 def test_a_bound_in_another_unit_deletes_only_if_that_is_meant(gateway: ServedGateway, owner: str) -> None:
     gateway.tiers.table().put(owner, 1_700_000_000_000_000, b"")
     path = f"{T}/owners/{owner}/items?after=1700000000000"
-    assert "pass after * 1_000" in gateway.request("DELETE", path).json["message"]
+    assert "pass 1700000000000000, or a date" in gateway.request("DELETE", path).json["message"]
     assert gateway.tiers.table().count(owner) == 4
     assert gateway.request("DELETE", f"{path}&any_unit=true").status == 200
     assert gateway.tiers.table().count(owner) == 3

@@ -65,7 +65,7 @@ CALLS = [
     Call("GET", O + "/items", "read", "owner"),
     Call("POST", O + "/items", "append", "owner", "", b"new"),
     Call("POST", O + "/items", "append delete", "owner", "keep_last=1", b"new"),
-    Call("DELETE", O + "/items", "delete", "owner", "after=2001-01-01"),
+    Call("DELETE", O + "/items", "delete", "owner", "since=2001-01-01"),
     Call("GET", O + "/items/{timestamp}", "read", "owner"),
     Call("PUT", O + "/items/{timestamp}", "write", "owner", "", b"new"),
     Call("DELETE", O + "/items/{timestamp}", "delete", "owner"),

@@ -1,4 +1,4 @@
-"""On every route that writes items, a timestamp that would lose the item is refused. Other odd ones get warnings."""
+"""On every route that writes items, mistaken times are refused."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import msgspec
 import pytest
 import timetier
 from servers.gateway import Reply, ServedGateway, serve_gateway
-from support.waiting import until
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.http.gateway.openapi import document
 from timetier.cluster.http.gateway.rights import Rights
@@ -26,9 +25,9 @@ NOW_MS = NOW_US // 1_000
 TABLES: dict[str, dict[str, str]] = {
     "t": {},
     "expiring": {"retention": "90d"},
-    "sunk": {"retention": "90d"},
     "bounded": {"max_ahead": "2d", "max_behind": "4d"},
 }
+BOUNDS = ("since", "after", "before")
 APPENDS = ["appendItem", "appendMany", "applyBatch append"]
 WRITES = [*APPENDS, "putItem", "putItem if absent", "putItem if unchanged", "putMany", "applyBatch put"]
 _numbers = count()
@@ -88,21 +87,45 @@ def test_every_route_that_writes_is_tested_here_and_documents_the_checks() -> No
 
 
 @pytest.mark.parametrize("way", WRITES)
-def test_another_unit_that_would_expire_is_refused_unless_it_is_meant(gateway: ServedGateway, way: str) -> None:
-    writer = Writer(gateway, way, "expiring")
-    for at, remedy in ((NOW_MS, "* 1_000."), (NOW_MS // 1_000, "* 1_000_000.")):
+def test_another_unit_is_refused_unless_it_is_meant(gateway: ServedGateway, way: str) -> None:
+    writer = Writer(gateway, way, "t")
+    for at, words in ((NOW_MS, "in milliseconds"), (NOW_US * 1_000, "in nanoseconds"), ("2024-01-01T09:30", "zone")):
         reply = writer.write(at)
-        assert reply.error == (400, "invalid_request")
-        assert remedy in reply.json["message"] and "any_unit=true" in reply.json["message"]
+        assert reply.error == (400, "invalid_request") and words in reply.json["message"]
     assert writer.version() == 0
-    assert warnings_in(writer.write(NOW_MS, "any_unit=true")) == ["expired"]
-    assert writer.version() == 1
+    assert warnings_in(writer.write(NOW_MS, "any_unit=true")) == warnings_in(writer.write("1970-01-21")) == []
+    assert writer.version() == 2
+
+
+def test_reads_and_deletions_refuse_another_unit_but_not_an_item(gateway: ServedGateway) -> None:
+    own, key = "/v1/tables/t/owners/stored", {"owner": "stored", "timestamp": str(NOW_MS)}
+    gateway.tiers.table("t").put_many([("stored", (NOW_MS + number, b""), b"") for number in range(3)])
+    refused: list[tuple[str, str, Any]] = [
+        *[("GET", f"{own}/{read}?{name}={NOW_MS}", None) for read in ("items", "count") for name in BOUNDS],
+        *[("DELETE", f"{own}/items?{name}={NOW_MS}{dry}", None) for name in BOUNDS for dry in ("", "&dry_run=true")],
+        ("DELETE", f"{own}/items?after=1970-01-01", None),
+        ("GET", f"/v1/tables/t/feed?owner=stored&since={NOW_MS}", None),
+        ("POST", "/v1/tables/t/timelines", {"owners": [{"owner": "stored", "before": str(NOW_MS)}]}),
+        ("DELETE", f"{own}/items/{NOW_MS}", None),
+        ("DELETE", f"{own}/items/{NOW_MS}?unchanged_since=1", None),
+        ("POST", f"{own}/items/{NOW_MS}/pop", None),
+        ("POST", "/v1/tables/t/delete", {"keys": [key]}),
+        ("POST", f"{own}/batch", {"operations": [{"op": "delete_range", "since": str(NOW_MS)}]}),
+    ]
+    for method, path, body in refused:
+        assert gateway.request(method, path, *filter(None, [body])).error == (400, "invalid_request"), path
+    assert gateway.request("GET", f"{own}/count?since={NOW_MS + 1}&since_id=").json == {"count": 2}
+    assert gateway.request("GET", f"{own}/items/{NOW_MS}").status == 200
+    assert gateway.request("POST", "/v1/tables/t/delete", {"keys": [key | {"id": ""}]}).status == 200
+    assert gateway.request("DELETE", f"{own}/items/{NOW_MS + 1}?id=").status == 200
+    assert gateway.request("DELETE", f"{own}/items?since=1970-01-01").json == {"version": 4}
+    assert gateway.tiers.table("t").count("stored") == 0
 
 
 def test_one_such_item_among_others_refuses_the_whole_request(gateway: ServedGateway) -> None:
     items = [{"owner": f"of{at}", "timestamp": str(at), "value": ""} for at in (1, NOW_US * 1_000, NOW_MS, NOW_US)]
-    assert gateway.request("POST", "/v1/tables/expiring/put", {"items": items}).status == 400
-    assert gateway.tiers.table("expiring").feed([item["owner"] for item in items]).items == []
+    assert gateway.request("POST", "/v1/tables/t/put", {"items": items}).status == 400
+    assert gateway.tiers.table("t").feed([item["owner"] for item in items]).items == []
 
 
 def test_an_invalid_time_is_named_by_its_place(gateway: ServedGateway) -> None:
@@ -123,30 +146,6 @@ def test_a_wrong_clock_of_the_gateway_loses_no_item(
     assert writer.write(None).status == 200
 
 
-def test_the_refusal_outlasts_a_retention_that_has_expired_such_times(
-    gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    writer, table = Writer(gateway, "putItem", "sunk"), gateway.tiers.table("sunk")
-    table.put_many([(writer.owner, 1, b""), (writer.owner, NOW_US, b"")])
-    gateway.tiers.sink("sunk", now_us=NOW_US)
-    assert table.count(writer.owner) == 1
-    monkeypatch.setitem(gateway.store.view.routing.topology.tables, "sunk", TableConfig().policy())
-    assert gateway.store.table("sunk").policy.retention == 0
-    until(lambda: writer.write(NOW_MS).status == 400, "the replicas know the horizon")
-
-
-@pytest.mark.parametrize("way", WRITES)
-@pytest.mark.medium
-def test_other_doubts_are_warnings_in_every_response(gateway: ServedGateway, way: str) -> None:
-    writer = Writer(gateway, way, "t")
-    assert warnings_in(writer.write(NOW_MS)) == warnings_in(writer.write(NOW_MS + 1)) == ["other_unit"]
-    assert warnings_in(writer.write(NOW_MS + 2, "any_unit=true")) == warnings_in(writer.write("1970-01-21")) == []
-    writer = Writer(gateway, way, "expiring")
-    assert "warnings" not in writer.write(NOW_US).json
-    assert warnings_in(writer.write(NOW_US - 91 * DAY_US)) == warnings_in(writer.write("1970-01-21")) == ["expired"]
-    assert warnings_in(writer.write(NOW_US * 1_000)) == ["other_unit"]
-
-
 @pytest.mark.parametrize("way", APPENDS)
 def test_an_append_that_lands_in_the_future_has_a_warning(gateway: ServedGateway, way: str) -> None:
     writer = Writer(gateway, way, "t")
@@ -155,9 +154,10 @@ def test_an_append_that_lands_in_the_future_has_a_warning(gateway: ServedGateway
 
 
 def test_a_request_that_is_written_in_part_has_its_warnings(gateway: ServedGateway) -> None:
-    items = [{"owner": "ann", "value": ""}, {"owner": "bob", "value": "", "timestamp": str(NOW_MS)}]
+    gateway.tiers.table("bounded").put("ann", NOW_US + 3 * DAY_US // 2, b"")
+    items = [{"owner": "ann", "value": ""}, {"owner": "bob", "value": "", "timestamp": "1"}]
     reply = gateway.request("POST", "/v1/tables/bounded/append", {"items": items})
-    assert warnings_in(reply, 500) == ["other_unit"]
+    assert warnings_in(reply, 500) == ["future_append"]
     assert [list(result) for result in reply.json["results"]] == [["appended"], ["error"]]
 
 
@@ -185,22 +185,6 @@ def test_a_token_shows_its_bounds_and_deletes_beyond_them(gateway: ServedGateway
 
 def test_a_token_without_bounds_is_stored_as_earlier_releases_read_it() -> None:
     assert b"max_" not in msgspec.json.encode(Rights(name="web", tables=("t",), verbs=("write",)))
-
-
-@pytest.mark.parametrize("call", ["put", "if_absent", "append", "apply"])
-def test_the_light_client_writes_as_through_ray_and_passes_warnings_on_once(gateway: ServedGateway, call: str) -> None:
-    with timetier.connect(gateway.url, token=gateway.token) as store, pytest.warns(UserWarning) as caught:
-        table = store.table("expiring")
-        for at in (NOW_MS, NOW_MS + 1):
-            if call == "append":
-                table.append(call, b"", timestamp=at)
-            elif call == "apply":
-                table.apply(call, timetier.Batch().delete(1).put(at, b""))
-            else:
-                table.put(call, at, b"", if_absent=call == "if_absent")
-        assert table.delete(call, NOW_MS) == 3
-    of_unit, of_expiry = [str(warning.message) for warning in caught if warning.category is UserWarning]
-    assert "If it is in milliseconds" in of_unit and "expires at once" in of_expiry
 
 
 def test_the_light_client_raises_the_refusals_of_tokens_and_tables(gateway: ServedGateway) -> None:

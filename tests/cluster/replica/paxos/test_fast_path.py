@@ -239,7 +239,7 @@ def plain(count: int) -> list[Any]:
     ],
 )
 def test_arguments_give_the_same_requests_in_columns_and_one_by_one(items: list[Any]) -> None:
-    requests, places, _ = put_requests(b"t", 16, items)
+    requests, places, *_ = put_requests(b"t", 16, items)
     single = [put_requests(b"t", 16, [item, item]).requests[0] for item in items]  # one by one, as it comes twice
     together: dict[bytes, dict[bytes, bytes]] = {}
     for request in single:

@@ -1,4 +1,4 @@
-"""Storage nodes refuse times beyond a table's `max_ahead` and `max_behind`, whatever the client knows of them."""
+"""Storage nodes refuse times in a former unit, or beyond a table's bounds, whatever the client knows of them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.client.arguments import append_time
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, system_timeline, timeline_key
-from timetier.cluster.messages import OK, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, Write
+from timetier.cluster.messages import APPEND, OK, PUT, TOO_FAR_AHEAD, TOO_FAR_BEHIND, UNIT_CHANGED, Write
 from timetier.cluster.replica.paxos.time_bounds import TimeBounds
 
 NOW_US, HOUR_US = 1_700_000_000_000_000, 3_600_000_000  # years from the client's clock, which takes no part
@@ -112,6 +113,33 @@ def test_deletions_retries_and_the_stores_own_times_are_not_refused(tmp_path: Pa
             assert await table.count("room") == 0
 
     asyncio.run(body())
+
+
+def test_a_client_that_does_not_know_the_new_unit_stores_nothing(tmp_path: Path) -> None:
+    async def body() -> None:
+        async with cluster_and_table(tmp_path) as (cluster, table):
+            await table.put("room", 1, b"")
+            cluster.change_topology(tables={"t": TableConfig(timestamp_unit="ms").policy()})
+            asked, day = asyncio.Event(), "2023-11-14"
+            table.store.view.on_stale = asked.set
+            calls = table.put("room", day, b""), table.append("room", b""), table.delete_range("room", before=day)
+            results = asyncio.gather(*calls, table.put_many([("a", day, b""), ("b", 1, b"")]), return_exceptions=True)
+            await asked.wait()
+            table.store.view.update(cluster.topology)
+            assert all("counts milliseconds now" in str(result) for result in await results)
+            assert await table.put("room", day, b"") == 2
+            assert [item.timestamp async for item in table.iterate("room")] == [1_699_920_000_000, 1]
+
+    asyncio.run(body())
+
+
+def test_an_append_of_the_earlier_release_shows_its_unit() -> None:
+    bounds = TimeBounds(small_topology(tables={"t": TableConfig(timestamp_unit="ms").policy()}))
+    message = puts([(timeline_key(b"t", b"o", 1), 0)] * 2)
+    message.kinds, message.keys = bytes((APPEND,)) * 2, [append_time(None, unit) for unit in (1_000, 1_000_000)]
+    assert bounds.refusals(message, range(3), NOW_US) == {1: (UNIT_CHANGED, 1_000)}
+    message.epoch += 100  # the sender may know of a later change
+    assert not bounds.refusals(message, range(3), NOW_US)
 
 
 def test_a_restore_brings_back_items_of_any_time(tmp_path: Path) -> None:
