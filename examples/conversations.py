@@ -28,9 +28,13 @@ def refresh(messages: timetier.Table[str], inboxes: timetier.Table[str], convers
                 for item in page.items:
                     if item.id == conversation.encode():
                         batch.delete(item.timestamp, id=item.id)
+                deletions = timetier.Batch[str](list(batch.operations))
                 for message in newest:
                     batch.put(message.timestamp, message.value, id=conversation)
-                inboxes.apply(member, batch, if_version=page.version)
+                try:
+                    inboxes.apply(member, batch, if_version=page.version)
+                except timetier.Expired:  # the last message is older than the retention of inboxes
+                    inboxes.apply(member, deletions, if_version=page.version)
             return
 
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from .. import AsyncTable, BadValue, Batch, InvalidRequest, Item, TooLarge, VersionConflict
+from .. import AsyncTable, BadValue, Batch, Expired, InvalidRequest, Item, TooLarge, VersionConflict
 from .common import VALUE_BYTES
 from .pieces import WHOLE_BYTES, Key, cut, is_cut, join
 
@@ -265,7 +265,7 @@ class SharedItems:
             await self._write(owner, [row for call in calls for row in call.rows])
         except Exception as error:
             for call in calls:
-                if len(calls) > 1 and isinstance(error, InvalidRequest | TooLarge):  # maybe another's mistake
+                if len(calls) > 1 and isinstance(error, Expired | InvalidRequest | TooLarge):  # maybe another's mistake
                     await self._answer(owner, [call])
                 elif not call.done.done():
                     call.done.set_exception(error)

@@ -99,7 +99,7 @@ class TableStore(Protocol):
         returns; a write during the call may survive. After an error or an interruption the table is partly deleted:
         call it again. The next runs of the sink remove the cold files.
 
-        The name can be used again. Version numbers continue, and what had expired by a retention stays expired. A table
+        The name can be used again. Version numbers continue, and an earlier retention refuses nothing any more. A table
         that is in the configuration remains, empty. `progress` is called on the store's event loop with the number of
         finished buckets and the total. Raises InvalidRequest if there never was such a table.
 

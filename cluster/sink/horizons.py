@@ -1,8 +1,8 @@
 """Writes a table's retention horizon to all buckets. *Pure* (scripts, see `effects.py`).
 
-A scan only stops at buckets with old rows or links. But an item with an expired timestamp may be written to any bucket
-later, and must not be seen there either. So each step of the horizon is written to all the other buckets, too, in
-batches. The record of the runs notes when that is complete: until the next step a run has nothing to do for it.
+A scan only stops at buckets with old rows or links. But all owners of a table are to take the same items, also when
+its retention has ended. So each step of the horizon is written to all the other buckets, too, in batches. The record of
+the runs notes when that is complete: until the next step a run has nothing to do for it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def spread_horizon(run: SinkRun, task: TableSink, now_us: int) -> Script[None]:
     """Raise the horizon of a table in all buckets, if a step is due. Failures go to the report. Raises Fenced."""
     name = task.table.decode()
     reached = run.epoch.record.horizons.get(name, MIN_TIMESTAMP)
-    if reached > wanted_horizon(task.policy, now_us):  # it may have been reset since, or the retention was raised
+    if reached > wanted_horizon(task.policy, now_us):  # it may have been lowered since, or the retention was raised
         reached = MIN_TIMESTAMP
     horizon = next_horizon(reached, task.policy, now_us)
     if horizon == reached:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from timetier import OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
+from timetier import Expired, OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
 
 from ..settings import EXPIRING, IDLE, IDLE_AFTER_S, KEEP_LAST, PRIVATE, RETENTION_S, SHORT, SINK_BEFORE
-from .context import Context, expect
+from .context import Context, expect, expect_error
 from .timeline import TableTimeline, pairs
 
 
@@ -166,8 +166,13 @@ def shortened_timelines(context: Context) -> None:
 def expiring_items(context: Context) -> None:
     """Read a timeline until an item has expired. Items go oldest first, none before its time, and none comes back."""
     table, owner = context.store.table(EXPIRING), context.name()
-    written = [int(time.time()) - RETENTION_S + left_s for left_s in (7_200, 3_600, 30, 10, 2)]
-    context.retry(table.put_many, [(owner, timestamp, b"") for timestamp in written], if_version=0)
+    expect_error(Expired, lambda: context.retry(table.put, owner, 0, b""), f"an expired item of {owner}")
+    written: list[int] = []
+    while not written:
+        times = [int(time.time()) - RETENTION_S + left_s for left_s in (7_200, 3_600, 30, 10, 3)]
+        with suppress(Expired):  # a fault has held it up
+            context.retry(table.put_many, [(owner, timestamp, b"") for timestamp in times], if_version=0)
+            written = times
     left, reads_since_expiry = written, 0
     while reads_since_expiry < 3:
         found = [item.timestamp for item in context.retry(table.timeline, owner).items]
