@@ -194,7 +194,7 @@ class Appends:
                     continue
                 ending = b""
                 if len(time) == UNIT_BYTES and (newest > timestamp or horizon > timestamp):
-                    timestamp = max(newest, horizon)
+                    timestamp = max(timestamp, newest, horizon)
                     if timestamp > _timestamp_of(time, now_us + MOST_AHEAD_US) and self.has_times(timeline.key):
                         ending = FOLLOWS_CLOCK
                         is_in_the_way = newest > horizon and not lasts[newest].endswith(ending)

@@ -174,4 +174,23 @@ BUGS = [
         [Edit("AsyncWatch._end_reread", "reread.until <= reread.held.version", "reread.until")],
         plans="watchers",
     ),
+    # ---- mistakes of callers
+    Bug(
+        "append follows a mistyped year",
+        "an item that a caller has dated far ahead refuses appends",
+        [Edit("Appends.keys_for", "if is_in_the_way and", "if False and")],
+        plans="mistakes",
+    ),
+    Bug(
+        "stale replica refuses an append",
+        "a majority confirms that the item in the way is still there",
+        [Edit("EntryValues._placed", "if not waiter.confirmed:", "if False:")],
+        schedule="test_a_replica_that_lacks_the_deletion_refuses_nothing",
+    ),
+    Bug(
+        "deletion without an id misses in silence",
+        "it is refused if its instant has only items with ids",
+        [Edit("_misses", "page.items and page.items[0].id", "False")],
+        plans="mistakes",
+    ),
 ]
