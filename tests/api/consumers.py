@@ -30,8 +30,8 @@ class Consumers(Session):
         self._copies: dict[tuple[str, bytes], Copy] = {}
         self._expired_below: dict[str, int] = {}  # the highest horizon that each table has had
 
-    def sink(self, table: str, *arguments: Any, **options: Any) -> None:
-        super().sink(table, *arguments, **options)
+    def _note_sink(self, table: str) -> None:
+        super()._note_sink(table)
         self._expired_below[table] = max(self._expired_below.get(table, LEAST), self.model.horizons[table])
 
     def backup(self) -> None:

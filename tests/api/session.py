@@ -241,7 +241,11 @@ class Session:
         report = self.loop.run(drive(script, self.client.carrier))
         assert not report.errors, report.errors
         self.model.sink(table, before, is_sure=not self._may_lag)
+        self._note_sink(table)
         self._check_parts(table)
+
+    def _note_sink(self, table: str) -> None:
+        """Called after the model has taken a run of the sink, also one that a local store has started itself."""
 
     def _check_parts(self, table: str) -> None:
         """Check that a table has no parts but those of its items, and of items that were popped today under a key."""

@@ -89,11 +89,8 @@ class Watches(BadValues, Horizons):
             marks = {owner: table.mark(version) for owner, version in watcher.watch.versions.items()}
             self.left_off = watcher.table, marks, watcher.copies
 
-    def sink(self, table: str, before: int | None = None) -> None:
-        super().sink(table, before)
-        self._note_sink(table)
-
     def _note_sink(self, table: str) -> None:
+        super()._note_sink(table)
         watcher = self.watcher
         if watcher is not None and watcher.table == table:
             versions = {owner: self.model.timeline(table, owner).version for owner in watcher.copies}
