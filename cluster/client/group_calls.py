@@ -15,6 +15,7 @@ from msgspec import Meta, Struct, field
 
 from ..errors import InvalidRequest
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
+from ..messages.changes import DELETION_SUMMARIES
 from ..support.backoff import doubled_s
 from ..timelines.partitions import PARTITIONS
 from .catalog.table_changes import ChangesPage
@@ -103,7 +104,7 @@ class Lease(Struct):
     is_orphaned: bool = False
     is_balanced: bool = True
     buckets: int = 0
-    has_sweeps: bool = False
+    has_sweeps: Annotated[bool, DELETION_SUMMARIES] = False
 
 
 class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -122,7 +123,7 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     held_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     part: Annotated[bytes, Meta(max_length=12)] | None = field(default=None, name="part_base64")
     ticket: Ticket | None = field(default=None, name="ticket_base64")
-    sweep: SweepState | None = field(default=None, name="sweep_base64")
+    sweep: Annotated[SweepState | None, DELETION_SUMMARIES] = field(default=None, name="sweep_base64")
 
 
 class Noted(Struct):
@@ -140,7 +141,7 @@ class Noted(Struct):
     part: bytes = field(default=b"", name="part_base64")
     tried_us: int = 0
     ticket: bytes = field(default=b"", name="ticket_base64")
-    sweep: bytes = field(default=b"", name="sweep_base64")
+    sweep: Annotated[bytes, DELETION_SUMMARIES] = field(default=b"", name="sweep_base64")
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
@@ -166,8 +167,8 @@ class Wanted(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
     owner: Owner = field(name="owner_base64")
     version: Number
-    sweep: SweepState | None = field(default=None, name="sweep_base64")
-    was_tried: bool = False
+    sweep: Annotated[SweepState | None, DELETION_SUMMARIES] = field(default=None, name="sweep_base64")
+    was_tried: Annotated[bool, DELETION_SUMMARIES] = False
 
 
 SLOW = "its items could not be read at once"  # an `OwnerChanges.problem`. Workers compare it, so it must not change

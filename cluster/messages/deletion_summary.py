@@ -13,15 +13,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import pairwise
 from operator import attrgetter
+from typing import Annotated, ClassVar
 
 import msgspec
 
+from ..gates import Gate
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key
-from ..timelines.deleted_spans import bound_position, span_of
+from ..timelines.deleted_spans import DeletedSpans, bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from .base import DELETE, ERASE, PUT, WIPE
+from .changes import DELETION_SUMMARIES
 
-MOST_SPANS = 16
+MOST_SPANS: Annotated[int, DELETION_SUMMARIES] = 16
 
 Entry = tuple[int, bytes, Sequence[bytes]]
 """Version, kinds and keys of a chosen entry. It has no keys if they are no longer known."""
@@ -29,6 +32,8 @@ Entry = tuple[int, bytes, Sequence[bytes]]
 
 class DeletedTimes(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
     """Entries up to `version` have deleted items from the time `first` to `first + width`: all, if it `is_whole`."""
+
+    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     version: int
     first: int
@@ -44,13 +49,17 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
     """The deletions of the entries up to `through`. Versions are 0 for none.
 
     `cleared`: the last entry that has deleted the whole timeline. `spans`: the deletions since then. `unknown`: the
-    last entry since then that may have deleted anything.
+    last entry since then that may have deleted anything. `ranges`: entries whose spans `condense` has left out, since
+    the timeline's deleted spans have them.
     """
+
+    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     through: int = 0
     spans: list[DeletedTimes] = []
     cleared: int = 0
     unknown: int = 0
+    ranges: list[int] = []
 
     def encode(self) -> bytes:
         return _encoder.encode(self)
@@ -71,7 +80,7 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
             if kinds.count(PUT) == len(kinds):
                 continue
             if WIPE in kinds:  # what else it deletes was older, and is gone anyway
-                self.cleared, self.unknown, self.spans, instants = version, 0, [], {}
+                self.cleared, self.unknown, self.spans, self.ranges, instants = version, 0, [], [], {}
                 continue
             for kind, key in zip(kinds, keys, strict=True):
                 if kind == ERASE:
@@ -87,10 +96,21 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
         if version > self.through:
             self.through = self.unknown = version
 
-    def condense(self) -> None:
-        """Make one span of all."""
-        if len(self.spans) > 1:
-            self.spans = [_hull(self.spans)]
+    def condense(self, deleted_spans: DeletedSpans) -> None:
+        """Leave out the spans that follow from a timeline's deleted spans, and make one of the others."""
+        assert not self.ranges, "it is expanded"
+        known = set(self.spans).intersection(_times_of_entries(deleted_spans, {span.version for span in self.spans}))
+        self.ranges = sorted({span.version for span in known})
+        others = [span for span in self.spans if span not in known]
+        self.spans = [_hull(others)] if len(others) > 1 else others
+
+    def expand(self, wiped: int, deleted_spans: DeletedSpans) -> None:
+        """Turn `ranges` into spans again, given what the timeline has now. It drops deleted spans up to `wiped`."""
+        if dropped := [entry for entry in self.ranges if entry <= wiped + 1]:
+            self._add_span(all_times(max(dropped)))
+        for span in _times_of_entries(deleted_spans, set(self.ranges)):
+            self._add_span(span)
+        self.ranges = []
 
     def _add_span(self, span: DeletedTimes) -> None:
         """Add a span. If that makes too many, join the two neighbours that give the narrowest one."""
@@ -113,6 +133,16 @@ def later_summary(one: bytes, other: bytes) -> bytes:
     if not (one and other):
         return one or other
     return max(one, other, key=lambda encoded: DeletionSummary.decode(encoded).through)
+
+
+def all_times(version: int, *, is_whole: bool = False) -> DeletedTimes:
+    return DeletedTimes(version, MIN_TIMESTAMP, MAX_TIMESTAMP - MIN_TIMESTAMP, is_whole)
+
+
+def _times_of_entries(deleted_spans: DeletedSpans, entries: set[int]) -> Iterator[DeletedTimes]:
+    for low, high, before in deleted_spans if entries else ():
+        if before + 1 in entries:
+            yield from _times_of_range(before + 1, low, high)
 
 
 def _times_of_range(version: int, low: bytes, high: bytes) -> Iterator[DeletedTimes]:

@@ -24,6 +24,7 @@ import msgspec
 from ...errors import TimeTierError
 from ...keys import bucket_of, item_key, timeline_key
 from ...messages import PUT
+from ...messages.deletion_summary import all_times
 from ...placement.bucket_timelines import timeline_in_bucket
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script
@@ -35,7 +36,7 @@ from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 from .positions import Place
-from .sweeps import Sweep, Sweeping, all_times, clearing, next_gaps
+from .sweeps import Sweep, Sweeping, clearing, next_gaps
 
 _OWNER = b"erased"
 HAS_ALL_KEY = item_key(1)

@@ -16,12 +16,13 @@ horizon that was lowered, a span of several deletions does not tell the two apar
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
 from ...blocks.link import former_horizon_key, horizon_key
 from ...errors import InvalidRequest, TimeTierError
+from ...gates import Gate
 from ...keys import (
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
@@ -32,7 +33,8 @@ from ...keys import (
     table_in,
     timestamp_floor,
 )
-from ...messages.deletion_summary import DeletedTimes, DeletionSummary
+from ...messages.changes import DELETION_SUMMARIES
+from ...messages.deletion_summary import DeletedTimes, DeletionSummary, all_times
 from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script
 from ...scripting.view import View
@@ -56,6 +58,8 @@ class Sweep(msgspec.Struct, array_like=True, frozen=True):
 
     `cleared`: the last version among them that is known to have deleted the whole timeline, or 0.
     """
+
+    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     through: int
     cleared: int = 0
@@ -88,10 +92,6 @@ class Sweeping(NamedTuple):
     place: Place
     sweep: Sweep
     items: Sequence[Item] | None = None
-
-
-def all_times(version: int, *, is_whole: bool = False) -> DeletedTimes:
-    return DeletedTimes(version, MIN_TIMESTAMP, MAX_TIMESTAMP - MIN_TIMESTAMP, is_whole)
 
 
 def new_sweep(summary: DeletionSummary, position: int, *, was_tried: bool) -> Sweep | None:

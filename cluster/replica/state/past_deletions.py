@@ -17,8 +17,7 @@ from .rows import Record, decode_record, log_entry, log_key
 from .timeline import Timeline
 
 _Entry = tuple[int, Record]  # a chosen record with its version
-_TWO_SPANS_BYTES = 8  # a summary with two is longer
-_NO_DELETION = bytes((PUT,))
+_BYTES_WITHOUT_SPANS = 8  # a summary of up to this size is not worth condensing
 
 
 def has_summary(core: Core, timeline: Timeline) -> bool:
@@ -40,7 +39,7 @@ def summary_to(core: Core, timeline: Timeline, version: int, *, after: int = 0, 
 
     `last`: the records up to that version that the caller has read already.
     """
-    summary = DeletionSummary.decode(timeline.deletions)
+    summary = _summary_of(timeline)
     summary.through = max(summary.through, after)
     first, end = max(summary.through + 1, timeline.log_low), last[0][0] if last else version + 1
     if first < end:
@@ -51,19 +50,23 @@ def summary_to(core: Core, timeline: Timeline, version: int, *, after: int = 0, 
     return summary.encode()
 
 
-def can_condense(timeline: Timeline) -> bool:
-    """Return whether a summary has more spans than a timeline without rows may keep."""
-    return len(timeline.deletions) > _TWO_SPANS_BYTES and len(DeletionSummary.decode(timeline.deletions).spans) > 1
+def condensed(timeline: Timeline) -> bytes:
+    """Return the summary that a timeline may keep if it has no rows."""
+    if len(timeline.deletions) <= _BYTES_WITHOUT_SPANS:
+        return timeline.deletions
+    summary = _summary_of(timeline)
+    summary.condense(timeline.deleted_spans)
+    return summary.encode()
 
 
-def condense(timeline: Timeline) -> None:
-    """Reduce a timeline's summary to one span."""
+def _summary_of(timeline: Timeline) -> DeletionSummary:
     summary = DeletionSummary.decode(timeline.deletions)
-    summary.condense()
-    timeline.deletions = summary.encode()
+    if summary.ranges:
+        summary.expand(timeline.wiped, timeline.deleted_spans)
+    return summary
 
 
 def _entries(records: Iterable[_Entry]) -> Iterator[Entry]:
     for version, record in records:
         only_expires = record.request_ids and is_expiry(record.request_ids[0])
-        yield (version, _NO_DELETION, [b""]) if only_expires else (version, record.kinds, record.keys)
+        yield (version, bytes((PUT,)), [b""]) if only_expires else (version, record.kinds, record.keys)

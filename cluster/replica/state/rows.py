@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 
+from ...gates import Gate
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value, life_of, round_of
 from ...messages.changes import DELETION_SUMMARIES
 from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
@@ -23,7 +24,7 @@ _META = struct.Struct("<11q")
 _MORE = struct.Struct("<cqqq")  # follows unless its numbers are all 0, as in folders of formats 2 and 3
 _MORE_TAG = b"\xc1"  # begins nothing in MessagePack, so no deleted spans
 _SUMMARY: Annotated[struct.Struct, DELETION_SUMMARIES] = struct.Struct(">cH")  # a tag, and the length of `deletions`
-_SUMMARY_TAG = b"\xc5"  # begins bytes in MessagePack, so no deleted spans
+_SUMMARY_TAG: Annotated[bytes, DELETION_SUMMARIES] = b"\xc5"  # begins bytes in MessagePack, so no deleted spans
 _SHORT = struct.Struct("<q")  # begins the meta row of a timeline without a log: `chosen`, negated
 _ROW_HEAD = struct.Struct("<qB")
 ROW_HEAD_BYTES = _ROW_HEAD.size
@@ -94,7 +95,7 @@ class TimelineMeta(msgspec.Struct):
     origin: Life = NO_LIFE
     ballot: Ballot = NO_BALLOT
     stamp: int = LAST_STAMP
-    deletions: bytes = b""
+    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""
 
     def encode(self) -> bytes:
         assert self.promised_entry >= 0 and self.stamp >= 0, "The layout of a meta row"  # a sign tells the two apart
@@ -144,6 +145,8 @@ class TimelineMeta(msgspec.Struct):
 class _ShortMeta(msgspec.Struct, array_like=True, gc=False):
     """What follows `chosen` in the meta row of a timeline without records."""
 
+    gate: ClassVar[Gate] = DELETION_SUMMARIES  # of `deletions`: the others were a tuple before
+
     wiped: int
     checked: int
     forgotten: int
@@ -151,7 +154,7 @@ class _ShortMeta(msgspec.Struct, array_like=True, gc=False):
     origin: Life
     promised: Ballot | None
     deleted_spans: DeletedSpans
-    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""
+    deletions: bytes = b""
 
 
 _short_decoder = msgspec.msgpack.Decoder(_ShortMeta)

@@ -36,7 +36,7 @@ from ..state.core import Core
 from ..state.engine import NAME, VALUE
 from ..state.link_index import LinkIndex
 from ..state.needs import TIMELINES_AT_ONCE, Need, Part
-from ..state.past_deletions import can_condense, condense, with_records
+from ..state.past_deletions import condensed, with_records
 from ..state.request_ids import FEW_ENTRIES
 from ..state.rows import (
     VERSION_BYTES,
@@ -445,10 +445,10 @@ class OldEntries:
         return timeline
 
     def _condense_summary(self, timeline: Timeline) -> None:
-        if timeline.log_low > timeline.chosen and not timeline.deleted_spans and can_condense(timeline):
+        if timeline.log_low > timeline.chosen and (summary := condensed(timeline)) != timeline.deletions:
             prefix = rows_prefix(timeline.key)
             if next(iter(self._core.engine.scan(prefix, prefix_end(prefix))), None) is None:
-                condense(timeline)
+                timeline.deletions = summary
                 self._core.save_meta(timeline)
 
     def _delete_records(self, timeline: Timeline, old: _Old) -> None:

@@ -19,7 +19,7 @@ from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.engine import Seek
 from ..state.oldest_rows import OldRows
-from ..state.past_deletions import can_condense, with_records
+from ..state.past_deletions import condensed, with_records
 from ..state.row_kinds import LOG
 from ..state.rows import Record, decode_record, log_key, prefix_end, rows_prefix, version_of, written_of
 from .old_entries import forget_records
@@ -84,7 +84,9 @@ class PlainEvictions:
         core, timeline, key = self._core, old.timeline, old.timeline.key
         count = max(0, floor + 1 - timeline.log_low)
         may_have_deletions = (
-            timeline.deleted_spans or (old.has_more and floor == timeline.chosen) or can_condense(timeline)
+            timeline.deleted_spans
+            or (old.has_more and floor == timeline.chosen)
+            or condensed(timeline) != timeline.deletions
         )
         is_in_use = key in core.held_versions or key == core.trim_queue.visiting
         if timeline.checked < floor or may_have_deletions or is_in_use or count > _RECORDS_A_ROW * len(old.rows):

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timestamp_floor
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
-from timetier.cluster.messages.deletion_summary import MOST_SPANS, DeletionSummary
+from timetier.cluster.messages.deletion_summary import MOST_SPANS, DeletedTimes, DeletionSummary, all_times
 from timetier.cluster.replica.state.rows import TimelineMeta, is_plain_meta
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_key
 
@@ -39,7 +39,19 @@ def test_every_deletion_is_covered_at_its_version_or_later(rounds):
         for at, time in deleted:
             in_spans = [span.version for span in summary.spans if span.first <= time <= span.last]
             assert at <= max(summary.cleared, summary.unknown, *in_spans)
-        summary.condense()
+        summary.condense(())
+
+
+def test_a_condensed_summary_finds_its_ranges_in_the_deleted_spans_or_claims_all_times():
+    deleted, summary = DeletedSpan(item_key(5, b"id"), timestamp_floor(9), 1), DeletionSummary(1)
+    summary.add([(2, bytes((ERASE,)), [span_key(*deleted[:2])])])
+    spans = set(summary.spans)
+    assert spans == {DeletedTimes(2, 5), DeletedTimes(2, 6, 2, is_whole=True)}
+    for wiped, left, expected in [(0, (deleted,), spans), (1, (), {all_times(2)})]:
+        summary.condense((deleted,))
+        assert not summary.spans
+        summary.expand(wiped, left)
+        assert set(summary.spans) == expected
 
 
 def test_a_meta_row_keeps_the_summary_in_each_of_its_forms():
