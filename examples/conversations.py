@@ -4,7 +4,7 @@
 
 A conversation is a timeline of "messages", named after its members. In "inboxes" a user has one item for each of them,
 at the time of its last message. The worker looks at how a conversation is now, so it may repeat any work, and it needs
-no special case for deletions that it has missed.
+no case for each kind of change.
 """
 
 from __future__ import annotations
