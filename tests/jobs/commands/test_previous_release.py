@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from programs import checked_load, old_items
+from programs import checked_load, keyed_load, old_items
 from programs.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT, unpack
 from support.waiting import until
 from timetier import __version__
@@ -102,7 +102,9 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
             stack.enter_context(one.process(checked_load.__file__, one.version, url, token, stderr=None))
             for one in (old, new)
         ]
+        keyed = [stack.enter_context(one.process(keyed_load.__file__, url, token, stderr=None)) for one in (old, new)]
         assert_no_failure(loads)
+        assert_no_failure(keyed)
         assert new.run("status")["alarms"] == []
 
         # The command is killed among the storage nodes, which go in any order, and the next one goes on.
@@ -139,6 +141,13 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert new.run("sink", "--purge")["purged"]
         assert not has_secret(new.data) and window_lengths(new.data) == {old_items.WINDOWS}
         assert min(int(output_of(reader)) for reader in readers) > 1
+
+        for _ in range(3):
+            assert_no_failure(keyed)
+        ordered = [json.loads(output_of(one)) for one in keyed]
+        assert [one["failed"] for one in ordered] == [[], []]
+        with new.process(keyed_load.__file__, "check", stderr=None) as program:
+            assert int(output_of(program)) == max(one["orders"] for one in ordered)
 
         assert new.run("token", "rotate", "load")["token"] != token  # the applications go on with the old secret
         assert new.run("sink", "--before", "3", "--by-event-time")["rows"]
