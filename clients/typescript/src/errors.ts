@@ -16,6 +16,7 @@ export const CODES = [
   "expired",
   "too_large",
   "bad_range",
+  "key_reused",
   "rate_limited",
   "write_many",
   "corrupt",
@@ -41,7 +42,7 @@ export class TimeTierError extends Error {
   }
 
   override name = "TimeTierError";
-  /** Of a conflict: a version that the timeline has reached. */
+  /** Of a conflict: a version that the timeline has reached. Of `key_reused`: that of the key's write. */
   declare version?: number;
   /** Of `too_large`: the limit that was exceeded. */
   declare limit?: number;

@@ -45,7 +45,7 @@ export function afterDoubt(last: TimeTierError, ifVersion = -1): TimeTierError {
   // Only the timeline's log speaks for all attempts. It knows the key, and never returns to a version that it has
   // passed. But it may yet reach an `ifVersion` that lies ahead.
   const isPassed = last.code === "version_conflict" && (last.version ?? -1) > ifVersion;
-  if (isPassed || last.code === "item_exists" || last.code === "outcome_unknown") return last;
+  if (isPassed || ["item_exists", "key_reused", "outcome_unknown"].includes(last.code)) return last;
   if (last.code === "write_many") {
     last.errors &&= last.errors.map((one) => one && afterDoubt(one));
     last.message = "some items may not have been written: `errors` has the outcome of each";

@@ -74,7 +74,7 @@ export class Transport {
   async write<T>(method: string, path: string, options: Options, content?: object): Promise<T> {
     const { signal, idempotencyKey = newKey(), ifVersion, ifAbsent, ...query } = options;
     const { tokens } = this;
-    // A copy: if the caller reused its buffer, a retry would be another write.
+    // A copy: if the caller reused its buffer, a retry would have other content.
     const body = isBytes(content)
       ? new Uint8Array(content)
       : content && ("then" in content ? await (content as Promise<Uint8Array<ArrayBuffer>>) : JSON.stringify(content));

@@ -52,8 +52,9 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     KEY_HEADER: {
         **_TEXT,
         "pattern": KEY_PATTERN,
-        "description": "A request with the same key is applied once and gets the same answer, by default for 24 hours. "
-        f"With `;once` after the key, so does one with other content; its response has `{DIFFERED_HEADER}: true`. "
+        "description": "A key writes once to a timeline, by default for 24 hours. A later request with the same content "
+        "gets the first answer, and one with other content 422. "
+        f"With `;once` after the key, that gets the first answer too, and `{DIFFERED_HEADER}: true`. "
         f"The Python client adds `{ORIGIN_HEADER}` to a `work.key`, which shows the key's consumer group.",
     },
     DIGEST_HEADER: {
@@ -124,6 +125,8 @@ def _operation(route: Route, contents: dict[Any, Any]) -> dict[str, Any]:
         responses["206"] = {**success, "description": "The bytes in Range.", "headers": headers}
     else:
         impossible.add(416)
+    if not route.takes_key:
+        impossible.add(422)
     for status in sorted({status for _, status in CODES.values()} - impossible):
         codes = " or ".join(f"`{code}`" for code, its in CODES.values() if its == status)
         responses[str(status)] = {"description": codes, "content": contents[Problem]}
