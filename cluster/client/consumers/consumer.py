@@ -116,7 +116,8 @@ class BaseWork(Generic[V]):
     def key(self, change: Change[Any], part: str = "") -> OnceKey:
         """Return an `idempotency_key` for the effect of a `change`: the same one whenever the group hands it out.
 
-        `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new.
+        `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new. The
+        group's cluster remembers the key for as long as the change can come again.
         """
         return work_key(
             self._worker.table,

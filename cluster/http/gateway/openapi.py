@@ -52,8 +52,8 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     KEY_HEADER: {
         **_TEXT,
         "pattern": KEY_PATTERN,
-        "description": "A key writes once to a timeline, by default for 24 hours. A later request with the same content "
-        "gets the first answer, and one with other content 422. "
+        "description": "A key writes once to a timeline, by default for 24 hours. A later request with the same "
+        "content gets the first answer, and one with other content 422. "
         f"With `;once` after the key, that gets the first answer too, and `{DIFFERED_HEADER}: true`. "
         f"The Python client adds `{ORIGIN_HEADER}` to a `work.key`, which shows the key's consumer group.",
     },
