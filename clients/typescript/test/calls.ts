@@ -271,6 +271,14 @@ test("changes names owners, and waits for the next one", async () => {
   await assert.rejects(table.changes(null, { waitMs: NaN }), { code: "invalid_request" });
 });
 
+test("a key writes once to a timeline", async () => {
+  const idempotencyKey = "payment/1";
+  const first = await table.append("payer", "25", { idempotencyKey, ifVersion: 0 });
+  assert.deepEqual(await table.append("payer", "25", { idempotencyKey, ifVersion: first.version }), first);
+  await assert.rejects(table.append("payer", "26", { idempotencyKey }), { code: "key_reused", version: 1 });
+  assert.equal(await table.count("payer"), 1);
+});
+
 test("a key with once stands for the write, whatever its content", async () => {
   const idempotencyKey: OnceKey = { once: "reply/1" };
   const first = await table.append("replier", "first", { idempotencyKey });
