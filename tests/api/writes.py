@@ -365,7 +365,7 @@ def key_of(table: str, time: Any, item_id: object = b"") -> Key:
         return time.timestamp, time.id
     if isinstance(time, str) and time.lstrip("-").isdigit():
         time = int(time)
-    return instant(table, time) // 1, raw(item_id)
+    return instant(table, time) // 1, b"" if item_id is None else raw(item_id)
 
 
 def _bytes_in(argument: Any) -> Iterator[bytes]:

@@ -144,13 +144,13 @@ def test_reads_up_to_the_edges_and_beyond_are_right(tiers: TiersInThread, cache:
         assert (values(page.items), page.version, page.next) == (found, version, None), span
         assert (values(feed.items), feed.next) == (found, None), span
         assert values(table.iterate("alice", oldest_first=True, limit_per_page=1, **span)) == found[::-1], span
-        if "after" not in span:
+        if span.keys() == {"before"}:
             assert values(table.timelines(["alice"], **span)[0].items) == found, span
 
 
 def test_a_span_beyond_both_edges_deletes_everything(tiers: TiersInThread) -> None:
     table = tiers.table()
-    for owner, span in zip("abc", EVERYTHING, strict=True):
+    for owner, span in zip("abcd", EVERYTHING, strict=True):
         version = write_edges(table, owner)
         assert table.delete_range(owner, **span) == version + 1
         assert table.count(owner) == 0
@@ -159,4 +159,4 @@ def test_a_span_beyond_both_edges_deletes_everything(tiers: TiersInThread) -> No
         assert (change.kind, change.timestamp, change.end) == ("clear_range", MIN_TIMESTAMP, None)
         write_edges(table, owner)
         assert table.count(owner) == 3
-    tiers.sink_all(3)
+    tiers.sink_all(4)

@@ -196,13 +196,13 @@ def test_only_what_was_surely_not_applied_is_sent_again(table: Table, monkeypatc
     put_many = table.asynchronous.put_many
     faults: list[Any] = [Unavailable("busy"), None, OutcomeUnknown("no answer")]
 
-    async def faulty(items: list[Put], idempotency_key: None) -> list[int]:
+    async def faulty(items: list[Put], unit: object, key: None) -> list[int]:
         if (fault := faults.pop(0)) is None:
             return await put_many(items)
         await put_many([item for item in items if item.owner == b"a"])
         raise WriteManyError.of([1 if item.owner == b"a" else fault for item in items])
 
-    monkeypatch.setattr(table.asynchronous, "put_many", faulty)
+    monkeypatch.setattr(table.asynchronous, "_put_converted", faulty)
     rows = [("ab"[at % 2], AT + at, b"") for at in range(9)]
     with pytest.raises(OutcomeUnknown, match=r"^rows 3 to 5, .*no answer. The first 3 rows were written"):
         table.write(rows)
@@ -298,7 +298,7 @@ def test_errors_of_a_sorted_write_name_rows_of_the_source(sorting: Table, monkey
     assert [sorting.count(owner) for owner in ("a", "b", "bad0", "bad3")] == [4, 0, 5, 5]
     for calls, span, written in ((1, "3 to 27", 3), (5, "4 to 27", 4)):
         answers = [*[[1]] * calls, OutcomeUnknown("no answer")]
-        monkeypatch.setattr(sorting.asynchronous, "put_many", mock.AsyncMock(side_effect=answers))
+        monkeypatch.setattr(sorting.asynchronous, "_put_converted", mock.AsyncMock(side_effect=answers))
         with pytest.raises(OutcomeUnknown, match=f"^rows {span}, of which some") as caught:
             sorting.write(rows)
         assert vars(caught.value)["written"] == written

@@ -16,6 +16,7 @@ import pytest
 from fakes.memory_table import load_path
 from timetier import InvalidRequest, Put
 from timetier.cluster.client.row_sources import RowReader, parts_of
+from timetier.cluster.client.table_unit import TableUnit
 from timetier.jobs.loading.rows import Columns
 
 DAY, DAY_US = datetime(2024, 1, 1), 1_704_067_200_000_000
@@ -79,7 +80,7 @@ POLARS: list[tuple[Any, dict[str, Any]]] = [
 
 
 def items(data: Any) -> list[Put]:
-    return [item for part in parts_of(data) for item in RowReader(None).items_of(part, 1_000_000)]
+    return [item for part in parts_of(data) for item in RowReader(None).items_of(part, TableUnit("t", 1_000_000))]
 
 
 def frame_with(make: Any, name: str, column: Any) -> Any:

@@ -15,6 +15,9 @@ from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.http.client import store as remote_store
 from timetier.cluster.placement.topology import CHECKED_UNITS
+from timetier.jobs.loading.load import load
+from timetier.jobs.loading.options import TimeOptions
+from timetier.jobs.loading.rows import Columns
 
 NOW_S = 1_766_000_000  # 2025-12-17
 NOW_US = NOW_S * 1_000_000
@@ -253,3 +256,16 @@ def test_since_takes_exactly_what_before_leaves_out(table):
         assert table.count(b"a", since=item) == at + 1
     table.delete_range(b"a", since=items[1])
     assert table.timeline(b"a").items == items[2:]
+
+
+def test_the_loader_keeps_its_own_rule(local, tmp_path):
+    def loaded(name, *times, **options):
+        (path := tmp_path / "rows.csv").write_text("who,at\n" + "".join(f"a,{time}\n" for time in times))
+        load(local.table(name), path, Columns("who", "at"), times=TimeOptions(**options))
+        return [item.timestamp for item in local.table(name).iterate("a")]
+
+    assert loaded(next(_names), NOW_S) == [NOW_US]
+    assert loaded(next(_names), NOW_S, unit="us") == [NOW_S]
+    assert loaded(next(_names), "1970-01-01 00:30") == [1_800_000_000]
+    local.set_policy(name := next(_names), timestamps="numbers")
+    assert loaded(name, NOW_S, SNOWFLAKE) == [SNOWFLAKE, NOW_S]

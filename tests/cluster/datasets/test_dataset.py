@@ -339,7 +339,7 @@ def test_a_dataset_under_asyncio_is_read_in_threads(tmp_path: Path) -> None:
     async def body() -> None:
         async with open_tiers(tmp_path) as tiers:
             table = tiers.client.table("t")
-            await table.put_many([("alice", at * STEP, b"%d" % at) for at in range(20)])
+            await table.put_many([("alice", (at * STEP, b""), b"%d" % at) for at in range(20)])
             sunk = 0
             while sunk < 20:
                 sunk += (await tiers.sink()).rows

@@ -86,7 +86,7 @@ def test_batches_of_one_kind_and_of_nothing(table: Table, owner: str) -> None:
     [
         (lambda batch: batch.put(None, b""), InvalidRequest, "operation 1: timestamp"),
         (lambda batch: batch.append(7), InvalidRequest, "operation 1: value"),
-        (lambda batch: batch.delete_range(), InvalidRequest, "pass after or before"),
+        (lambda batch: batch.delete_range(), InvalidRequest, "pass since, after or before"),
         (lambda batch: batch.delete_range(after=2, before=2), InvalidRequest, "nothing between"),
         (lambda batch: [batch.delete_range(before=9) for _ in range(33)], TooLarge, "32 spans"),
         (lambda batch: [batch.delete(at) for at in range(10_000)], TooLarge, "10000 operations"),
