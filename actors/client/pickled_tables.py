@@ -151,7 +151,7 @@ class UnpickledWatch(BaseWatch):
         return self._watch
 
 
-def UnpickledTable(  # noqa: N802  (the pickles of release 0.4 have this name)
+def unpickled_async_table(
     place: Callable[[], Store], name: str, policy: TablePolicy, cluster: str = NO_CLUSTER
 ) -> AsyncTable:
     """Return a table that connects on first use. `cluster`: the id of the cluster that it was pickled in."""
@@ -167,7 +167,7 @@ def _with_values(plain: AsyncTable, values: Any, bad_values: str = "raise") -> A
 BY_FIXED_NAME: dict[str, Callable[..., Any]] = {
     pickling.STORE: _unpickled_store,
     pickling.TABLE: _unpickled_table,
-    pickling.ASYNC_TABLE: UnpickledTable,
+    pickling.ASYNC_TABLE: unpickled_async_table,
     pickling.TYPED: _with_values,
     pickling.POLICY: TablePolicy,
     pickling.LOCATION: ClusterLocation,

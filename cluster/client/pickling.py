@@ -2,7 +2,7 @@
 
 Ray tasks run from the environment in which Ray was started, so during and after an upgrade they have another release
 than the program. A pickle asks the reader's `timetier._by_fixed_name` for each function that it calls, wherever that
-has moved. Release 0.4 has no such function, and there the name is taken as a path: so the names are the paths of 0.4.
+has moved. The names only look like paths: they are those that 0.8 writes and looks up.
 
 Never change a name, or the arguments that go with it. `actors/client/pickled_tables.py` says what each stands for.
 """
@@ -26,7 +26,7 @@ RAY_LOCATION = "timetier.actors.runtime.ray_session:RayLocation"  # address, set
 
 def reduced(name: str, *arguments: Any) -> tuple[Any, ...]:
     """Return what `__reduce__` returns for a call of the function with this fixed name."""
-    find = _Result(getattr, _Result(pkgutil.resolve_name, "timetier"), "_by_fixed_name", pkgutil.resolve_name)
+    find = _Result(getattr, _Result(pkgutil.resolve_name, "timetier"), "_by_fixed_name")
     return _Result(find, name), arguments
 
 

@@ -15,7 +15,7 @@ from agents.memory import OpenAIResponsesCompactionSession, Session
 from agents.testing import ScriptedModel, assistant_message
 from servers.gateway import ServedGateway
 from support.waiting import TIMEOUT_S, until
-from timetier.actors.client.pickled_tables import UnpickledTable
+from timetier.actors.client.pickled_tables import unpickled_async_table
 from timetier.integrations import openai_agents
 from timetier.integrations.openai_agents import TimeTierSession
 
@@ -138,7 +138,7 @@ def test_a_history_of_several_pages_is_one_that_has_existed(
 
 
 def test_a_table_of_asyncio_that_was_passed_to_an_actor_serves_while_its_loop_runs(gateway: ServedGateway) -> None:
-    table = UnpickledTable(lambda: gateway.tiers.store, "t", gateway.tiers.table().policy)
+    table = unpickled_async_table(lambda: gateway.tiers.store, "t", gateway.tiers.table().policy)
 
     async def body() -> TimeTierSession:
         session = TimeTierSession("a", table)

@@ -46,7 +46,7 @@ class NotesBody(Strict):
     places: Annotated[list[calls.NotesPlace], _Partitions]
 
 
-# The header `Prefer` (RFC 7240) of an urgent read of work. Gateways of earlier releases would refuse a field.
+# The header `Prefer` (RFC 7240) of an urgent read of work.
 URGENT = "wait=1"
 
 

@@ -9,7 +9,7 @@ import pytest
 from fakes.client_model import POLICY, FixedSource, make_topology
 from fakes.watch_model import WatchModel
 from support.client_settings import client_settings
-from timetier.actors.client.pickled_tables import UnpickledTable
+from timetier.actors.client.pickled_tables import unpickled_async_table
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 
@@ -24,7 +24,7 @@ def test_its_marks_count_only_what_was_returned_whether_a_step_times_out_or_is_c
         )
 
     async def main(store: Store) -> None:
-        table = UnpickledTable(lambda: store, "moments", POLICY, "c1")
+        table = unpickled_async_table(lambda: store, "moments", POLICY, "c1")
         assert table.mark(3) == store.table("moments").mark(3), "before it has connected"
         async with table.watch("alice", timeout_s=0) as polled, table.watch("alice") as changes:
             with pytest.raises(TimeoutError, match="no change"):
