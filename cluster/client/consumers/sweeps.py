@@ -24,6 +24,7 @@ from ...blocks.link import former_horizon_key, horizon_key
 from ...errors import InvalidRequest, TimeTierError
 from ...gates import Gate
 from ...keys import (
+    MAX_ID_BYTES,
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
     bucket_of,
@@ -211,10 +212,20 @@ def _unexpired(span: DeletedTimes, horizon: int, former: int) -> tuple[int, int]
 def _as_changes(place: Place, gaps: Iterable[_Range]) -> list[Change]:
     changes = []
     for low, high in gaps:
-        start, end = bound_position(low), None if high == _END else bound_position(high)
+        start, end = _first_item_from(low), None if high == _END else bound_position(high)
         if start is not None and (end is None or start < end):
             changes.append(Change(place.owner, place.position + 1, "clear_range", *start, b"", 0, False, end))
     return changes
+
+
+def _first_item_from(low: bytes) -> tuple[int, bytes] | None:
+    """Return the least timestamp and id that an item at or above a bound can have, so that calls take it as `since`."""
+    timestamp, item_id = bound_position(low) or (MIN_TIMESTAMP, b"")
+    if len(item_id) <= MAX_ID_BYTES:
+        return timestamp, item_id
+    if stem := item_id[:MAX_ID_BYTES].rstrip(b"\xff"):
+        return timestamp, stem[:-1] + bytes((stem[-1] + 1,))
+    return (timestamp + 1, b"") if timestamp < MAX_TIMESTAMP else None
 
 
 def _read_horizons(view: View, places: Sequence[Place]) -> Script[list[tuple[int, int] | TimeTierError]]:

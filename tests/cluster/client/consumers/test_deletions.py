@@ -141,6 +141,21 @@ def test_a_few_deletions_among_many_items_are_a_few_changes(tmp_path):
     play(tmp_path, main)
 
 
+def test_the_gaps_between_the_longest_ids_are_bounds_that_a_read_takes(tmp_path):
+    async def main(cluster):
+        mirror, ids = Mirror(cluster), [b"a" * 254 + b"\xff", b"b", b"c" * 255, b"d", b"\xff" * 255]
+        await cluster.table.put_many([("ann", OLD, b"", item_id) for item_id in ids])
+        await mirror.catch_up()
+        await cluster.table.delete_many([("ann", OLD, b"b"), ("ann", OLD, b"d")])
+        await stay_away(cluster)
+        await mirror.catch_up()
+        await mirror.check()
+        for gap in mirror.told["ann"]:
+            assert not (await cluster.table.timeline("ann", since=(gap.timestamp, gap.id), before=gap.end)).items
+
+    play(tmp_path, main)
+
+
 @pytest.mark.parametrize("max_changes", [None, 3])
 def test_a_long_sweep_comes_in_portions_and_outlasts_its_workers(tmp_path, monkeypatch, max_changes):
     monkeypatch.setattr(sweeps, "PORTION_GAPS", 8)
