@@ -101,10 +101,9 @@ class BaseWork(Generic[V]):
 
     @property
     def missed_deletions(self) -> bool:
-        """Whether the timeline's log no longer reaches back to the group's position.
+        """Whether `changes` stand for deletions that have left the timeline's log. Apply them like any others.
 
-        Then `changes` has the items that were written since and still exist, maybe none. Any earlier item may have been
-        deleted meanwhile: if you keep a copy, compare it with the timeline.
+        They are a "clear", or a "clear_range" for each gap between the items where something may have been deleted.
         """
         return self._delivery.portion.missed_deletions
 
