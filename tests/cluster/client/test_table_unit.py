@@ -15,7 +15,7 @@ from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.http.client import store as remote_store
 from timetier.cluster.placement.topology import CHECKED_UNITS
-from timetier.jobs.loading.load import load
+from timetier.jobs.loading.load import load_file
 from timetier.jobs.loading.options import TimeOptions
 from timetier.jobs.loading.rows import Columns
 
@@ -261,7 +261,7 @@ def test_since_takes_exactly_what_before_leaves_out(table):
 def test_the_loader_keeps_its_own_rule(local, tmp_path):
     def loaded(name, *times, **options):
         (path := tmp_path / "rows.csv").write_text("who,at\n" + "".join(f"a,{time}\n" for time in times))
-        load(local.table(name), path, Columns("who", "at"), times=TimeOptions(**options))
+        load_file(local.table(name), path, Columns("who", "at"), times=TimeOptions(**options))
         return [item.timestamp for item in local.table(name).iterate("a")]
 
     assert loaded(next(_names), NOW_S) == [NOW_US]
