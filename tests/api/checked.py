@@ -44,6 +44,23 @@ class Checked(Consumers, Keys, Reads, Tokens, Watches):
         assert told == {owner: self.model.timeline(table, owner).version for owner in told}
         return cursor
 
+    def work_after_days(self, table: str, part: str) -> None:
+        """Write under the keys of some work, and fail at it. Days later these keys, and no others, must be known."""
+        known = len(self.keyed)
+        with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=30) as consumer:
+            works = consumer.take_many()
+            keys = [work.key(change, part) for work in works for change in work.changes[-1:]]
+            for work in works:
+                work.retry()
+        self.wait()  # or late messages would count towards the cost of the next call
+        for key in keys:
+            self.with_key(key, "put", "plain", "effects", 0, b"once")
+        held = self.keyed[known:]
+        self.pass_days(2)
+        self.wait()
+        assert [call.make() for call in held] == [call.answer for call in held]
+        self.consume(table)
+
     def drop_table(self, table: str) -> None:
         super().drop_table(table)
         self._forget_groups(table)

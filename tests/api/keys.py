@@ -6,7 +6,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from timetier.cluster.errors import ItemExists, OutcomeUnknown
+from timetier.cluster.client.keyed_writes import OnceKey
+from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown
 
 from .cluster import Shape
 from .model import parts_of
@@ -45,6 +46,18 @@ class Keys(Writes):
         except ItemExists as exists:
             again = ItemExists, exists.version
         assert again == call.answer
+
+    def reuse(self, number: int, if_version: int) -> None:
+        """Use the key of one of the `keyed` calls with other content, and with another version. Neither writes."""
+        make, answer = self.keyed[number]
+        table, method, first = make.args[:3]
+        if method == "write" or isinstance(key := make.keywords["idempotency_key"], OnceKey):
+            return
+        is_many = method.endswith("_many")
+        with pytest.raises(KeyReused):
+            super()._call(table, "delete", first[0][0] if is_many else first, 0, id="never", idempotency_key=key)
+        if not (is_many or method == "pop" or make.keywords.get("if_absent")):
+            assert make(if_version=if_version) == answer
 
     def drop_table(self, table: str) -> None:
         """A drop also takes the parts that were kept for the answers of `pop`."""

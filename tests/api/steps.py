@@ -174,7 +174,8 @@ class Steps:
                 return step("append_at_once", table, owner, self._random.choice([2, 30]))
 
     def _repeat(self) -> Step:
-        return step("repeat", self._random.randrange(len(self._api.keyed)))
+        number = self._random.randrange(len(self._api.keyed))
+        return step("repeat", number) if self._once_in(2) else step("reuse", number, self._random.choice([0, 3, 99]))
 
     def _mixed(self) -> Step:
         table, owner, (timestamp, item_id) = self._table, self._owner, self._address()
@@ -278,6 +279,8 @@ class Steps:
     def _watch(self) -> Step:
         choice = self._random.choice
         kind = choice(["watch", "watch", "follow", "mark", "resume", "consume", "retry_group"])
+        if kind == "retry_group" and self._once_in(2):
+            return step("work_after_days", self._table, self._random.randbytes(8).hex())
         if kind in ("consume", "retry_group"):
             return step(kind, self._table)
         if kind != "watch" and self._api.left_off is not None:

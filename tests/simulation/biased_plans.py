@@ -164,6 +164,12 @@ def keys(seed: int) -> Plan:
     return replace(plan, shape=replace(shape, has_keys=True, log_keep_entries=kept))
 
 
+def reused_keys(seed: int) -> Plan:
+    """The same, and each key that has got an answer comes back with another version, or with other content."""
+    plan = keys(seed)
+    return replace(plan, shape=replace(plan.shape, reuses_keys=True))
+
+
 def indexer(seed: int) -> Plan:
     """Plans in which replicas fall behind, crash, lose their data or move buckets; a client follows the table."""
     planners: list[Planner] = [transfers, losses, moves, restarts, power_cuts, transfers]
@@ -192,6 +198,12 @@ def consumers(seed: int) -> Plan:
     plan = planners[seed % len(planners)](seed)
     keep_s = stream(seed, "journals").choice([0.3, 1.0, plan.shape.log_keep_s])
     return replace(plan, shape=replace(plan.shape, has_consumers=True, follows=False, log_keep_s=keep_s))
+
+
+def held_keys(seed: int) -> Plan:
+    """The same, and keys expire long before the work of a killed worker comes again."""
+    plan = consumers(seed)
+    return replace(plan, shape=replace(plan.shape, keys_for_s=0.2))
 
 
 def large_values(seed: int) -> Plan:
@@ -1321,8 +1333,10 @@ PLANS: dict[str, Planner] = {
     "transfers": transfers,
     "staging": staging,
     "keys": keys,
+    "reused keys": reused_keys,
     "indexer": indexer,
     "consumers": consumers,
+    "held keys": held_keys,
     "turns": turns,
     "batches": batches,
     "sinks": sinks,

@@ -82,7 +82,7 @@ class RunChecks:
     """The checks of one run. `report(guarantee, how)` is called with violations."""
 
     def __init__(self, world: World, report: Callable[[str, str], None]) -> None:
-        self.truth = Truth(report)
+        self.truth = Truth(report, keys_expire=bool(world.plan.shape.keys_for_s))
         self.checked_pages = 0
         self.checked_evictions = 0
         self.checked_answers = 0

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from timetier.cluster.messages import ERASE, PUT, WIPE, Life
 from timetier.cluster.timelines.deleted_spans import DeletedSpan, span_of
-from timetier.cluster.timelines.request_stamps import keyed_id_of
+from timetier.cluster.timelines.request_stamps import TAG, keyed_id_of, without_holds
 
 from ..trace import show_key, show_timeline
 
@@ -146,7 +146,8 @@ class History:
 class Truth:
     """All timelines by key."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: Report, *, keys_expire: bool = False) -> None:
+        self._keys_expire = keys_expire  # then the workload has to judge whether a key may write again
         self.timelines: dict[bytes, History] = {}
         self._report = report
 
@@ -169,10 +170,12 @@ class Truth:
                 self._report("one value per entry", f"{where}: {who} has {entry}, chosen was {known}")
         elif entry != known:
             self._report("one value per entry", f"{where}: {who} has {entry}, chosen was {known}")
-        for request_id in entry.request_ids:
+        for listed in without_holds(list(entry.request_ids)):
+            is_tag = listed.startswith(TAG)
+            request_id = keyed_id_of(listed) if is_tag else listed
             before = history.applied.setdefault(request_id, number)
-            if before != number:
+            if before != number and not (self._keys_expire and keyed_id_of(listed)):
                 self._report(
-                    "a request is applied once",
+                    "a key writes once" if is_tag else "a request is applied once",
                     f"{show_timeline(timeline)}: request {request_id.hex()} is in entries {before} and {number}",
                 )

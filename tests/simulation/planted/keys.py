@@ -79,7 +79,7 @@ BUGS = [
     Bug(
         "alias not looked up",
         "a keyed request is proposed only if its alias has no receipt",
-        [Edit("EntryValues._find_receipts", "if not versions[index] and", "if False and")],
+        [Edit("EntryValues._find_receipts", "sought_ids(request_id, waiter.alias)", "[request_id]")],
         plans="keys",
     ),
     Bug(
@@ -87,6 +87,42 @@ BUGS = [
         "an attempt that is recognised by its alias gets the positions of the one that was applied",
         [Edit("Answers.drop", "if applied_id and applied_id != waiter.request_id:", "if False:")],
         plans="keys",
+    ),
+    Bug(
+        "a key writes twice",
+        "a tag is looked up by its key alone",
+        [Edit("keyed_id_of", "listed[:TAG_KEY_BYTES] + _NO_CONTENT", "listed")],
+        plans="reused keys",
+    ),
+    Bug(
+        "tag not looked up on the fast path",
+        "a tag is looked up by its key alone",
+        [Edit("Intake._check_receipts", "keyed_id_of(tags[index] or ids[index])", "ids[index]")],
+        plans="reused keys",
+    ),
+    Bug(
+        "other content gets the first answer",
+        "a key that returns with other content is refused",
+        [Edit("EntryValues.eligible", "KEY_REUSED if receipt and not first else OK", "OK")],
+        plans="reused keys",
+    ),
+    Bug(
+        "a version counts as content",
+        "a key that returns with another version gets its first answer",
+        [Edit("_content_for_timeline", "request.keep_last, asks_for_item", "request.keep_last, request.if_version")],
+        plans="reused keys",
+    ),
+    Bug(
+        "a hold keeps no receipt",
+        "a receipt lasts until its holds have ended",
+        [Edit("Receipt.lasts_beyond", "or has_holds(self.request_ids)", "")],
+        plans="held keys",
+    ),
+    Bug(
+        "a hold ends before its work is done",
+        "a receipt lasts until its holds have ended",
+        [Edit("Hold.ended_us", "int.from_bytes(position.value) >= self.version", "True")],
+        plans="held keys",
     ),
     Bug(
         "keyed drop wipes any version",

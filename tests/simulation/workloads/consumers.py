@@ -34,6 +34,7 @@ from .watchers import KINDS, Told, told_of
 
 IN_ORDER = "consumers get each change, in order"
 STAYS_DONE = "what a consumer has done stays done"
+HELD = "a key lasts as long as its work can come again"
 ONE_EFFECT = "a write with a OnceKey is applied once"
 WORKERS = 3
 
@@ -84,6 +85,7 @@ class SimConsumers:
         }
         self._began_at_version = world.topology.cluster_version
         self._is_calm = False
+        self._effects: dict[str, int] = {}  # by key: the version that its first write got
         self._begin()
 
     def _begin(self) -> None:
@@ -139,7 +141,7 @@ class SimConsumers:
                 self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}, and no change has said so")
         entries = self._world.checks.truth.of(EFFECTS).entries.values()
         effects = Counter(key for entry in entries for key in entry.keys or ())
-        if twice := [key for key, count in effects.items() if count > 1]:
+        if twice := [key for key, count in effects.items() if count > 1 and not self._world.plan.shape.keys_for_s]:
             self._world.report(ONE_EFFECT, f"{twice[0]!r} was written {effects[twice[0]]} times")
 
     def behind(self) -> str:
@@ -196,7 +198,7 @@ class SimConsumers:
             for change in work.changes[:1] + work.changes[-1:]:  # a single one twice, as by a handler that retries
                 key = work.key(change)
                 effect = WriteRequest(EFFECTS, bytes((PUT,)), [item_key(0, key[:12].encode())], [random.randbytes(4)])
-                await store.write_one(effect, key)
+                self._check_effect(work.owner, change.version, key, await store.write_one(effect, key))
         except (Unavailable, OutcomeUnknown):
             work.retry()
             return
@@ -206,6 +208,12 @@ class SimConsumers:
             work.retry()
             return
         await self._finish(work, len(work.changes), wait=random.random() < 0.7)
+
+    def _check_effect(self, owner: str, version: int, key: str, written: int) -> None:
+        """Check the answer to a write under the key of a change. Once that is done, the key may have expired."""
+        first = self._effects.setdefault(key, written)
+        if first != written and version > max(self._done[owner], self._stored_positions(owner)[-1]):
+            self._world.report(HELD, f"the effect of version {version} of {owner} is in entries {first} and {written}")
 
     async def _finish(self, work: Any, count: int, *, wait: bool) -> None:
         """Report that so many changes are done."""

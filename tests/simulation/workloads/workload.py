@@ -111,7 +111,8 @@ class Workload:
     async def _live(self, client: Client, life: Life, session: Session, random: Any) -> None:
         store = self._world.connect(life, random)
         if self._world.plan.shape.has_keys:
-            store = TwoGateways([store, self._world.connect(life, random)], random, self._world.report)
+            stores, shape = [store, self._world.connect(life, random)], self._world.plan.shape
+            store = TwoGateways(stores, random, self._world.report, reuses_keys=shape.reuses_keys)
         session.open(store)
         while client.left:
             planned = client.left.pop(0)
