@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from typing import Any
 
 from timetier.cluster.client.batches import Operation
 
-from .model import DAY_S, Model, between, instant, policy_of, raw
+from .model import DAY_S, Model, Owner, between, instant, policy_of, raw
 
 IN_THE_WAY, MISSES = "over a week ahead", "only items with an id"
 
@@ -35,7 +36,7 @@ def operations_of(method, arguments, options):
     return found
 
 
-def is_too_old(model: Model, table: str, operations, now_us: int) -> bool:
+def is_too_old(model: Model, table: str, operations: list[Operation], now_us: int) -> bool:
     """Return whether an item is older than the table's retention or horizon."""
     times = [one.timestamp for one in operations if one.kind in ("put", "append") and one.timestamp is not None]
     return any(_timestamp(table, time) < model.takes_from(table, now_us) for time in times)
@@ -47,7 +48,7 @@ def latest_append(table: str, now_us: int) -> float:
     return (now_us + 7 * DAY_S * 1_000_000) * policy.per_second // 1_000_000 if policy.has_times else float("inf")
 
 
-def may_be_blocked(model: Model, table: str, owner, operations, now_us: int) -> bool:
+def may_be_blocked(model: Model, table: str, owner: Owner, operations: list[Operation], now_us: int) -> bool:
     """Return whether an append without a time comes after an item that lies far ahead."""
     timestamps = [timestamp for timestamp, _ in model.items(table, owner)]
     for one in operations:
@@ -60,7 +61,7 @@ def may_be_blocked(model: Model, table: str, owner, operations, now_us: int) -> 
     return False
 
 
-def would_miss(model: Model, table: str, owner, operations) -> bool:
+def would_miss(model: Model, table: str, owner: Owner, operations: list[Operation]) -> bool:
     """Return whether a deletion without an id finds only other items, at an instant that nothing else names."""
     bare = [one for one in operations if one.kind == "delete" and one.id is None and not hasattr(one.timestamp, "id")]
     named = {
@@ -75,6 +76,6 @@ def would_miss(model: Model, table: str, owner, operations) -> bool:
     return any(key[0] not in named and not any(covers(key) for covers in spans) for key in keys)
 
 
-def _timestamp(table: str, time) -> int:
+def _timestamp(table: str, time: Any) -> int:
     time = getattr(time, "timestamp", time) if hasattr(time, "id") else time
     return int(time) if isinstance(time, str) and time.lstrip("-").isdigit() else instant(table, time) // 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from math import inf
 
 from timetier.cluster.keys import split_item_key, timeline_key
 
@@ -30,7 +31,9 @@ def check_refusals(plan: Plan, operations: Sequence[Operation], truth: Truth, re
             if not any(_has_item_ahead(history, version, given) for version in versions):
                 report("only a mistyped time blocks appends", f"{one.client}: {one.timeline} in versions {versions}")
             continue
-        (timestamp, _), is_refused = one.arguments.mutations[0].key, one.kind == MISSED_DELETION
+        key, is_refused = one.arguments.mutations[0].key, one.kind == MISSED_DELETION
+        assert key is not None
+        timestamp = key[0]
         misses = {_has_only_ids(history, version, timestamp) for version in versions}
         if (is_refused or isinstance(one.result, Done)) and is_refused not in misses:
             told = f"{one.client}: {one.kind} at {timestamp} of {one.timeline} in versions {versions}"
@@ -43,11 +46,13 @@ def follows_mistake(time: int | None, timestamp: int) -> bool:
 
 
 def _versions_during(call: Operation, operations: Sequence[Operation], history: History) -> Iterator[int]:
-    done = [one for one in operations if one.timeline == call.timeline and isinstance(one.result, Done)]
-    done = [one for one in done if one.result.version is not None]
-    end = call.returned_at or float("inf")
-    first = max((one.result.version for one in done if one.returned_at < call.called_at), default=0)
-    later = [one.result.version - 1 for one in done if one.called_at > end or one is call]
+    done = [
+        (one, one.result.version)
+        for one in operations
+        if one.timeline == call.timeline and isinstance(one.result, Done) and one.result.version is not None
+    ]
+    first = max((version for one, version in done if (one.returned_at or inf) < call.called_at), default=0)
+    later = [version - 1 for one, version in done if one.called_at > (call.returned_at or inf) or one is call]
     return (version for version in history.states if first <= version <= min(later, default=history.version))
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from groups.append_requests import MICROSECONDS, appending, merged
 from groups.replica_group import write_message
@@ -35,7 +37,8 @@ def test_appends_are_refused_until_the_item_is_deleted(number):
     group.put(FIRST, ALICE, rid(1), [(TYPO, b"typo", b"x")])
     many = merged(*[appending(rid(n), b"y") for n in range(2, 302)])
     assert outcomes_of(group, number, many) == [(IN_THE_WAY, item_key(TYPO, b"typo"))] * 300
-    assert group.call(number, appending(rid(2), b"y")).outcomes == bytes((INVALID,)), "as the earlier release reads it"
+    earlier: Any = group.call(number, appending(rid(2), b"y"))
+    assert earlier.outcomes == bytes((INVALID,)), "as the earlier release reads it"
     assert group.version(ALICE) == 1
     assert outcomes_of(group, number, appending(rid(400), b"y", times=[timestamp_floor(5)]))[0][0] == OK
     delete(group, number, 401, item_key(TYPO, b"typo"))

@@ -191,7 +191,7 @@ class Clients:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
-def test_appended_items_exist_once_under_the_key_that_was_answered(seed: int, monkeypatch) -> None:
+def test_appended_items_exist_once_under_the_key_that_was_answered(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("timetier.cluster.replica.paxos.appends.MOST_AHEAD_US", 10**16)  # two units, and far items
     clients = Clients(seed)
     for _ in range(150):
