@@ -26,6 +26,7 @@ from timetier.cluster.replica.state.rows import log_key
 from timetier.cluster.scaling.placement_log import resumed
 from timetier.cluster.storage import context, life_cycle
 
+from .checks.expiry import EXPIRED_WRITE
 from .checks.independence import check_independence, check_sinks_go_on
 from .checks.objects import ONE_OWNER
 from .checks.old_entries import at_work, hidden_rows, leftovers
@@ -237,10 +238,11 @@ class _Run:
             world.loop.run(lambda: self._given_up() or workload.done, WORK_S)
             check_sinks_go_on(self.plan, workload.jobs.sink_reports, self.report)
         self.faults.end()
-        world.slowness.ended(workload.history.operations, began)
+        served = [one for one in workload.history.operations if one.kind != EXPIRED_WRITE]
+        world.slowness.ended(served, began)
         if self.plan.shape.group_down:
-            check_independence(self.plan, world.routing, workload.history.operations, began, self.report)
-        world.checks.objects.ended(workload.history.operations)
+            check_independence(self.plan, world.routing, served, began, self.report)
+        world.checks.objects.ended(served)
         if not self._given_up():
             self._settle()
         if self.first_only and self._given_up():

@@ -46,6 +46,13 @@ test("after a lost answer no part of a batch counts as refused", async (context)
   assert.deepEqual([errors[0], errors[1].code], [null, "outcome_unknown"]);
 });
 
+test("an item that is too old has an error of its own", async (context) => {
+  const problem = { code: "rejected", message: "", expired_before: "9007199254740993" };
+  const { table, requests } = await proxy(context, [respond(422, problem)]);
+  await assert.rejects(table.put("old", 0n, "a"), { code: "expired", expiredBefore: 9007199254740993n });
+  assert.equal(requests.length, 1);
+});
+
 test("what a retry can't mend is sent once", async (context) => {
   const faults = [respond(413), respond(307, {}, { Location: "/" }), respond(429, {}, { "Retry-After": "3600" })];
   const { table, requests } = await proxy(context, faults, { token: "wrong", retryMs: 600_000 });

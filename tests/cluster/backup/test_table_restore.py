@@ -176,14 +176,17 @@ def test_expired_items_stay_away_also_from_format_1_in_a_cluster_with_other_buck
         async with ScriptedCluster(tmp_path / "a") as old:
             await fill(old, "kept", spans=False)
             await old.sink("kept", 300, "expires", now_us=(KEPT.retention + 150) * 1_000_000)
-            await old.put(old.key("kept", b"erin"), {item_key(3): b"has expired when it is written"})
             await take_backup(old.view, old.client, target, "one")
             then = await contents(old, "kept")
             assert then[b"erin"][-1][0] == item_key(150, b"\x00")
             await old.sink("kept", 300, "later", now_us=(KEPT.retention + 250) * 1_000_000)
+            report = await restore(old, target, "kept")  # by the real time, all are older than the retention
+            assert report.items == 0 < report.items_expired and "longer retention" in report.warnings[0]
+            old.change_topology(tables={**old.topology.tables, "kept": POLICY})
+            old.view.update(old.topology)
             report = await restore(old, target, "kept")
             assert (counts(report), report.items_expired) == ((0, 6, 0, 0), 40)
-            assert "longer retention" in report.warnings[0]
+            assert "horizon of a shorter retention" in report.warnings[0]
         as_format_1(target)
         async with ScriptedCluster(tmp_path / "b", name="b", buckets=64) as new:
             await restore(new, target, "kept", into="t")

@@ -16,10 +16,17 @@ from timetier.cluster.client.transport.reads_and_writes import WriteRequest
 from timetier.cluster.client.watches import watch
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT
+from timetier.cluster.replica.paxos.expired_writes import ExpiredWrites
 from timetier.cluster.replica.queries import watchers as node_changes
 from timetier.cluster.timelines.deleted_spans import span_key
 
 EXPIRED = NOW_US - 2 * POLICY.retention
+
+
+@pytest.fixture
+def hidden_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let replicas take items below a horizon, as they do with a write that was on its way when that was chosen."""
+    monkeypatch.setattr(ExpiredWrites, "refusals", lambda *_: {})
 
 
 def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
@@ -53,6 +60,7 @@ def without_retention(tiers: ThreeTiers) -> None:
 
 @pytest.mark.parametrize("retention", ["known", "taken back", "set unnoticed"])
 @pytest.mark.medium
+@pytest.mark.usefixtures("hidden_writes")
 def test_an_item_that_is_written_with_an_expired_time_does_not_come(
     retention: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,6 +110,7 @@ def test_what_expires_while_the_log_or_the_watch_still_has_it_does_not_come(
     run(tmp_path, body)
 
 
+@pytest.mark.usefixtures("hidden_writes")
 def test_a_restart_has_no_expired_item_and_ends_with_a_version_that_has_only_those(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,9 +14,8 @@ ITEMS = 40
 
 async def fill(cluster: ClockedCluster, *, is_cold: bool) -> None:
     """Write items of which one expires each day from now on, in the first of windows of 30 days."""
-    window, oldest = cluster.policy.window, cluster.now_us() - cluster.policy.retention
-    cluster.passed_us += -oldest % window
-    start = oldest + -oldest % window
+    cluster.passed_us += -cluster.policy.expired_before(cluster.now_us()) % cluster.policy.window
+    start = cluster.policy.expired_before(cluster.now_us())
     for day in range(ITEMS):
         await cluster.table.put("alice", start + day * DAY_US + DAY_US // 2, b"day %d" % day)
     report = await cluster.sink(before=cluster.now_us() if is_cold else None, erase_within_s=WEEK_S)

@@ -12,6 +12,7 @@ from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from fakes.cold_model import BUCKETS, TABLE
 from fakes.sink_world import SinkWorld, with_world
+from timetier import Expired, WriteManyError
 from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.keys import system_timeline
 from timetier.cluster.messages import PUT, Message, Versions
@@ -37,12 +38,14 @@ def horizons(world: SinkWorld) -> set[int]:
     return {world.storage.horizon(bucket, TABLE) for bucket in range(BUCKETS)}
 
 
-def test_an_item_with_an_expired_timestamp_is_seen_under_no_owner(tmp_path: Path) -> None:
+def test_an_item_with_an_expired_timestamp_is_taken_under_no_owner(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
         table = tiers.table
         await table.put_many([(OWNERS[0], HORIZON - DAY_US, b"expires"), (OWNERS[1], NOW_US, b"young")])
         await tiers.sink(HORIZON)
-        await table.put_many([(owner, HORIZON - 1, b"expired") for owner in OWNERS])
+        with pytest.raises(WriteManyError) as refused:
+            await table.put_many([(owner, HORIZON - 1, b"expired") for owner in OWNERS])
+        assert set(map(type, refused.value.results)) == {Expired}
         await table.put(OWNERS[2], HORIZON, b"just in time")
         assert await table.get_many([(owner, HORIZON - 1) for owner in OWNERS]) == [None] * len(OWNERS)
         assert [await table.count(owner) for owner in OWNERS] == [0, 1, 1] + [0] * (len(OWNERS) - 3)

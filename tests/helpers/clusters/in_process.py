@@ -53,6 +53,7 @@ class InProcessCluster:
     def __init__(self, folder: Path, topology: Topology, *, erase_within_s: float = ERASE_WITHIN_S) -> None:
         self.folder = folder
         self.topology = topology
+        self.has_made_up_time = False  # items and sinks have one, and the nodes the real time
         self.erase_within_s = erase_within_s
         self.network = MemoryNetwork()
         self.client = self.network.carrier("client")
@@ -100,7 +101,7 @@ class InProcessCluster:
             replica=replica,
             folder=self.folder / name,
             identity=identity,
-            topology=self.topology,
+            topology=self._topology_of(name),
             carrier=self.network.carrier(name),
             counters=Counters(),
             versions=self.memory_of(identity),
@@ -215,8 +216,16 @@ class InProcessCluster:
     def change_topology(self, **changes: Any) -> None:
         """Begin a new epoch of the topology and send it to all running nodes, as the Router does."""
         self.topology = msgspec.structs.replace(self.topology, epoch=self.topology.epoch + 1, **changes)
-        for node in self.nodes.values():
-            node.update(self.topology)
+        for name, node in self.nodes.items():
+            node.update(self._topology_of(name))
+
+    def _topology_of(self, name: str) -> Topology:
+        """Storage nodes would hold the items of a made-up time against a retention by the real one."""
+        if not (self.has_made_up_time and name.startswith("storage")):
+            return self.topology
+        replace, default = msgspec.structs.replace, self.topology.default_table
+        tables = {table: replace(policy, retention=0) for table, policy in self.topology.tables.items()}
+        return replace(self.topology, tables=tables, default_table=default and replace(default, retention=0))
 
     # ------------------------------------------------------------ for subclasses to override
 

@@ -75,6 +75,7 @@ class ScriptedCluster(InProcessCluster):
             tables=dict(tables),
         )
         super().__init__(folder, first, erase_within_s=erase_within_s)
+        self.has_made_up_time = True
         folder.mkdir(parents=True, exist_ok=True)
         self.router = RouterState.open(folder, "n", _default_config().model_copy(update={"data_dir": folder}))
         self.view: View

@@ -32,6 +32,7 @@ class ThreeTiers:
         self.folder = folder
         self.storage = StorageCluster(folder)
         self.storage.topology = shape or topology(tables={"t": POLICY})
+        self.storage.has_made_up_time = True
         self.cold: list[ColdService]
         self.cache: CacheService
         self.store: AsyncStore

@@ -30,6 +30,7 @@ from .truth import Entry, Truth
 if TYPE_CHECKING:
     from ..world import World
 
+EXPIRED_WRITE = "expired write"  # the kind of an operation that is refused for its age, and so has not failed
 READABLE = "an acknowledged write can be read"
 _HORIZON_KEY = horizon_key(TABLE.encode())
 Read = Callable[[Link, Block], DecodedBlock | None]

@@ -151,35 +151,54 @@ BUGS = [
         [Edit("EntryValues.eligible", "applied is not None", "applied is not None and not waiter.out_of_bounds")],
         schedule="test_deletions_retries_and_the_stores_own_times_are_not_refused",
     ),
-    # ---- resetting a horizon
+    # ---- writes that no read would return
+    Bug(
+        "hidden write",
+        "an item below the horizon is refused, and not acknowledged",
+        [Edit("ExpiredWrites.refusals", "self._topology is None or is_idle", "True")],
+        plans="retention",
+    ),
+    Bug(
+        "write below a hold",
+        "old items are refused until every replica has the lower horizon",
+        [Edit("ExpiredWrites._judge", ", core.summaries.hold(bucket, table)", "")],
+        schedule="test_old_items_are_refused_until_every_replica_has_the_lower_horizon",
+    ),
+    Bug(
+        "missed horizon",
+        "a replica that lacks a horizon leaves old items to its peers",
+        [Edit("ExpiredWrites._may_be_missed", "not self.needs_peer", "True")],
+        schedule="test_a_replica_that_has_missed_a_horizon_hides_no_write",
+    ),
+    # ---- lowering a horizon
     Bug(
         "late deletion of a reset",
         "a reset that another one has overtaken deletes no new item",
-        [Edit("_Reset._delete_expired", "versions[timeline]", "-1")],
+        [Edit("EntryValues._refusal", "self._has_expired(timeline, waiter.keys[0])", "True")],
         schedule="test_the_deletion_of_an_overtaken_reset_hits_nothing_new",
     ),
     Bug(
         "drop without a reset",
         "new items of a dropped table can be read",
-        [Edit("drop_table", "drop.horizon != MIN_TIMESTAMP and policy is not None", "False")],
+        [Edit("drop_table", "yield from remove_horizon(view, name.encode())", "pass")],
         schedule="test_a_dropped_table_has_no_horizon_in_the_future",
     ),
     Bug(
         "held horizon swept",
         "a replica removes no rows by a horizon that is being reset",
         [Edit("Expiry.sweep", "not self.is_held(place)", "True")],
-        schedule="test_a_replica_that_lags_behind_a_reset_keeps_new_rows",
+        schedule="test_a_held_horizon_removes_no_rows",
     ),
     Bug(
         "horizon lowered before all hold it",
         "a horizon is lowered only when every replica has the hold",
-        [Edit("_Reset._lower", "yield from self._await_all_replicas(held)", "pass")],
+        [Edit("_Lowering._lower", "yield from self._await_all_replicas(held)", "pass")],
         schedule="test_a_horizon_is_not_lowered_while_a_replica_lacks_the_hold",
     ),
     Bug(
         "expired items return with a reset",
         "what is below a horizon is deleted before the horizon is lowered",
-        [Edit("_Reset._delete_expired", "system in held and current[system] == held[system]", "False")],
+        [Edit("_Lowering._delete_expired", "bucket_prefix(min(horizons)) if horizons else b''", "None")],
         schedule="test_after_a_reset_readers_and_watchers_see_new_items",
     ),
     Bug(

@@ -81,7 +81,7 @@ class TwoGateways:
             beside.cancel()
         try:
             return await attempt(second)
-        except (Expired, OutcomeUnknown, WriteManyError):
+        except (OutcomeUnknown, WriteManyError):
             self._has_failed = True
             raise
         finally:

@@ -33,6 +33,7 @@ from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 
 from ..checks.clocks import IN_FORMER_UNIT
+from ..checks.expiry import EXPIRED_WRITE
 from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
 from ..histories.history import (
     Arguments,
@@ -65,6 +66,7 @@ from ..histories.history import (
 from ..plan import BUCKETS, TABLE, PlannedOperation
 from ..world import World
 
+_CLOCKS_DIFFER_S = 0.1
 LOWEST: Key = (MIN_TIMESTAMP, "")
 
 
@@ -78,6 +80,7 @@ class Session:
         self._name = name
         self._versions: dict[str, list[int]] = {}  # versions that this client has seen, by owner
         self._horizons: dict[int, int] = {}  # by the number of a write: the one that all replicas had at its call
+        self._oldest = 0  # timestamp of the present operation
         self._table: Any = None
 
     def open(self, store: Any) -> None:
@@ -87,6 +90,7 @@ class Session:
     async def do(self, planned: PlannedOperation) -> None:
         """Execute one operation."""
         self._world.trace.note(self._name, f"begins operation {planned.number}: {planned.kind} {planned.owners}")
+        self._oldest = min([at for part in (planned, *planned.parts) for at, _ in part.keys], default=0)
         if self._world.plan.shape.former_units and planned.kind == "put" and planned.number % 3 == 0:
             await asyncio.gather(self._put_in_former_unit(planned.owners[0]), _DOES[planned.kind](self, planned))
         else:
@@ -354,11 +358,14 @@ class Session:
         elif isinstance(outcome, VersionConflict):
             result = self._conflict(operation, owner, outcome.version)
         elif isinstance(outcome, OutcomeUnknown):
+            operation.kind = EXPIRED_WRITE if "have expired" in outcome.message else operation.kind  # in a retry
             result = Unknown()
         elif isinstance(outcome, Expired) and self._world.clocks.may_have_expired(outcome.expired_before - 1):
             self._world.counters["expired writes"] += 1
+            operation.kind = EXPIRED_WRITE
             # With a key, an attempt through the other gateway may have come in time, and still be on its way.
-            result = Unknown() if self._world.plan.shape.has_keys else Refused()
+            at_call = outcome.expired_before - (self._world.loop.now - operation.called_at + _CLOCKS_DIFFER_S) * 1e6
+            result = Unknown() if self._world.plan.shape.has_keys and self._oldest >= at_call else Refused()
         elif isinstance(outcome, InvalidRequest) and outcome.fields.get("reason") in ("item ahead", "no id"):
             operation.kind = BLOCKED_APPEND if outcome.fields["reason"] == "item ahead" else MISSED_DELETION
             self._world.counters[f"{operation.kind}s"] += 1

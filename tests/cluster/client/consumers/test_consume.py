@@ -257,12 +257,11 @@ def test_the_key_of_a_change_makes_its_effect_happen_once(store: timetier.Store)
 
 @pytest.mark.medium
 def test_large_values_come_whole_and_expired_items_not_at_all(store: timetier.Store, local: Any) -> None:
-    local.set_policy("t", retention="10d")
     table, large = store.table("t"), os.urandom(3 << 20)
     table.append("a", b"recent")
     table.put("b", 1_000 * DAY_US, b"expired")
+    local.set_policy("t", retention="10d")
     local.sink()
-    table.put("b", 1_001 * DAY_US, b"expired when it is written")
     table.append("a", large)
     with consume(table, timeout_s=0.05) as consumer:
         changes = []
