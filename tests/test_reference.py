@@ -17,6 +17,7 @@ from timetier.jobs import command_line
 
 USED_BY_TABLES = {"view", "carrier", "ray_dataset", "read_all_items", "read_all_pages", "read_item", "read_page"}
 USED_BY_TABLES |= {
+    "policies",
     "write_all",
     "write_one",
     "pop_once",

@@ -41,7 +41,7 @@ class Batch(Generic[V]):
     """Writes for `Table.apply`, which checks them. Each method adds one, and returns the batch.
 
     A batch belongs to no table or owner, and can be applied many times. `Batch[str]()` tells type checkers that its
-    values are not bytes. `timestamp`, `value`, `id` and the bounds are as in the calls of a table.
+    values are not bytes. `timestamp`, `value`, `id`, `since`, `after` and `before` are as in the calls of a table.
 
     >>> len(Batch().delete_range(before="2024-05-01").put(0, b"summary").append(b"hello"))
     3

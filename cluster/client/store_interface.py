@@ -29,10 +29,10 @@ from .changes import BaseWatch
 from .group_calls import GroupCalls
 from .keyed_writes import IdempotencyKey
 from .table_unit import TablePolicies
-from .timestamp_units import Warned
 from .transport.read_requests import PageResults, ReadQueries, ReadResults
 from .transport.reads_and_writes import WriteRequest
 from .types import IssuedLink, IssuedToken, Page
+from .warned import Warned
 from .watch_marks import WatchMark
 
 if TYPE_CHECKING:

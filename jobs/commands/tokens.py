@@ -240,7 +240,8 @@ def _expiry(text: str | None) -> Callable[[], float | None]:
     except (InvalidRequest, ValueError, OverflowError):
         lasts_s, at_ns = 0.0, None
     if not 0 < lasts_s <= MAX_DURATION_S:
-        raise click.UsageError(f"--expires={text!r}: pass a duration such as 90s, 12h or 30d, or a date in the future")
+        wanted = "a duration such as 90s, 12h or 30d, or a date in the future; a time of day needs a zone"
+        raise click.UsageError(f"--expires={text!r}: pass {wanted}")
     return lambda: time.time() + lasts_s if at_ns is None else at_ns / 1e9
 
 

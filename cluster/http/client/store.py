@@ -30,11 +30,11 @@ from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
-from ...client.timestamp_units import Warned, pass_on
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
 from ...client.typed.codec import codec_of
 from ...client.types import IssuedLink, IssuedToken, Page
+from ...client.warned import Warned, pass_on
 from ...client.watch_marks import WatchMark
 from ...errors import (
     Forbidden,

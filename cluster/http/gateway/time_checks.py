@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from ...client.table import unless_refused, with_unit
 from ...client.table_unit import changed_unit
 from ...client.times import checked_timestamp
-from ...client.timestamp_units import AHEAD_S
 from ...client.types import Appended
+from ...client.warned import AHEAD_S
 from ...errors import Forbidden, InvalidRequest
 from ...keys import owner_text
 from ...support.formatting import instant

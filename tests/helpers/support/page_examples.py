@@ -15,7 +15,7 @@ MINUTE_US = 60_000_000
 def fill(moments: Table) -> int:
     """Write the items that `whole-tables.md` refers to, and return their number."""
     for owner in ("alice", "bob", "carol"):
-        moments.put_many([(owner, at * MINUTE_US, b"%02d" % at) for at in range(100)])
+        moments.put_many([(owner, f"1970-01-01T{at // 60:02}:{at % 60:02}Z", b"%02d" % at) for at in range(100)])
     return 300
 
 
