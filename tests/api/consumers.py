@@ -12,7 +12,7 @@ from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
 
 from .cluster import Shape
-from .model import LEAST, raw
+from .model import LEAST, Owner, raw
 from .session import Session
 
 _STUCK_S = 30.0
@@ -33,6 +33,12 @@ class Consumers(Session):
     def _note_sink(self, table: str) -> None:
         super()._note_sink(table)
         self._expired_below[table] = max(self._expired_below.get(table, LEAST), self.model.horizons[table])
+
+    def erase_owner(self, owner: Owner) -> None:
+        """The name is not given to a group that is created later, so it can't clear the copy of a dropped table."""
+        super().erase_owner(owner)
+        for place in [place for place in self._copies if place[1] == raw(owner) and place not in self._done]:
+            del self._copies[place]
 
     def backup(self) -> None:
         super().backup()
@@ -99,7 +105,7 @@ class Consumers(Session):
             self._check_sweep(table, owner, work)
         for change in work.changes:
             apply_change(copy, change._replace(value=change.version))
-        if work.missed_deletions and version == done:
+        if work.missed_deletions and version == work._delivery.portion.position:
             return
         assert done < version <= timeline.version
         versions = [change.version for change in work.changes]
@@ -114,7 +120,7 @@ class Consumers(Session):
 
     def _check_sweep(self, table: str, owner: bytes, work: Any) -> None:
         """Check the work that stands for deletions which have left the log."""
-        timeline, done = self.model.timeline(table, owner), self._done.get((table, owner), 0)
+        timeline, done = self.model.timeline(table, owner), work._delivery.portion.position
         assert timeline.deleted_at > done, "nothing was deleted"
         assert all(change.kind in ("clear", "clear_range") for change in work.changes)
         for key, version in self._copies[table, owner].items():

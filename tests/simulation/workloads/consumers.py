@@ -251,13 +251,15 @@ class SimConsumers:
             world.report(IN_ORDER, f"{what}: it begins within a version, after changes that are not done")
         written = self._written(history, position, version)
         is_logged = isinstance(portion.changes, _Logged) or any(told[0] != PUT for _, told in got)
+        existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
         if not is_logged:
-            existing = {(row.version, split_item_key(key)) for key, row in history.items(history.version).items()}
             written = sorted((one for one in written if one[1][0] == PUT), key=lambda one: (one[0], one[1][1]))
             needed = [one for one in written if (one[0], one[1][1]) in existing]
         else:
             needed = written
-        skipped = self._written(history, self._done[owner], position)
+        # Beyond the log, versions whose items are gone pass without work. `ConsumerCopy` checks their deletions.
+        passed = self._written(history, self._done[owner], position)
+        skipped = [(at, told) for at, told in passed if told[0] == PUT and (at, told[1]) in existing]
         missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
         if missing or got != [one for one in written if one in got]:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
