@@ -244,3 +244,12 @@ def test_a_mistyped_year_and_a_missing_id_are_refused(over_http: bool) -> None:
         api.delete_many("plain", [("a", "2099-01-15")])
         api.append("plain", "a", b"today")
         assert len(api.model.items("plain", "a")) == 2
+
+
+@both_ways
+@pytest.mark.medium
+def test_a_key_writes_once_and_that_of_unfinished_work_outlasts_a_weekend(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.with_key("k", "append", "plain", "a", b"payment", if_version=0)
+        api.reuse(0, if_version=1)
+        api.work_after_days("plain", "charge")
