@@ -50,7 +50,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def put(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
     rows = {(owner.encode(), at * STEP): b"%s %d" % (value, at) for owner in OWNERS for at in steps}
-    tiers.table().put_many([(*place, value) for place, value in rows.items()])
+    tiers.table().put_many([(owner, (at, b""), value) for (owner, at), value in rows.items()])
     return rows
 
 
@@ -226,7 +226,7 @@ class RealStore:
         self.tiers, self.of_nodes, self.of_readers = tiers, of_nodes, of_readers
         choose = random.Random(1)
         self.rows = {(owner.encode(), at * STEP): choose.randbytes(20_000) for owner in OWNERS for at in range(200)}
-        items = [(*place, value) for place, value in self.rows.items()]
+        items = [(owner, (at, b""), value) for (owner, at), value in self.rows.items()]
         for start in range(0, len(items), 100):
             tiers.table().put_many(items[start : start + 100])
         tiers.sink_all(len(items), settings=SinkSettings())

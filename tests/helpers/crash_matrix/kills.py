@@ -184,7 +184,7 @@ async def _fill(store: AsyncStore, expected: dict[tuple[str, int], bytes], numbe
         for owner in range(OWNERS)
         for day in (0, number)
     ]
-    await store.table(TABLE).put_many(items)
+    await store.table(TABLE).put_many([(owner, (timestamp, b""), value) for owner, timestamp, value in items])
     expected.update({(owner, timestamp): value for owner, timestamp, value in items})
 
 
