@@ -27,7 +27,7 @@ CHECKPOINT_FOLDER, INCOMING_FOLDER = "checkpoint", "incoming"  # see `rejoin/eng
 OpenEngine = Callable[[Path, bool], DurableEngine]
 """Opens the engine in a folder; True to create it. Raises Corrupt when it is damaged or missing."""
 
-CutOut = Callable[[Path, str, Callable[[], None]], None]
+CutOut = Callable[[Path, str, Callable[[], None]], bool]
 """Cuts a table out of the closed engine in a folder, with a check for whether to go on; see `rocksdb/excision.py`."""
 
 

@@ -68,7 +68,7 @@ def rocks_opener(
 def _rocks_cutter(config: StorageConfig, identity: Identity, other_files: int | None) -> CutOut:
     """Return a function that cuts damage out of RocksDB; the arguments are those of `rocks_opener`."""
 
-    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> None:
+    def cut_rocks(folder: Path, table: str, check: Callable[[], None]) -> bool:
         with identity.entered() as parent:
             open_damaged = partial(
                 RocksEngine,
@@ -80,6 +80,6 @@ def _rocks_cutter(config: StorageConfig, identity: Identity, other_files: int | 
                 other_files=other_files,
                 is_damaged=True,
             )
-            cut_out(parent / folder.name, table, open_damaged, check)
+            return cut_out(parent / folder.name, table, open_damaged, check)
 
     return cut_rocks

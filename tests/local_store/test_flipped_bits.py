@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import timetier
 from programs.flipped_bits import Prepared, Trial, prepare
 
 pytestmark = pytest.mark.long
@@ -30,3 +31,16 @@ def test_all_works_again_after_a_flipped_bit_and_the_steps_of_the_manual(
 ) -> None:
     _leave_ray(monkeypatch)
     Trial(prepared, tmp_path, seed).run()  # it asserts all; write times move the blocks, and so the outcome
+
+
+def test_a_bit_that_flips_in_a_footer_of_a_closed_store_loses_nothing(tmp_path: Path) -> None:
+    with timetier.local(tmp_path) as store:
+        store.table("t").put_many([(str(n % 10), n, bytes(100)) for n in range(1_000)])
+    timetier.local(tmp_path).close()  # its start writes the log to a table
+    table = max(tmp_path.glob("storage-0-0/engine*/*.sst"), key=lambda path: path.stat().st_size)
+    content = bytearray(table.read_bytes())
+    content[-20] ^= 1
+    table.write_bytes(content)
+    with timetier.local(tmp_path) as store:
+        assert [store.table("t").count(str(n)) for n in range(10)] == [100] * 10
+    assert not list(tmp_path.glob("storage-0-0/engine*/damaged/*"))

@@ -44,22 +44,26 @@ class BadBlocks:
         return damaged_table(str(error)) if isinstance(error, Corrupt | EngineDamaged) else ""
 
     async def cut_out(self, table: str) -> bool:
-        """Cut a table out of the closed database. Return False if the damage is beyond that.
+        """Correct a table of the closed database, or else cut it out. Return False if the damage is beyond that.
 
         Raises EngineFailed and OSError, which may be transient.
         """
         self._running = asyncio.ensure_future(asyncio.to_thread(self._cut_and_close_gaps, table))
-        if is_cut := await asyncio.shield(self._running):
+        try:
+            is_cut = await asyncio.shield(self._running)
+        except (Corrupt, EngineDamaged) as error:
+            logger.warning("%s can't cut %s out of its database: %s", self._node.name, table, str(error))
+            return False
+        if is_cut:
             self._node.counters.add("tables_cut_out")
             logger.warning("%s has cut %s out of its database, since it is damaged", self._node.name, table)
-        return is_cut
+        else:
+            logger.warning("%s has corrected a flipped bit in %s", self._node.name, table)
+        return True
 
     def _cut_and_close_gaps(self, table: str) -> bool:
         assert self._cut is not None
-        try:
-            self._cut(self._data_folder.folder_of(self._node.identity.incarnation), table, self._require_running)
-        except (Corrupt, EngineDamaged) as error:
-            logger.warning("%s can't cut %s out of its database: %s", self._node.name, table, str(error))
+        if not self._cut(self._data_folder.folder_of(self._node.identity.incarnation), table, self._require_running):
             return False
         with contextlib.suppress(TimeTierError, OSError):  # `prepare` tries again, but it holds up the event loop
             engine = self._data_folder.open()

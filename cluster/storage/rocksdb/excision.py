@@ -8,6 +8,8 @@ read, so a crash at any point does no harm.
 
 Where the database can't be read, the view's rows will show. These *gaps* are recorded before the file goes
 (`replica/upkeep/gaps.py`). The file itself goes to the folder `damaged`.
+
+One bit in a footer or an index would lose all rows of its file that way. So such bits are flipped back first.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from ...support.key_ranges import KeyRange, covers, union
 from ...support.open_files import LEAST_TABLES
 from .checkpoint import manifest_of
 from .engine import DAMAGED_FOLDER, FAMILY, RocksEngine, indicates_damage, rows_upwards
+from .file_checks import TableCheck
 from .garbage import SstFile
 from .options import block_cache, database_options
 from .tree_shape import TreeShape
@@ -60,10 +63,11 @@ def damaged_table(error: str) -> str:
     return found[0] if found else SOME_TABLE if _OF_PROPERTIES.search(error) else ""
 
 
-def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], check: Callable[[], None]) -> None:
+def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], check: Callable[[], None]) -> bool:
     """Cut a table out of the database in a folder, and any other that turns out damaged in its range of keys.
 
     `open_damaged`: opens it with `is_damaged`. `check`: called now and then; it raises to give up.
+    Return False if a bit of the table was corrected instead: further damage shows when the database is used again.
     Raises Corrupt if more than table files is damaged or one is missing, EngineFailed, OSError.
     """
     doomed: dict[str, SstFile] = {}
@@ -74,7 +78,10 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
             table = _first_that_fails_to_open(folder, listed, [name for name in listed if name not in doomed])
         if table in doomed or table not in listed:
             raise Corrupt(f"{table} is not what is damaged")
-        doomed[table] = listed[table]
+        if not TableCheck(table, listed[table].size).correct_bits(folder):
+            doomed[table] = listed[table]
+        elif not doomed:
+            return False
         try:
             _keep_readable_rows(folder, doomed, open_damaged, check)
             break
@@ -87,6 +94,7 @@ def cut_out(folder: Path, table: str, open_damaged: Callable[[], RocksEngine], c
     for table in doomed:
         assert (folder / DAMAGED_FOLDER / table).exists(), "No damaged table is removed before it is set aside"
         (folder / table).unlink()
+    return True
 
 
 def _set_aside(folder: Path, tables: Iterable[str]) -> None:

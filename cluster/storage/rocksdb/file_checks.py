@@ -58,24 +58,25 @@ class TableCheck:
         except BadBlock as error:
             self.damage = str(error)
 
-    def correct_bits(self, folder: Path) -> None:
+    def correct_bits(self, folder: Path) -> bool:
         """Flip single bits back in the footer, the properties, the index and the filter, as their sums show them.
 
         RocksDB keeps only so many tables open, and with damage there it can't open this one to rewrite it. Rows are
         left alone: after wider damage, one block in some ten thousand has a bit that makes its sum fit by chance.
-        Raises OSError.
+        Return whether it has changed the file. Raises OSError.
         """
         path = folder / self.name
         corrected: set[Block] = set()
         while (block := _bad_block_behind_rows(path, self.size)) and block not in corrected:
             if block.has_rows or block.end - block.start > _LARGEST_CORRECTED_BYTES:
-                return
+                break
             if (content := _with_one_bit_flipped(block, _read(path, block.start, block.end))) is None:
-                return
+                break
             with path.open("r+b", buffering=0) as file:
                 os.pwrite(file.fileno(), content, block.start)
                 sync(file.fileno())
             corrected.add(block)
+        return bool(corrected)
 
 
 def _bad_block_behind_rows(path: Path, size: int) -> Block | None:

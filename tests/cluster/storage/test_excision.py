@@ -128,15 +128,31 @@ def test_a_bit_may_flip_in_any_part_of_a_table(tmp_path: Path, seed: int) -> Non
         flipped.add(table.name)
     cuts = mend(tmp_path)
     lost, dropped = lost_timelines(tmp_path, rows), {table.name for table in tmp_path.glob("damaged/*")}
-    assert dropped <= flipped and bool(dropped) == bool(cuts), "only damaged tables are cut out"
-    assert cuts or not lost, "a bit that no read notices costs nothing"
+    assert dropped <= flipped and (cuts or not dropped), "only damaged tables are cut out"
+    assert dropped or not lost, "a bit that is corrected, or that no read notices, costs nothing"
+
+
+@pytest.mark.parametrize("from_end", [1, 20, 50, 70, 500, 1_200])
+@pytest.mark.parametrize("beside_bad_block", [False, True])
+def test_one_bit_behind_the_rows_is_corrected_before_anything_is_cut(
+    tmp_path: Path, from_end: int, beside_bad_block: bool
+) -> None:
+    rows = fill(tmp_path, Random(0))
+    other, table = largest_tables(tmp_path)
+    flip(table, table.stat().st_size - from_end)
+    if beside_bad_block:
+        flip(other, other.stat().st_size // 3)
+        assert cut_out(tmp_path, other.name, opener(tmp_path, is_damaged=True), lambda: None)
+    mend(tmp_path)
+    assert [one.name for one in tmp_path.glob("damaged/*")] == [other.name] * beside_bad_block
+    assert len(lost_timelines(tmp_path, rows)) <= beside_bad_block * TIMELINES / 6
 
 
 def test_a_table_is_found_that_the_error_does_not_name(tmp_path: Path) -> None:
     rows = fill(tmp_path, Random(0))
     table = largest_tables(tmp_path)[1]
     content = table.read_bytes()
-    table.write_bytes(content.replace(b"mparator", b"aparator"))  # the end of a name among its properties
+    table.write_bytes(content.replace(b"mparator", b"aparator"))  # two bits, in a name among its properties
     with pytest.raises(Corrupt, match="properties unsorted") as raised:
         opener(tmp_path)()
     assert table.name not in str(raised.value)

@@ -4,7 +4,7 @@
     python -m tests.helpers.programs.flipped_bits --first 17 --seeds 1 --verbose   # with each command and its output
 
 The store has large values, sunk items, a consumer group, tokens and an erased owner. Scrubbing finds the damage, but
-may not correct it. The steps are those of "Too few good copies" in docs/reference/replicas.md.
+nothing may correct it. The steps are those of "Too few good copies" in docs/reference/replicas.md.
 Exit status 1 if any seed fails.
 """
 
@@ -104,7 +104,7 @@ def _short_waits() -> Iterator[None]:
     with (
         mock.patch.multiple(life_cycle, DAMAGED_FOR_S=0.05, REOPEN_S=0.05),
         mock.patch.multiple(scrubber, AFTER_START_S=0.0, LOOK_S=0.1, LEAST_BYTES_PER_S=1 << 30),
-        mock.patch.object(TableCheck, "correct_bits"),  # as if a reader had met the damage first
+        mock.patch.object(TableCheck, "correct_bits", return_value=False),  # as if the damage were wider
         _short_purges(),
     ):
         yield

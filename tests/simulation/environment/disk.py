@@ -122,7 +122,7 @@ class SimDisk:
         """Return whether a storage node's data is lost, old or damaged."""
         return self.replaced or any(folder.is_hurt() for folder in self.engines.values())
 
-    def cut_out(self, life: Life, path: Path) -> None:
+    def cut_out(self, life: Life, path: Path) -> bool:
         """Cut the first bad block out of an engine: each of its rows stays, goes, or is again what it was before."""
         engine = SimEngine(self, life, path, create=False)
         folder = self.engines[path]
@@ -142,6 +142,7 @@ class SimDisk:
         folder.forget_batches()
         del folder.bad_blocks[:1]
         self.point(life, "cut out")
+        return True
 
     def remove_engine(self, path: Path) -> None:
         """Remove the engine in a folder, if there is one."""
