@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import shlex
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor
@@ -12,6 +13,7 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from ..cluster.client.catalog.table_listing import written_tables
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.model import Config
 from ..cluster.connection import local_stores
@@ -22,6 +24,7 @@ from ..cluster.connection.local_session import Session, path_hash
 from ..cluster.connection.socket_calls import SocketServer
 from ..cluster.errors import InvalidRequest, TimeTierError
 from ..cluster.identity.folder_identity import FolderLocked
+from ..cluster.router.expiry_guard import Confirm, find_sooner_expiry, refuse
 from ..cluster.router.state.router_state import RouterState
 from ..cluster.scripting.drive import drive
 from ..cluster.status.sink_runs import StartedRun
@@ -49,9 +52,11 @@ class LocalServer:
 
     `socket`: of its Router, for `LocalClient.connect`. `is_over`: set when it is to be stopped for another process.
     `leaves_run`: it has stopped while a run of the sink was due. `is_unattended`: it only makes that run.
+    `confirm`: see `expiry_guard.py`; None refuses.
     """
 
-    def __init__(self, folder: OwnFolder, *, is_unattended: bool = False) -> None:
+    def __init__(self, folder: OwnFolder, *, is_unattended: bool = False, confirm: Confirm | None = None) -> None:
+        self._confirm = confirm or partial(refuse, options=f" --data-dir {shlex.quote(str(folder.path))}")
         self.socket = ""
         self.leaves_run = False
         self._is_unattended = is_unattended
@@ -122,8 +127,13 @@ class LocalServer:
         if config is None and is_new:
             config = local_config({}, folder)
         # Each start brings a new secret: the folder may be a copy.
-        state = RouterState.open(folder, local_stores.NAMESPACE, config, ray_session=local_stores.new_session())
+        state = RouterState.open(
+            folder, local_stores.NAMESPACE, config if is_new else None, ray_session=local_stores.new_session()
+        )
         stack.callback(state.store.folder.close)
+        before = state.config, state.tables.overrides
+        if config is not None and not is_new:
+            state.settings.start_with(config, ())
         if upgrades:
             state.settings.raise_cluster_version(CLUSTER_VERSION)  # no node of an earlier release is left
         elif former := state.settings.leave_old_cluster_version():
@@ -144,6 +154,12 @@ class LocalServer:
         stack.push_async_callback(calls.stop)
         await calls.start()
         stack.push_async_callback(self._router.stop)
+        if config is not None and not state.settings.has_config(config):
+            try:
+                await self._apply_stricter_policies(state, config)
+            except BaseException:
+                state.settings.revert(*before)
+                raise
         if self._is_unattended:
             self._router.sinks.follow_schedule()
             return
@@ -159,6 +175,18 @@ class LocalServer:
                 await self._start_gateway(inherited.gateway_port)
             except TimeTierError as error:
                 logger.warning("the local store in %s continues without its gateway: %s", folder, error)
+
+    async def _apply_stricter_policies(self, state: RouterState, config: Config) -> None:
+        """Put in force what `Settings.start_with` has left out. No other client knows of the store yet."""
+        async with await self._connect() as store:
+            written = await drive(written_tables(store.view, with_emptied=True), store.carrier)
+            changes = state.settings.policy_changes(config)
+            if not self._is_temporary and (
+                found := await drive(find_sooner_expiry(store.view, changes), store.carrier)
+            ):
+                self._confirm(found)
+        state.settings.configure(config, (), written)
+        self._nodes.update(state.topology())
 
     @property
     def _is_temporary(self) -> bool:

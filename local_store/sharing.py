@@ -47,6 +47,7 @@ from .config import ConfigLike, explained_errors, local_config
 from .server_client import HelperEnded, ServerProcess
 
 if TYPE_CHECKING:
+    from ..cluster.router.expiry_guard import Confirm
     from .server import LocalServer
 
 T = TypeVar("T")
@@ -65,15 +66,23 @@ class Share:
 
     `is_guest`: it takes the store as it is, like a command. It keeps no program from bringing another configuration,
     and leaves the folder usable for the release that has written it. `never_forks`: the nodes may run in this process.
+    `confirm`: see `LocalServer`; only with `never_forks`.
     """
 
     def __init__(
-        self, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False, never_forks: bool = False
+        self,
+        folder: FolderLike | None,
+        config: ConfigLike | None,
+        *,
+        is_guest: bool = False,
+        never_forks: bool = False,
+        confirm: Confirm | None = None,
     ) -> None:
         if not isinstance(folder, str | os.PathLike | None) or folder == "":
             raise InvalidRequest(f"folder={folder!r}: pass a path, or None for a temporary folder")
         self.is_open = True
         self.is_guest = is_guest
+        self.confirm = confirm
         self.never_forks = never_forks or is_guest
         self.makes_temporary = folder is None
         with explained_errors(folder or "a temporary folder"), contextlib.ExitStack() as undo:
@@ -259,7 +268,9 @@ class _SharedFolder:
 
     async def _host_or_find(self, share: Share) -> str:
         """Return the socket of a store that suits the share; "" if there is none yet."""
-        if self._server is None and await self._try_to_host(share.config, upgrades=not share.is_guest):
+        if self._server is None and await self._try_to_host(
+            share.config, upgrades=not share.is_guest, confirm=share.confirm
+        ):
             assert self._server is not None
             return self._server.socket
         running = self._server or find_local_store(self._own.path)
@@ -293,7 +304,7 @@ class _SharedFolder:
         finally:
             self._session.leave()
 
-    async def _try_to_host(self, config: Config | None, *, upgrades: bool) -> bool:
+    async def _try_to_host(self, config: Config | None, *, upgrades: bool, confirm: Confirm | None = None) -> bool:
         try:
             with self._own.entered() as anchor:
                 lock = FolderLock(anchor, LOCK_FILE)
@@ -304,20 +315,20 @@ class _SharedFolder:
             check_access(self._own.path)
             if self._cluster_id:
                 self._stored()  # a takeover must not create a store, or open another one
-            server = self._new_server(lock)
+            server = self._new_server(lock, confirm)
             stack.push_async_callback(server.stop)
             if not await server.start(config, upgrades=upgrades):
                 return False
             self._server, self._hosting = server, stack.pop_all()
         return True
 
-    def _new_server(self, lock: FolderLock) -> LocalServer | ServerProcess:
+    def _new_server(self, lock: FolderLock, confirm: Confirm | None) -> LocalServer | ServerProcess:
         if self._may_fork and find_python():
             return ServerProcess(self._own, lock)
         from .server import LocalServer, outlast_thread_pools  # loads RocksDB
 
         outlast_thread_pools()
-        return LocalServer(self._own)
+        return LocalServer(self._own, confirm=confirm)
 
     async def _stop_hosting(self) -> None:
         if self._server is not None:

@@ -27,6 +27,7 @@ from ..cluster.support.monkey_patches import refuse_frozen_loop
 from .clock import HELD_EXPIRY
 
 if TYPE_CHECKING:
+    from ..cluster.router.expiry_guard import Confirm
     from .config import ConfigLike
     from .sharing import FolderLike, Share
 
@@ -42,13 +43,19 @@ class AsyncLocalStore(LocalClient):
 
     @classmethod
     async def open(
-        cls, folder: FolderLike | None, config: ConfigLike | None, *, is_guest: bool = False, never_forks: bool = False
+        cls,
+        folder: FolderLike | None,
+        config: ConfigLike | None,
+        *,
+        is_guest: bool = False,
+        never_forks: bool = False,
+        confirm: Confirm | None = None,
     ) -> Self:
         """See `timetier.local`, and `Share` for the flags."""
         from .sharing import Share  # only now, so that `from timetier import *` stays light
 
         refuse_frozen_loop(asyncio.get_running_loop().time)
-        return await cls._open_share(Share(folder, config, is_guest=is_guest, never_forks=never_forks))
+        return await cls._open_share(Share(folder, config, is_guest=is_guest, never_forks=never_forks, confirm=confirm))
 
     async def _connect_in_child(self) -> Self:
         from ..cluster.connection.local_claims import check_access

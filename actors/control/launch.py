@@ -19,6 +19,7 @@ from ...cluster.config.model import Config
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.identity.folder_identity import Refused
 from ...cluster.node_names import ROUTER
+from ...cluster.router.expiry_guard import Confirm, refuse
 from ...cluster.status.actors import SERVING_STATES
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.router import RouterGreeting
@@ -55,6 +56,7 @@ from ..scaling.block_mover import start_block_mover
 from ..scaling.bucket_mover import start_bucket_mover
 from .environment_check import check_environment
 from .gateways import stop_gateways
+from .policy_changes import apply_stricter_policies, lacks_only_stricter_policies
 from .running_config import refuse_another
 
 
@@ -68,6 +70,7 @@ def start_cluster(
     progress: Progress | None = None,
     one_machine: bool = False,
     from_survivors: bool = False,
+    confirm: Confirm | None = refuse,
 ) -> ClusterStatus:
     """Start the Router and the nodes that are not running, and wait until every node serves. Starts no gateways.
 
@@ -78,6 +81,8 @@ def start_cluster(
     With zones, a new cluster is created only if each zone has a live Ray node. Later, nodes of a zone without one are
     created anyway, so that they start when it returns; Unavailable lists them at the end. Without zones, a new cluster
     lives on Ray's head; if Ray has further machines, `one_machine` has to confirm that. `from_survivors`: see `Copies`.
+
+    `confirm`: see `guard_expiry`. If it raises, the cluster serves, and those tables keep their policies.
     """
     if config is None and data_dir is None:
         raise ConfigError("config, data_dir: pass at least one of them")
@@ -116,6 +121,8 @@ def start_cluster(
         start_autoscaler(cluster_namespace)
     wait_until_ready(nodes, away, topology.cluster_id, deadline, report, cluster_namespace)
     await_conversion(router, max(CALL_S, deadline - time.monotonic()), lambda text: report(0, 1, text))
+    if config is not None:
+        apply_stricter_policies(router, config, confirm)
     return cluster_status(cluster_namespace, patience_s=max(STATUS_S, deadline - time.monotonic()))
 
 
@@ -228,7 +235,7 @@ def _start_router(
                 f"the cluster of namespace {namespace!r} runs in {running.data_dir}, not in {folder}: pass that "
                 "folder, or choose another namespace"
             )
-        if config is not None:
+        if config is not None and not lacks_only_stricter_policies(router, running, config):
             refuse_another(router, running, config)
     return router
 

@@ -20,6 +20,7 @@ from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.placement.topology import Topology
+from ...cluster.router.expiry_guard import Confirm, refuse
 from ...cluster.router.state.changes import successor
 from ...cluster.status.actors import SERVING_STATES, ActorStatus
 from ...cluster.status.gateways import GatewayStatus
@@ -36,6 +37,7 @@ from ..runtime.ray_nodes import alive_machines, nodes_away
 from ..scaling.autoscaler import start_autoscaler, stop_autoscaler
 from .change_lock import change_lock
 from .gateways import create_gateways, older_gateways, wait_for_gateways
+from .policy_changes import guard_expiry
 from .restart_rules import why_not_serving
 from .restart_waves import Group, Wave, describe_blocked, next_wave
 from .running_config import running_config
@@ -55,12 +57,13 @@ def restart_cluster(
     force: bool = False,
     timeout_s: float = 600.0,
     tell: Callable[[str], None] = lambda text: None,
+    confirm: Confirm | None = refuse,
 ) -> dict[str, list[str]]:
     """Restart nodes and gateways, by default all. Return those `restarted`, the keys `changed`, and those `older`.
 
     `config` replaces the configuration; `undo` returns to the one before. Nodes that have it already are then left
     alone, unless nothing at all changes. `timeout_s`: for each wait. `tell`: gets lines of progress. `force`: also
-    stop a node whose group has no redundancy.
+    stop a node whose group has no redundancy. `confirm`: see `guard_expiry`.
 
     Raises ConfigError or InvalidRequest before anything has changed. Raises Unavailable if a node does not come back,
     or groups stay blocked; all other groups and the gateways are restarted then.
@@ -69,7 +72,7 @@ def restart_cluster(
     with change_lock(namespace):
         restart = RollingRestart(namespace, router, timeout_s, tell, force=force)
         try:
-            return restart.run(nodes, config, undo=undo)
+            return restart.run(nodes, config, undo=undo, confirm=confirm)
         finally:
             with contextlib.suppress(TimeTierError):  # the hold expires anyway
                 call_actor(router, "hold_sink", 0.0, timeout_s=STOP_S)
@@ -129,7 +132,9 @@ class RollingRestart:
 
         return wait_while(obstacle, self._timeout_s, tell)
 
-    def run(self, nodes: Sequence[str], given: Config | None, *, undo: bool) -> dict[str, list[str]]:
+    def run(
+        self, nodes: Sequence[str], given: Config | None, *, undo: bool, confirm: Confirm | None = refuse
+    ) -> dict[str, list[str]]:
         """See `restart_cluster`."""
         self._look()
         running = gateway_statuses(self._namespace, self._config.zones)
@@ -154,6 +159,7 @@ class RollingRestart:
         if why := wait_while(lambda: self._why_not_begin(has_more=has_more), self._timeout_s, self._tell):
             raise Unavailable(f"nothing was changed or restarted: {why}")
         if changed:
+            guard_expiry(self._router, wanted, confirm, is_undo=undo)
             # `--undo` returns to a configuration that all nodes have run.
             is_proven = not undo and not self._older() and not any(map(self._has_failed, self._states.values()))
             is_proven = is_proven and (

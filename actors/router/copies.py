@@ -120,7 +120,7 @@ class Copies:
             logger.warning("%s", self._alarm)
         if (wanted := self._wanted) is not None and not state.settings.has_config(wanted):
             try:
-                await self.commit(lambda draft: draft.settings.configure(wanted, machines))
+                await self.commit(lambda draft: draft.settings.start_with(wanted, machines))
             except (Unavailable, OutcomeUnknown) as error:
                 remedy = "to start with the stored one, run `timetier down`, then `timetier up` without --config"
                 raise Unavailable(f"the configuration has changed ({remedy}): {error.message}") from None

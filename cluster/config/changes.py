@@ -95,7 +95,7 @@ def _with_units(model: Any, plain: Any) -> Any:
         return plain
     fields = type(model).model_fields
     return {
-        name: _duration(value)
+        name: written_duration(value)
         if value is not None and any(map(_is_duration, (fields[name].annotation, *fields[name].metadata)))
         else _with_units(getattr(model, name), value)
         for name, value in plain.items()
@@ -106,7 +106,7 @@ def _is_duration(part: Any) -> bool:
     return getattr(part, "func", None) is parse_duration or any(map(_is_duration, get_args(part)))
 
 
-def _duration(seconds: float) -> str | float:
+def written_duration(seconds: float) -> str | float:
     for unit, length in (("y", 365 * 86_400), ("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)):
         if seconds and seconds % length == 0:
             return f"{int(seconds // length)}{unit}"

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ..config.model import Config
 from ..status.sink_runs import SinkRun
 from .state.router_state import RouterState
+from .state.table_policies import PolicyChange
 
 
 class BaseRouter:
@@ -54,6 +56,16 @@ class BaseRouter:
         state = await self._opened_state()
         before, after = state.tables.plan_table(name, changes, is_empty=is_empty)
         return None if before is None else before.model_dump(), None if after is None else after.model_dump()
+
+    async def plan_config(self, config: str, is_undo: bool) -> dict[str, PolicyChange]:
+        """Return what a configuration would make of the policies; see `Settings.policy_changes`."""
+        state = await self._opened_state()
+        return state.settings.policy_changes(Config.from_json(config), is_undo=is_undo)
+
+    async def started_config(self, config: str) -> str:
+        """Return what a start would put in force of a configuration; see `Settings.start_with`."""
+        state = await self._opened_state()
+        return state.settings.started_config(Config.from_json(config)).to_json()
 
     async def set_tables(self) -> dict[str, dict[str, Any]]:
         """Return the policies that were set and replace the configured ones, by table, as in the configuration."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,6 +11,7 @@ import click
 
 from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, note, run_async, show, timeout_option
+from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
     from ...cluster.config.model import Config
@@ -98,9 +100,16 @@ def rotate_secret(without: tuple[str, ...], timeout_s: float, cluster: ClusterOp
     show_default=True,
     help="How long to wait until a node may stop, and then again until it serves.",
 )
+@expiry_option
 @cluster_options
 def restart(
-    nodes: tuple[str, ...], config_file: Path | None, undo: bool, force: bool, timeout_s: float, cluster: ClusterOptions
+    nodes: tuple[str, ...],
+    config_file: Path | None,
+    undo: bool,
+    force: bool,
+    timeout_s: float,
+    yes: bool,
+    cluster: ClusterOptions,
 ) -> None:
     """Restart nodes in waves, without an outage.
 
@@ -111,19 +120,26 @@ def restart(
     """
     if undo and config_file is not None:
         raise click.UsageError("pass --config or --undo, not both")
-    from ...cluster.config.model import load_config
-
-    given = None if config_file is None else load_config(config_file, data_dir=cluster.data_dir)
+    given = None if config_file is None else cluster.load_config(config_file)
     if given is not None:  # the file selects the cluster, as for `timetier up`
         namespace = cluster.given_namespace or given.namespace
         given = given.model_copy(update={"namespace": namespace})
-        cluster = cluster._replace(data_dir=Path(given.data_dir), given_namespace=namespace)
+        source = cluster.folder_source or ("the file's data_dir" if "data_dir" in given.model_fields_set else "")
+        cluster = cluster._replace(data_dir=Path(given.data_dir), given_namespace=namespace, folder_source=source)
     cluster.enter()
     from ...actors.control.restart import restart_cluster
     from ...cluster.config.changes import name_keys
 
+    confirm = None if yes else partial(ask, as_json=cluster.as_json)
     found = restart_cluster(
-        cluster.namespace, nodes=nodes, config=given, undo=undo, force=force, timeout_s=timeout_s, tell=_tell
+        cluster.namespace,
+        nodes=nodes,
+        config=given,
+        undo=undo,
+        force=force,
+        timeout_s=timeout_s,
+        tell=_tell,
+        confirm=confirm,
     )
     count = len(found["restarted"])
     lines = [f"restarted {count} node{'s' if count != 1 else ''}"]

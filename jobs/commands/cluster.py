@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import click
@@ -15,7 +16,7 @@ from ...actors.runtime.local_ray import find_local_ray, note_ending, remark_on_c
 from ...actors.runtime.ray_session import default_data_dir, is_connected, locate_ray
 from ...actors.runtime.supervisor_lock import find_supervisor, supervisor_dismissed
 from ...cluster.connection.local_stores import is_local_folder
-from ...cluster.errors import ConfigError, TimeTierError, Unavailable
+from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
 from ...cluster.status.cluster import MAY_END, ClusterStatus, Note
 from ...cluster.support import formatting
 from ...cluster.support.durable_file import make_folder_durably
@@ -32,6 +33,8 @@ from .common import (
     show,
 )
 from .dashboard import dashboard_place
+from .expiry_question import NotConfirmed, ask, expiry_option
+from .named_store import Named, refuse_other_ray
 from .status import headline_and_alarms, note_line
 
 _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
@@ -76,6 +79,7 @@ _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
     is_flag=True,
     help="Start even if only one copy of the Router's state is left, for `timetier backup --from-survivors`.",
 )
+@expiry_option
 # Passed by the supervisor: its data folder, spelled as at the first start, whereas --data-dir resolves links.
 @click.option("--supervised", type=click.Path(path_type=Path), hidden=True)
 @cluster_options
@@ -86,6 +90,7 @@ def up(
     foreground: bool,
     one_machine: bool,
     from_survivors: bool,
+    yes: bool,
     supervised: Path | None,
     cluster: ClusterOptions,
 ) -> int:
@@ -95,14 +100,13 @@ def up(
     crashes. If the cluster runs already, it starts only the actors that are missing. The exit status is 0 if the
     Router and all nodes serve; an HTTP gateway that can't, as when its port is taken, is an alarm.
     """
-    from ...cluster.config.model import load_config
     from ...cluster.identity.folder_identity import Refused
     from ..supervisor import RUNS_IN_PART, Orders, supervise_in_background, supervise_in_foreground
 
     if foreground and cluster.address is not None:
         raise click.UsageError("--foreground runs a local Ray: leave out --address, and unset RAY_ADDRESS")
     cluster = cluster._replace(data_dir=supervised or cluster.data_dir)
-    config = None if config_file is None else load_config(config_file, data_dir=cluster.data_dir)
+    config = None if config_file is None else cluster.load_config(config_file)
     folder = cluster.data_dir or (Path(config.data_dir) if config is not None else default_data_dir())
     if is_local_folder(folder):
         raise ConfigError(
@@ -115,6 +119,7 @@ def up(
         _make_data_folder(folder)
         make_folder_durably(folder / "ray")
         flags = {"--json": cluster.as_json, "--one-machine": one_machine, "--from-survivors": from_survivors}
+        flags["--yes"] = yes
         options = [] if config_file is None else [f"--config={config_file}"]
         options += [flag for flag, is_set in flags.items() if is_set]
         return supervise_in_foreground(orders, options, note)
@@ -127,7 +132,7 @@ def up(
             except OSError as error:
                 note(f"nothing restarts the local Ray if it crashes: no supervisor can be started ({error.strerror})")
 
-    client_address, starts_ray = "", False
+    client_address, starts_ray, is_declined = "", False, False
     if cluster.address is None:
         _make_data_folder(folder)
         starts_ray = find_local_ray(folder) is None
@@ -138,6 +143,10 @@ def up(
         note_start(folder)
     try:
         enter(folder, cluster.address)
+        if cluster.address is not None:
+            refuse_other_ray(
+                Named(folder, cluster.folder_source or "the data folder", cluster.address, namespace, True)
+            )
         from ...actors.control.launch import start_cluster
 
         with progress("starting nodes") as advance:
@@ -155,7 +164,13 @@ def up(
                 progress=report_start,
                 one_machine=one_machine,
                 from_survivors=from_survivors,
+                confirm=None if yes else partial(ask, as_json=cluster.as_json),
             )
+    except (NotConfirmed, click.Abort) as error:  # the cluster serves: it gets its gateways and its supervisor
+        from ...actors.monitoring.status import cluster_status
+
+        note(f"timetier: {one_line(str(error)) or 'the former policies stay'}")
+        found, is_declined = cluster_status(namespace), True
     except BaseException as error:
         has_ray = cluster.address is not None or find_local_ray(folder) is not None
         if isinstance(error, Unavailable) and has_ray and _has_nodes(namespace):
@@ -168,7 +183,7 @@ def up(
         if isinstance(error, Refused) and starts_ray and has_ray and find_supervisor(folder) is None:
             # Ray would pass this environment, with a wrong key perhaps, to the actors of every later `up`.
             _stop_own_ray(folder)
-        elif not supervised and not isinstance(error, ConfigError):  # that has its own advice
+        elif not supervised and not isinstance(error, ConfigError | InvalidRequest):  # with their own advice
             note("actors that have started keep running: `timetier up` starts the rest, `timetier down` stops them")
         raise
     _create_gateways(found["namespace"])  # they start beside the dashboard
@@ -193,7 +208,7 @@ def up(
         text,
         as_json=cluster.as_json,
     )
-    return 0 if found["state"] == "serving" else RUNS_IN_PART if supervised else 1
+    return 0 if found["state"] == "serving" and not is_declined else RUNS_IN_PART if supervised else 1
 
 
 @signals_deferred()  # an interrupted import may raise any error, or none
@@ -273,6 +288,8 @@ def down(cluster: ClusterOptions) -> None:
     """
     folder = cluster.data_dir or default_data_dir()
     require_cluster(folder, cluster.address)
+    if cluster.address is not None:
+        cluster.enter()  # a refusal must leave the supervisor alone
     is_local = cluster.address is None or locate_ray(cluster.address, folder).settings is not None
     supervisor = find_supervisor(folder) if is_local else None
     # That of a cluster in another namespace goes on, as that cluster does.
@@ -287,7 +304,7 @@ def _stop(cluster: ClusterOptions, folder: Path, *, is_local: bool) -> None:
         stop_local_ray(folder)  # cleans up after one that was killed
         show({"stopped": [], "ray_stopped": False}, f"nothing is running in {folder}{remark}", as_json=cluster.as_json)
         return
-    enter(folder, cluster.address)
+    cluster.enter()
     from ...actors.control.launch import stop_cluster
 
     warnings = _warnings_of_down(cluster.namespace)

@@ -26,15 +26,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, connect_ray, default_data_dir, is_connected
 from ...actors.runtime.store_choice import local_store_for
 from ...cluster.connection.local_stores import has_data, is_local_folder
-from ...cluster.errors import InvalidRequest, TimeTierError
+from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError
 from ...cluster.support import formatting
+from .named_store import Named, refuse_local_store, refuse_other_cluster
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Store
+    from ...cluster.config.model import Config
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -146,7 +149,9 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
         as_json: bool,
         **named: Any,
     ) -> Any:
-        return command(*arguments, cluster=ClusterOptions(data_dir, address, namespace, as_json), **named)
+        is_typed = click.get_current_context().get_parameter_source("data_dir") == ParameterSource.COMMANDLINE
+        source = "" if data_dir is None else "--data-dir" if is_typed else DATA_DIR_VARIABLE
+        return command(*arguments, cluster=ClusterOptions(data_dir, address, namespace, as_json, source), **named)
 
     for option in (json_option, namespace_option, address_option, data_dir_option):
         run = option(run)
@@ -154,12 +159,16 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class ClusterOptions(NamedTuple):
-    """The cluster that the options of a command select, and whether its result is printed as JSON."""
+    """The cluster that the options of a command select, and whether its result is printed as JSON.
+
+    `folder_source`: the setting that has named `data_dir`; "" if none has.
+    """
 
     data_dir: Path | None
     address: str | None
     given_namespace: str | None
     as_json: bool
+    folder_source: str = ""
 
     @property
     def namespace(self) -> str:
@@ -167,8 +176,34 @@ class ClusterOptions(NamedTuple):
         return self.given_namespace or NAMESPACE
 
     def enter(self) -> None:
-        """Connect this process to the cluster's Ray. Raises Unavailable."""
+        """Connect this process to the cluster's Ray. Raises Unavailable, and InvalidRequest if two stores are named."""
+        named = self.named
+        if named is not None:
+            refuse_local_store(named)
         enter(self.data_dir, self.address)
+        if named is not None:
+            refuse_other_cluster(named)
+
+    @property
+    def named(self) -> Named | None:
+        """What the options say about the store, if they name a folder."""
+        if self.data_dir is None or not self.folder_source:
+            return None
+        return Named(self.data_dir, self.folder_source, self.address, self.namespace, self.given_namespace is not None)
+
+    def load_config(self, file: Path) -> Config:
+        """Read a configuration for this cluster. Raises ConfigError, also if it is that of another store."""
+        from ...cluster.config.model import load_config
+
+        if self.folder_source == DATA_DIR_VARIABLE and self.data_dir is not None and has_data(self.data_dir):
+            written = load_config(file)
+            other = Path(written.data_dir)
+            if "data_dir" in written.model_fields_set and has_data(other) and not other.samefile(self.data_dir):
+                raise ConfigError(
+                    f"{DATA_DIR_VARIABLE} names the store in {self.data_dir}, but {file} the one in {other}: make them "
+                    "agree, or choose by --data-dir"
+                )
+        return load_config(file, data_dir=self.data_dir)
 
     @property
     def is_local(self) -> bool:

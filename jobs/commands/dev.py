@@ -6,6 +6,7 @@ import contextlib
 import os
 import shlex
 import signal
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,8 +15,10 @@ import click
 from ...actors.runtime.ray_session import DATA_DIR_VARIABLE, default_data_dir
 from ...cluster.connection.local_stores import find_local_store, has_data, noted_in
 from .common import json_option, one_line, results, run_async, show
+from .expiry_question import ask, expiry_option
 
 if TYPE_CHECKING:
+    from ...cluster.router.expiry_guard import Confirm, SoonerExpiry
     from ...local_store.store import AsyncLocalStore
 
 
@@ -32,18 +35,37 @@ if TYPE_CHECKING:
     type=click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path),
     help="Configuration file (YAML).  [default: the one that FOLDER had last, or the built-in one]",
 )
+@expiry_option
 @json_option
-def dev(folder: Path | None, port: int | None, config_file: Path | None, as_json: bool) -> None:
+def dev(folder: Path | None, port: int | None, config_file: Path | None, yes: bool, as_json: bool) -> None:
     """Run a store with a gateway in this process, until Ctrl-C.
 
     It starts in about a second, without Ray, and has one copy of the data. They are kept in FOLDER; without one they
     are removed at the end. It prints the gateway's address, and a token that has all rights. timetier.connect() and
     the commands for data find the store, and the sink runs by its schedule.
     """
-    run_async(_serve(folder, port, config_file, as_json))
+    if not yes:
+        try:
+            return run_async(_serve(folder, port, config_file, as_json, _stop_to_ask))
+        except _Question as question:
+            ask(question.found, as_json=as_json)
+    return run_async(_serve(folder, port, config_file, as_json, lambda found: None))
 
 
-async def _serve(folder: Path | None, port: int | None, config_file: Path | None, as_json: bool) -> None:
+class _Question(Exception):
+    """Ends the start: the store's thread can't wait for the user, and would not hear Ctrl-C."""
+
+    def __init__(self, found: Sequence[SoonerExpiry]) -> None:
+        self.found = found
+
+
+def _stop_to_ask(found: Sequence[SoonerExpiry]) -> None:
+    raise _Question(found)
+
+
+async def _serve(
+    folder: Path | None, port: int | None, config_file: Path | None, as_json: bool, confirm: Confirm
+) -> None:
     import asyncio
 
     from ...local_store.store import AsyncLocalStore
@@ -53,7 +75,8 @@ async def _serve(folder: Path | None, port: int | None, config_file: Path | None
         if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
             asyncio.get_running_loop().add_signal_handler(number, has_ended.set)
     async with contextlib.AsyncExitStack() as stack:
-        store = await stack.enter_async_context(await AsyncLocalStore.open(folder, config_file, never_forks=True))
+        opened = await AsyncLocalStore.open(folder, config_file, never_forks=True, confirm=confirm)
+        store = await stack.enter_async_context(opened)
         gateway = await store.gateway(store.config.gateway.port if port is None else port)
         is_default = _become_default(store, stack)
         found = {**gateway._asdict(), "data_dir": str(store.folder), "is_default": is_default}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,19 +13,14 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, note, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
+    from ...cluster.client.catalog.expiry_counts import ItemsOlderThan
     from ...cluster.client.catalog.table_drop import DroppedTable
     from ...cluster.client.catalog.table_listing import TableFacts, TableSize
-    from ...cluster.connection.cluster_store import ClusterStore
-    from ...cluster.scripting.effects import Script
-    from ...cluster.scripting.view import View
 
-
-_COUNTING_S = 10.0
 
 Policy = dict[str, Any]
 """A table's policy as in the configuration, durations in seconds."""
 
-_UNITS = {1: "s", 1_000: "ms", 1_000_000: "us", 1_000_000_000: "ns"}
 _FIELDS = (
     *("timestamp_unit", "timestamps", "cold_after", "window", "retention"),
     *("keep_last", "idle_after", "max_ahead", "max_behind"),
@@ -185,14 +179,6 @@ def drop_command(name: str, yes: bool, cluster: ClusterOptions) -> None:
 # ---------------------------------------------------------------- work
 
 
-class ItemsOlderThan(NamedTuple):
-    """About how many items are older than an age in seconds, and their bytes (one copy)."""
-
-    age_s: float
-    items: int
-    nbytes: int
-
-
 class PolicyEdit(NamedTuple):
     """What a change of a policy would do. `is_empty`: nothing was ever written to the table.
 
@@ -223,8 +209,11 @@ async def _all_tables(namespace: str) -> tuple[list[TableFacts], dict[str, Polic
 async def _plan_change(namespace: str, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
     """Return what a change would do. `changes`: None to follow the configuration again. Raises InvalidRequest."""
     from ...actors.client.connection import connect_async
+    from ...cluster.client.catalog.expiry_counts import count_expiring
     from ...cluster.client.catalog.new_tables import similar_names
     from ...cluster.client.catalog.table_listing import written_tables
+    from ...cluster.config.tables import TableConfig
+    from ...cluster.router.state.table_policies import stricter_limits
     from ...cluster.scripting.drive import drive
 
     async with await connect_async(namespace=namespace) as store:
@@ -234,47 +223,11 @@ async def _plan_change(namespace: str, name: str, changes: Policy | None, *, cor
         before, after = await store.router_call("plan_table", name, changes, is_empty or correct_unit)
         if is_empty or after is None:
             return PolicyEdit(before, after, is_empty, similar, [], None)
-        expiring: list[ItemsOlderThan] = []
-        too_long = idle = 0
-        kept_s = before["retention"] if before and before["timestamp_unit"] == after["timestamp_unit"] else None
-        if _is_stricter(after["retention"], kept_s):
-            expiring = await _older(store, name, after["timestamp_unit"], after["retention"])
-        if _is_stricter(after["keep_last"], before and before["keep_last"]):
-            too_long = await drive(_count_longer(store.view, name, after["keep_last"]), store.carrier)
-        if _is_stricter(after["idle_after"], before and before["idle_after"]):
-            idle = await drive(_count_idle(store.view, name, after["idle_after"]), store.carrier)
+        limits = stricter_limits(None if before is None else TableConfig(**before), TableConfig(**after))
+        counts = count_expiring(store.view, name, after["timestamp_unit"], limits)
+        expiring, too_long, idle = await drive(counts, store.carrier)
         at_us = (await store.sink_outlook()).next_at_us if expiring or too_long or idle else None
         return PolicyEdit(before, after, is_empty, similar, expiring, at_us, too_long, idle)
-
-
-def _is_stricter(limit: float | None, before: float | None) -> bool:
-    """Return whether a limit is stricter than the previous one; None: no limit."""
-    return limit is not None and (before is None or limit < before)
-
-
-def _count_longer(view: View, table: str, count: int) -> Script[int]:
-    """Count the timelines with more than `count` items; stops after `_COUNTING_S`, so the result may be too low."""
-    from ...cluster.client.catalog.timeline_listing import list_timelines
-    from ...cluster.keys import bucket_prefix
-
-    found, cursor, began_s = 0, bucket_prefix(0), view.now()
-    while cursor and view.now() < began_s + _COUNTING_S:
-        listing = yield from list_timelines(view, table.encode(), b"", cursor, 1_000)
-        found += sum(one.items > count for one in listing.found)
-        cursor = listing.next
-    return found
-
-
-def _count_idle(view: View, table: str, idle_s: float) -> Script[int]:
-    """Count the timelines not written for `idle_s`; stops after `_COUNTING_S`, so the result may be too low."""
-    from ...cluster.client.catalog.timeline_listing import find_idle
-    from ...cluster.keys import bucket_prefix
-
-    found, cursor, began_s = 0, bucket_prefix(0), view.now()
-    while cursor and view.now() < began_s + _COUNTING_S:
-        idle, _, cursor = yield from find_idle(view, table.encode(), cursor, int(idle_s * 1e6), time.time_ns() // 1_000)
-        found += len(idle)
-    return found
 
 
 async def _plan_drop(namespace: str, name: str) -> TableSize:
@@ -306,24 +259,6 @@ async def _set_table(namespace: str, name: str, changes: Policy | None, *, is_em
 
     async with await connect_async(namespace=namespace) as store:
         await store.router_call("set_table", name, changes, is_empty)
-
-
-async def _older(store: ClusterStore, name: str, unit: str, kept_s: float) -> list[ItemsOlderThan]:
-    """Return how much of a table is older than `kept_s` seconds, and than each greater age of `AGES_S`."""
-    from ...cluster.client.catalog.table_listing import table_size
-    from ...cluster.scripting.drive import drive
-    from ...cluster.timelines.ages import AGES_S
-
-    per_second = next(count for count, name in _UNITS.items() if name == unit)
-    ages = [kept_s, *(age_s for age_s in AGES_S.values() if age_s > kept_s)]
-    now_s = time.time()
-    edges = [int((now_s - age_s) * per_second) for age_s in reversed(ages)]
-    size = await drive(table_size(store.view, name, edges), store.carrier)
-    found = []
-    for number, age_s in enumerate(ages):  # the oldest items come first, so those older than an age are the first ones
-        older = len(ages) - number
-        found.append(ItemsOlderThan(age_s, sum(size.items[:older]), sum(size.nbytes[:older])))
-    return [one for one in found if one.items or one.nbytes]
 
 
 # ---------------------------------------------------------------- output

@@ -87,13 +87,13 @@ def test_an_application_comes_and_goes_during_a_command(is_first: bool, monkeypa
     def meanwhile(*_: object) -> None:
         nonlocal store
         store.close()
-        store = timetier.local("data", config=SMALL | {"tables": {"t": {"keep_last": 3}}})
+        store = timetier.local("data", config=SMALL | {"tables": {"t": {"cold_after": "3s"}}})
 
     monkeypatch.setattr(erase, "_search_backups", meanwhile)  # between two steps that use the store
     run("erase a --yes --no-purge")
     with store:
         table = store.table("t")
-        assert (table.count("a"), table.append("b", b"y").version, table.policy.keep_last) == (0, 2, 3)
+        assert (table.count("a"), table.append("b", b"y").version, table.policy.cold_after) == (0, 2, 3_000_000)
 
 
 @pytest.mark.parametrize("by_command", [False, True])

@@ -44,8 +44,17 @@ refused.
 
 ## Common options
 
-A command uses the local cluster of the data folder, unless `--address` or `RAY_ADDRESS` names a Ray cluster. Write
-options after the name of the command, as in `timetier status --json`. Every command takes these, unless it
+A command uses the local cluster of the data folder, unless `--address` or `RAY_ADDRESS` names a Ray cluster. It refuses
+settings that name two stores:
+
+| the folder comes from | beside an address, the command refuses if |
+|---|---|
+| `--data-dir`, or `data_dir` in the file of `up` or `restart` | it is not the folder of the cluster there |
+| `TIMETIER_DATA` | it has a local store, or another cluster of that namespace |
+
+`--data-dir` replaces a file's `data_dir`. So does `TIMETIER_DATA`, unless both folders have a store.
+
+Write options after the name of the command, as in `timetier status --json`. Every command takes these, unless it
 says otherwise:"""
 
 

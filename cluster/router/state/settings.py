@@ -16,12 +16,15 @@ from .changes import Changes, configured_placements, successor
 from .nodes import places_of
 from .store import StateStore
 from .table_policies import (
+    PolicyChange,
     PolicyOverride,
     check_units,
     log_ended,
+    policy_changes,
     rebased_overrides,
     surviving_overrides,
     tables_with_other_unit,
+    without_stricter_policies,
 )
 
 
@@ -72,11 +75,37 @@ class Settings:
         """Return whether `configure` would change nothing."""
         return self._successor(config).to_json() == self._store.data.config
 
-    def configure(self, config: Config, machines: Iterable[NodePlace]) -> None:
-        """Replace the configuration when the cluster starts; see `RouterState.open`. Raises Refused, ConfigError."""
+    def configure(self, config: Config, machines: Iterable[NodePlace], written: Collection[str] | None = None) -> None:
+        """Replace the configuration when the cluster starts; see `RouterState.open`. Raises Refused, ConfigError.
+
+        `written`: see `table_policies.check_units`.
+        """
         config = self._successor(config)
         changes = msgspec.structs.replace(self.changes, former_config="", ended_tables={})
-        self._apply_config(config, machines, self._tables_under(config, is_undo=False), changes, None)
+        self._apply_config(config, machines, self._tables_under(config, is_undo=False), changes, written)
+
+    def start_with(self, config: Config, machines: Iterable[NodePlace]) -> None:
+        """Like `configure`, but keep each policy whose successor deletes sooner.
+
+        Only running nodes can tell whether that concerns any data: see `expiry_guard.py`.
+        """
+        config, old = self._successor(config), (self._store.config, self._store.data.tables)
+        self._store.check_gates(config)
+        check_units(old, (config, self._tables_under(config, is_undo=False)), None)
+        self.configure(self.started_config(config), machines)
+
+    def revert(self, config: Config, overrides: dict[str, PolicyOverride]) -> None:
+        """Take back `start_with` before any client has written: return to the configuration and overrides before it."""
+        self._apply_config(config, (), overrides, self.changes, ())
+
+    def policy_changes(self, config: Config, *, is_undo: bool = False) -> dict[str, PolicyChange]:
+        """Return what a configuration would make of the policies; see `table_policies.policy_changes`."""
+        old = self._store.config, self._store.data.tables
+        return policy_changes(old, (config, self._tables_under(config, is_undo=is_undo)))
+
+    def started_config(self, config: Config) -> Config:
+        """Return the configuration that `start_with` puts in force."""
+        return without_stricter_policies((self._store.config, self._store.data.tables), self._successor(config))
 
     def changes_units(self, config: Config, *, is_undo: bool) -> bool:
         """Return whether `config` changes a timestamp unit, so that `replace_config` needs `written`."""

@@ -8,6 +8,7 @@ count as an edit: it keeps all overrides, and brings back the overrides that the
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -139,9 +140,39 @@ def rebased_overrides(overrides: Mapping[str, PolicyOverride], config: Config) -
 
 def tables_with_other_unit(old: Policies, new: Policies, more: Collection[str] = ()) -> list[str]:
     """Return the tables whose unit differs, of those with a policy and `more`. "" stands for all the others."""
-    names = {"", *more, *old[0].tables, *old[1], *new[0].tables, *new[1]}
-    pairs = {name: (effective(*old, name), effective(*new, name)) for name in sorted(names)}
+    pairs = policy_changes(old, new, more)
     return [name for name, (one, two) in pairs.items() if one and two and one.timestamp_unit != two.timestamp_unit]
+
+
+def stricter_limits(before: TableConfig | None, after: TableConfig | None) -> dict[str, float]:
+    """Return the keys of `after` by which items are deleted sooner than `before`, with their values."""
+    if after is None:
+        return {}  # the sink leaves a table without a policy alone
+    former = {} if before is None else before.model_dump()
+    if former.get("timestamp_unit") != after.timestamp_unit:
+        former["retention"] = None  # all items have other ages then
+    limits = {"retention": after.retention, "keep_last": after.keep_last, "idle_after": after.idle_after}
+    return {key: one for key, one in limits.items() if one is not None and one < (former.get(key) or math.inf)}
+
+
+def policy_changes(old: Policies, new: Policies, more: Collection[str] = ()) -> dict[str, PolicyChange]:
+    """Return both policies of each table that has its own in either, and of `more`. "" stands for all the others."""
+    names = {"", *more, *old[0].tables, *old[1], *new[0].tables, *new[1]}
+    return {name: (effective(*old, name), effective(*new, name)) for name in sorted(names)}
+
+
+def without_stricter_policies(old: Policies, config: Config) -> Config:
+    """Return `config` with the old section in place of each that would delete items sooner."""
+    while True:  # the old `default_table` may be stricter for a table that has lost its section
+        changes = policy_changes(old, (config, surviving_overrides(old[1], config)))
+        if not (names := {name for name, change in changes.items() if stricter_limits(*change)}):
+            return config
+        tables = {name: one for name, one in config.tables.items() if name not in names}
+        tables |= {name: one for name, one in old[0].tables.items() if name in names}
+        default = old[0].default_table if "" in names else config.default_table
+        kept = config.model_copy(update={"tables": tables, "default_table": default})
+        assert kept != config, "the old sections give the old policies"
+        config = kept
 
 
 def check_units(old: Policies, new: Policies, written: Collection[str] | None) -> None:

@@ -226,7 +226,7 @@ def cluster(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> Iter
 def bench(local_ray: LocalRay, tmp_path: Path, *arguments: str) -> tuple[int, str, str]:
     """Status, stdout and stderr of `timetier bench` in this process, which is connected to Ray already."""
     out, errors = io.StringIO(), io.StringIO()
-    where = ["--address", local_ray.address, "--namespace", NAMESPACE, "--data-dir", str(tmp_path)]
+    where = ["--address", local_ray.address, "--namespace", NAMESPACE]
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(errors), contextlib.chdir(tmp_path):
         status = run_command(commands, ["bench", *where, *arguments])
     return status, out.getvalue(), errors.getvalue()
