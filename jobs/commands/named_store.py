@@ -93,7 +93,7 @@ def _why_not_its_folder(named: Named, state: StoredState | None) -> str:
             raise Unavailable("there is no Router")
         config, topology = call_actor(router, "config", timeout_s=_ROUTER_S), current_topology(router, _ROUTER_S)
     except TimeTierError:
-        if nodes is not None and (state is None or _is_in_this_ray(state)):
+        if _is_ray_of_folder(named) or (nodes is not None and (state is None or _is_in_this_ray(state))):
             return ""
         return "the Router there does not respond, and so can't confirm that folder"
     if known is not None and known.cluster_id != topology.cluster_id:

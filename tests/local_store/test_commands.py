@@ -214,7 +214,8 @@ def test_a_store_opens_without_a_table_whose_footer_is_damaged() -> None:
         with local_in_this_process("data", config=SMALL) as store:
             store.table("t").append(owner, f"the value of {owner}".encode())
     (table,) = [one for one in Path("data").rglob("*.sst") if b"late" in one.read_bytes()]
-    flip(table, table.stat().st_size - 20)
+    for from_end in (20, 21):  # one bit would be corrected
+        flip(table, table.stat().st_size - from_end)
     report = json.loads(run("backup rest --from-survivors --json", status=1).splitlines()[-1])
     assert report["items"] >= 1 and "'early'" in [one["owner"] for one in report["losses"]["unreadable"]]
     assert [one.name for one in Path("data").rglob("damaged/*.sst")] == [table.name]

@@ -52,15 +52,7 @@ class Commands:
         self.folder = folder
 
     def run(self, namespace: str, *arguments: str, status: int = 0) -> dict[str, Any]:
-        options = [
-            "--json",
-            "--address",
-            self.address,
-            "--namespace",
-            namespace,
-            "--data-dir",
-            str(self.folder / namespace),
-        ]
+        options = ["--json", "--address", self.address, "--namespace", namespace]
         out, told = io.StringIO(), io.StringIO()
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(told), contextlib.chdir(self.folder):
             found_status = run_command(commands, [*arguments, *options])

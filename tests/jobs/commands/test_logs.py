@@ -100,7 +100,7 @@ def test_the_logs_tell_the_life_of_a_cluster(
     loaded = load_config(None, data_dir=tmp_path / "data")
     cold = loaded.cold.model_copy(update={"replicas": 1})  # actors are dear
     config = loaded.model_copy(update={"namespace": namespace, "buckets": 64, "cold": cold})
-    cluster = ("--address", local_ray.address, "--namespace", namespace)
+    cluster = ("--address", local_ray.address, "--namespace", namespace, "--data-dir", str(config.data_dir))
     monkeypatch.setattr(cluster_logs, "uses_client", lambda: True)  # so it needs a task
 
     def logged(node: str, text: str) -> None:

@@ -94,7 +94,7 @@ def is_untouched(run):
     return "opening balance" in run("timeline alice --table ledger")[1]
 
 
-@pytest.mark.parametrize("command", all_commands())
+@pytest.mark.parametrize("command", list(all_commands()))
 def test_every_command_refuses_two_stores(run, place, local_ray, command):
     line, actors = f"{command} {ARGUMENTS.get(command, '')}", running_actors(NAMESPACE)
     cases = [(f"--data-dir {name}", {}) for name in ("local", "stopped", "copy", "nothing")]
