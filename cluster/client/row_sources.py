@@ -8,18 +8,21 @@ from __future__ import annotations
 import reprlib
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
+from datetime import datetime
 from numbers import Integral
 from typing import Any, cast
 
 from ..errors import InvalidRequest
 from ..keys import check_id, check_value, owner_bytes
 from ..support.identifiers import identifier_bytes
+from ..support.iso_times import NS_PER_SECOND
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import is_in_chunks
 from .bounds import time_and_id
 from .chunk_joining import LACKS_CHUNKS, ChunkJoiner
+from .rounded_times import Rounded, RoundedTimes
 from .table_unit import TableUnit
-from .times import checked_timestamp
+from .times import MICROSECONDS, checked_timestamp, is_digits, timestamp_of
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
 
@@ -40,6 +43,7 @@ class RowReader:
         self._keeps_dates = keeps_dates
         self._has_warned = False
         self._joiner = ChunkJoiner[Put]()
+        self._rounded = RoundedTimes()
 
     def items_of(self, data: Any, unit: TableUnit) -> Iterator[Put]:
         """Yield the checked items of a row or a frame. Raises Rejected."""
@@ -74,6 +78,7 @@ class RowReader:
     def end(self) -> InvalidRequest | None:
         """Call this after the last row. Returns the error if a value of an old export has not come whole."""
         self._joiner.close()
+        self._rounded.close()
         for item in self._joiner.incomplete:
             return InvalidRequest(f"owner={item.owner!r}, timestamp={item.timestamp}: {LACKS_CHUNKS}; pass all rows")
         return None
@@ -89,12 +94,22 @@ class RowReader:
 
     def _checked(self, unit: TableUnit, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
         owner, item_id, given = owner_bytes(_identifier(owner, "owner")), _identifier(item_id, "id"), time
-        if type(time) is not int:
+        rounded = None
+        if type(time) is Rounded:
+            rounded, time, given = time, time.timestamp, None
+        elif type(time) is not int:
             time, item_id = time_and_id(time, item_id)
-        timestamp = checked_timestamp(time, unit.per_second)
+            rounded = _rounded(time, unit.per_second)
+        timestamp = checked_timestamp(time if rounded is None else rounded.timestamp, unit.per_second)
         unit.check("timestamp", given)
+        value, item_id = check_value(value), check_id(item_id)
+        if rounded is not None and self._rounded.collides(owner, timestamp, item_id, rounded.cut_ns):
+            raise InvalidRequest(
+                f"an earlier row of owner={owner!r} with id={item_id!r} has another time, but in the table's unit both "
+                f"are {timestamp}: give the rows different ids, or round their times if the later is to replace it"
+            )
         is_kept = self._keeps_dates and not isinstance(time, Integral)
-        return Put(owner, time if is_kept else timestamp, check_value(value), check_id(item_id))
+        return Put(owner, time if is_kept else timestamp, value, item_id)
 
     def _warn_of_order(self, row: Sequence[Any]) -> None:
         """Warn once of a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
@@ -108,6 +123,15 @@ class RowReader:
                 "doubt, pass a frame, dicts, or Put(owner, timestamp, value, id)",
                 stacklevel=1,  # under asyncio the caller is in another thread
             )
+
+
+def _rounded(time: Any, per_second: int) -> Rounded | None:
+    """Convert a time of a kind that can be finer than the table's unit; None for all others."""
+    finest = MICROSECONDS if type(time) is datetime else NS_PER_SECOND
+    if per_second >= finest or hasattr(type(time), "__index__") or is_digits(time):
+        return None
+    time_ns = timestamp_of(time, NS_PER_SECOND, "timestamp")
+    return None if time_ns is None else Rounded(*divmod(time_ns, NS_PER_SECOND // per_second))
 
 
 def parts_of(data: Any) -> Iterable[Any]:

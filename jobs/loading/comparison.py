@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ...cluster.client.catalog.owner_pages import OwnersPage
 from ...cluster.client.types import AddressLike, Page
@@ -30,7 +30,7 @@ class ComparedTable(Protocol):
 
     def get_many(self, keys: Sequence[AddressLike]) -> list[Item | None]: ...
 
-    def timelines(self, owners: Sequence[bytes], *, limit: int, before: int) -> list[Page]: ...
+    def timelines(self, owners: Sequence[bytes], *, limit: int, before: Any) -> list[Page]: ...
 
     def owners(self, *, after: str | None, limit: int) -> OwnersPage: ...
 

@@ -21,10 +21,9 @@ from typing import Literal, TextIO
 
 from ...cluster.errors import InvalidRequest
 from .column_names import loose
-from .options import MAX_RECORD_MB
+from .csv_escapes import Backslashes
+from .options import MAX_RECORD_MB, Escapes
 from .rejects import Rejects
-
-#
 
 SAMPLE_CHARS = 1 << 20
 
@@ -33,7 +32,6 @@ _LINES_ABOVE = 50  # how far down a header is searched
 _SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 _NAMED_SEPARATORS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "space": " ", "pipe": "|"}
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)  # Excel writes and reads this
-_ESCAPED = re.compile(r'(\\+)"')
 _NUMBER = re.compile(r"[0-9]+")
 _DATA = re.compile(r" *[-+]?[0-9][-+0-9.,:/ TZ]*|[0-9]{1,2}[-/ ][A-Za-z]{3}[-/ ][0-9].*")  # a number, date or time
 _NO_HEADER = "the first line looks like data: if the file has no header line, name all its columns by --columns"
@@ -57,7 +55,7 @@ class CsvLayout:
     * `width`: fields of a record. `names`: the columns to load, `places`: where they are among the fields.
     * `empty`: fields without a name and, as far as seen, without data.
     * `quoted`: whether quotes enclose fields; they are text otherwise.
-    * `escaped`: whether a backslash before a quote makes it text, as Spark and MySQL write it.
+    * `escapes`: what backslashes mean; None until the first one is read.
     * `spaced`: whether blanks follow the separators.
     """
 
@@ -69,7 +67,7 @@ class CsvLayout:
     places: list[int] = field(default_factory=list)
     empty: list[int] = field(default_factory=list)
     quoted: bool = True
-    escaped: bool = False
+    escapes: Escapes | None = None
     spaced: bool = False
     notes: list[str] = field(default_factory=list)
 
@@ -120,7 +118,7 @@ def find_layout(
     _choose_columns(layout, names, [fields for _, fields in records[at + 1 :]], wanted, file)
     layout.quoted = separator != "\t" or _has_quoted_fields(lines[layout.above :], layout.width)
     is_export = "value_base64" in names  # lines within its values may look like records with escaped quotes
-    layout.escaped = layout.quoted and not is_export and _has_escaped_quotes(lines[layout.above :], layout)
+    layout.escapes = "none" if is_export or not layout.quoted else None
     layout.spaced = names != records[at][1] if layout.has_header else _is_spaced(records)
     if not layout.quoted:
         layout.notes.append("quotes were read as text, as they don't enclose whole fields")
@@ -236,27 +234,6 @@ def distinct(names: Sequence[str], wanted: Sequence[str], file: str, notes: list
     return taken
 
 
-def unescaped(line: str) -> str:
-    """Write quotes that follow a backslash as two quotes, which is how `csv` reads them."""
-    return _ESCAPED.sub(lambda found: found[1][: len(found[1]) // 2] + '"' * (1 + len(found[1]) % 2), line)
-
-
-def _has_escaped_quotes(lines: list[str], layout: CsvLayout) -> bool:
-    """Return whether a backslash escapes a quote: more lines have the right number of fields if it does."""
-    doubtful = [line for line in lines[:_SAMPLE_RECORDS] if '\\"' in line]
-    plain, escaped = (
-        sum(_is_record(read(line), layout) for line in doubtful) for read in (lambda line: line, unescaped)
-    )
-    return escaped > plain
-
-
-def _is_record(line: str, layout: CsvLayout) -> bool:
-    try:
-        return len(next(csv.reader([line], delimiter=layout.separator, strict=True))) == layout.width
-    except csv.Error:
-        return False
-
-
 def _has_quoted_fields(lines: list[str], width: int) -> bool:
     """Return whether quotes enclose fields in a file separated by tabs, as Excel and pandas write them.
 
@@ -281,7 +258,11 @@ def _has_quoted_fields(lines: list[str], width: int) -> bool:
 
 
 def read_csv(
-    open_text: Callable[[], TextIO], layout: CsvLayout, rejects: Rejects, max_chars: int = MAX_RECORD_CHARS
+    open_text: Callable[[], TextIO],
+    layout: CsvLayout,
+    rejects: Rejects,
+    notes: list[str],
+    max_chars: int = MAX_RECORD_CHARS,
 ) -> Iterator[tuple[list[Sequence[str]], list[int]]]:
     """Yield the records of a CSV file in chunks: the columns of `layout.names`, and the line numbers.
 
@@ -295,14 +276,29 @@ def read_csv(
     records: list[list[str]] = []
     numbers: list[int] = []
     chars = 0
+    backslashes = Backslashes(layout.separator, spaced=layout.spaced)
+
+    def unescaped(line: str, in_quotes: bool) -> str:
+        if layout.escapes is None:  # the lines that tell may be anywhere
+            with open_text() as whole:
+                layout.escapes = backslashes.detect(iter(lambda: whole.readline(max_chars), ""), layout.width)
+            if layout.escapes != "none":
+                notes.append(f"backslashes were read as by --escapes {layout.escapes}; --escapes none keeps them")
+        return backslashes.for_reader(line, layout.escapes, in_quotes=in_quotes)
+
     with open_text() as file:
-        lines = _Lines(file, layout, max_chars)
+        lines = _Lines(file, unescaped, max_chars)
         lines.skip(layout.above)
         if layout.has_header:
-            next(csv.reader(lines, delimiter=layout.separator, quoting=quoting), None)
+            next(csv.reader(lines, delimiter=layout.separator, quoting=quoting, escapechar="\\"), None)
             lines.finish()
         reader = csv.reader(
-            lines, strict=True, delimiter=layout.separator, quoting=quoting, skipinitialspace=layout.spaced
+            lines,
+            strict=True,
+            delimiter=layout.separator,
+            quoting=quoting,
+            skipinitialspace=layout.spaced,
+            escapechar="\\",
         )
         while True:
             try:
@@ -341,10 +337,11 @@ def read_csv(
 class _Lines:
     """Lines for a `csv.reader`. It tracks the lines of the current record, and can return them to be read again."""
 
-    def __init__(self, file: TextIO, layout: CsvLayout, max_chars: int) -> None:
+    def __init__(self, file: TextIO, unescaped: Callable[[str, bool], str], max_chars: int) -> None:
+        """`unescaped`: prepares a line with a backslash, given whether it continues a record."""
         self._file = file
         self._max_chars = max_chars
-        self._escaped = layout.escaped
+        self._unescaped = unescaped
         self._returned: deque[str] = deque()
         self._taken: list[str] = []
         self._taken_chars = 0
@@ -363,7 +360,7 @@ class _Lines:
         self._taken_chars += len(line)
         if self._taken_chars > self._max_chars:
             raise csv.Error(f"longer than {self._max_chars >> 20} MiB (--max-record-mb); is a quote not closed?")
-        return unescaped(line) if self._escaped else line
+        return self._unescaped(line, len(self._taken) > 1) if "\\" in line else line
 
     def skip(self, count: int) -> None:
         """Skip lines above the header."""

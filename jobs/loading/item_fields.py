@@ -27,6 +27,7 @@ from ...cluster.keys import MAX_ID_BYTES, MAX_LARGE_VALUE_BYTES, MAX_OWNER_BYTES
 from ...cluster.support.arrow_cells import Unreadable, cells_of, decoded
 from ...cluster.support.identifiers import identifier_bytes
 from .column_names import remark_on_wrapper
+from .json_values import WrittenNumber, encode_json
 
 ID_SEPARATOR = b"\x1f"
 BASE64_SUFFIX = "_base64"  # of the column beside owner, id or value that has the bytes which text can't hold
@@ -40,8 +41,6 @@ _BYTES_KINDS: list[Callable[[pa.DataType], bool]] = [
     pa.types.is_binary_view,
     pa.types.is_fixed_size_binary,
 ]
-
-_encode = msgspec.json.Encoder().encode  # writes null for NaN, and for infinities
 
 
 class InvalidRow(Exception):
@@ -80,6 +79,8 @@ def _part(value: object, name: str) -> bytes:
         return value
     if value is None or (isinstance(value, float | Decimal) and math.isnan(value)):
         return b""
+    if isinstance(value, WrittenNumber) and (exact := Decimal(value.text)) != exact.to_integral_value():
+        value = exact  # the float may have lost the fraction
     try:
         text = identifier_bytes(value)
     except ValueError as error:
@@ -186,7 +187,7 @@ def _check_cell(cell: object, name: str) -> None:
 
 def _json(cell: object) -> bytes:
     try:
-        return _encode(cell)
+        return encode_json(cell)
     except (ValueError, TypeError, OverflowError, RecursionError) as error:
         raise InvalidRow("can't be written as JSON", str(error)) from None
 
@@ -220,7 +221,7 @@ def values_of(batch: pa.RecordBatch, names: Sequence[str]) -> tuple[list[bytes],
     values: list[bytes] = []
     if not any(_may_hide_floats(array.type) for array in arrays):  # then there is no other infinity
         try:
-            values = [_encode(record) for record in map(_record_type(tuple(names)), *columns)]
+            values = [encode_json(record) for record in map(_record_type(tuple(names)), *columns)]
         except (ValueError, TypeError, OverflowError, RecursionError):
             values = []
     if not values:

@@ -6,19 +6,16 @@ finds the list within a document, by the columns that the user asks for.
 
 from __future__ import annotations
 
-import json
-import math
-import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
 
-import msgspec
-
 from ...cluster.errors import InvalidRequest
 from ...cluster.support.formatting import first_of
+from . import messenger_texts
 from .column_names import loose
 from .csv_files import CHUNK_CHARS, CHUNK_RECORDS, MAX_RECORD_CHARS
 from .json_scanner import JsonScanner, MalformedJson, Path, lists_of_objects
+from .json_values import decode_json
 from .rejects import Rejects
 
 SAMPLE_BYTES = 1 << 20
@@ -32,34 +29,9 @@ _REMEDY = (
     "write one object for each row, in pandas by df.reset_index().to_json(FILE, orient='records', lines=True); objects "
     "with their ids as names become a list by jq '[to_entries[] | {id: .key} + .value]'"
 )
-_NOT_FINITE = re.compile(rb"NaN|Infinity")
-_CONSTANTS = {"NaN": None, "Infinity": math.inf, "-Infinity": -math.inf}
-
-_decode = msgspec.json.Decoder().decode
 
 Records = Iterator[tuple[list[dict[str, Any]], list[int]]]
 Where = Path | None  # the names that lead to the list of records in a document; None for one record a line
-
-
-def decode_json(text: bytes) -> Any:
-    """Decode JSON, also the NaN and infinities that Python and others write. Raises ValueError.
-
-    NaN becomes null. Infinities, and numbers too large for a float, become infinite floats, for which a row is rejected
-    if an item needs them.
-    """
-    try:
-        return _decode(text)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        # Without a type to validate, only a number out of range raises ValidationError.
-        if not isinstance(error, msgspec.ValidationError) and not _NOT_FINITE.search(text):
-            raise ValueError(str(error)) from None
-    try:
-        record = json.loads(text, parse_constant=_CONSTANTS.__getitem__)
-        # Encoding it again refuses what the stricter decoder would have refused, such as half a surrogate pair.
-        msgspec.json.encode(record)
-    except RecursionError as error:
-        raise ValueError(str(error)) from None
-    return record
 
 
 # ---------------------------------------------------------------- the form of a file
@@ -221,7 +193,8 @@ def read_json(
     """Yield the objects of a file in chunks, with the line number of each; in a document, its number in the list."""
     records: list[dict[str, Any]] = []
     numbers: list[int] = []
-    size = 0
+    size = number = 0
+    problem = ""
     with open_file() as file:
         scanner = JsonScanner(iter(lambda: file.read(SAMPLE_BYTES), b""), max_chars)
         texts = _lines(file, max_chars) if where is None else scanner.records(where)
@@ -237,6 +210,9 @@ def read_json(
                     record = decode_json(text)
                     if not isinstance(record, dict):
                         problem, detail = "not a JSON object", f"a {type(record).__name__}"
+                    elif meant := messenger_texts.repaired(record):
+                        record = meant
+                        notes += [] if messenger_texts.NOTE in notes else [messenger_texts.NOTE]
                 except (ValueError, RecursionError) as error:
                     problem, detail = "malformed JSON", str(error)
             if problem:
@@ -250,8 +226,8 @@ def read_json(
                 records, numbers, size = [], [], 0
     if records:
         yield records, numbers
-    if scanner.is_cut:
-        notes.append("the JSON document ends before its list does: check that it is complete")
+    if scanner.is_cut and not problem:  # else the record at the cut stands for what is missing
+        rejects.add(number + 1, "malformed JSON", "", "the document ends before its list does")
 
 
 def _lines(file: BinaryIO, max_chars: int = MAX_RECORD_CHARS) -> Iterator[bytes]:

@@ -11,7 +11,7 @@ memory is short, and the size of a load is bounded by the disk.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +25,10 @@ _FIRST_SLOTS = 1 << 12
 MAPPED_BYTES = 16 << 20  # a column of this size or more lies in a file
 _PIECE_SLOTS = 1 << 16  # copied at a time when the table grows, to need little more memory than the tables
 _LENGTH_BYTES = [bytes((length,)) for length in range(256)]
+_SPREAD = np.uint64(0x9E3779B97F4A7C15)  # odd, so that different numbers have different products
+
+Digests = npt.NDArray[np.uint64]  # [n, 2]
+Counts = npt.NDArray[np.uint64]
 
 
 def key_digests(owners: Sequence[bytes], timestamps: Sequence[int], ids: Sequence[bytes]) -> npt.NDArray[np.uint64]:
@@ -45,9 +49,20 @@ def owner_digests(owners: Sequence[bytes]) -> npt.NDArray[np.uint64]:
     return _as_pairs(b"".join([xxhash.xxh3_128_digest(owner) for owner in owners]))
 
 
-def value_digests(values: Sequence[bytes]) -> npt.NDArray[np.uint64]:
-    """Return the hashes of values: uint64[n]."""
-    return np.array([xxhash.xxh3_64_intdigest(value) for value in values], dtype=np.uint64)
+def value_digests(values: Sequence[bytes], cut_ns: npt.NDArray[np.int64] | None = None) -> npt.NDArray[np.uint64]:
+    """Return the hashes of values, and of what was cut off their times: uint64[n]."""
+    digests = np.array([xxhash.xxh3_64_intdigest(value) for value in values], dtype=np.uint64)
+    return digests if cut_ns is None else digests + cut_ns.astype(np.uint64) * _SPREAD
+
+
+def combined(digests: Digests, values: Sequence[bytes]) -> Digests:
+    """Return the hashes of keys together with values."""
+    return digests * _SPREAD + (owner_digests(values) ^ np.array([0, 1], dtype=np.uint64))  # the last bit stays set
+
+
+def with_numbers(digests: Digests, numbers: Counts) -> Digests:
+    """Return the hashes of keys together with numbers."""
+    return np.stack([digests[:, 0] + numbers * _SPREAD, digests[:, 1]], axis=1)
 
 
 def _as_pairs(joined: bytes) -> npt.NDArray[np.uint64]:
@@ -70,7 +85,7 @@ class Repeats:
 
 
 class KeyMemory:
-    """Stores for each key its last value, and whether it ever had two different ones.
+    """Stores for each key its last value, and whether it ever had two different ones. Or else a number.
 
     `keys`: number of keys. `conflicting_keys`: number of keys that had different values.
     """
@@ -82,9 +97,7 @@ class KeyMemory:
 
     def note(self, digests: npt.NDArray[np.uint64], values: npt.NDArray[np.uint64]) -> Repeats:
         """Add the rows of a batch, in the order of the file. `digests`: uint64[n, 2], `values`: uint64[n]."""
-        self._reserve(len(digests))
-        slots, fresh = self._slots_of(digests)
-        self.keys += len(np.unique(slots[fresh]))
+        slots, fresh = self._added(digests)
         order = np.argsort(slots, kind="stable")  # groups rows by key, in the order of the file
         same_key = np.zeros(len(order), dtype=bool)
         same_key[1:] = slots[order[1:]] == slots[order[:-1]]
@@ -101,9 +114,7 @@ class KeyMemory:
 
     def count(self, digests: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
         """Return for each row of a batch how many rows have had its key, itself included. Do not mix with `note`."""
-        self._reserve(len(digests))
-        slots, fresh = self._slots_of(digests)
-        self.keys += len(np.unique(slots[fresh]))
+        slots, _ = self._added(digests)
         order = np.argsort(slots, kind="stable")
         grouped = slots[order]
         earlier_in_batch = np.arange(len(order)) - np.searchsorted(grouped, grouped)
@@ -111,6 +122,31 @@ class KeyMemory:
         counts[order] = self._values[grouped] + earlier_in_batch.astype(np.uint64) + np.uint64(1)
         np.maximum.at(self._values, slots, counts)
         return counts
+
+    def count_down(self, digests: Digests) -> None:
+        """Undo `count` for rows that it has had."""
+        np.subtract.at(self._values, self._slots_of(digests)[0], np.uint64(1))
+
+    def raise_to(self, digests: Digests, numbers: Counts) -> None:
+        """Give each key the highest of its numbers so far."""
+        slots, _ = self._added(digests)
+        np.maximum.at(self._values, slots, numbers)
+
+    def get(self, digests: Digests) -> Counts:
+        """Return the number or the last value of each key, 0 for an unknown one."""
+        places = (digests[:, 0] & np.uint64(self._mask)).astype(np.int64)
+        pending = np.arange(len(digests))
+        while len(pending):
+            found = self._digests[places[pending]]
+            pending = pending[(found[:, 1] != 0) & (found != digests[pending]).any(axis=1)]
+            places[pending] = (places[pending] + 1) & self._mask
+        return np.asarray(self._values[places])
+
+    def digests(self) -> Iterator[Digests]:
+        """Yield all keys, some at a time."""
+        for start in range(0, len(self._digests), _PIECE_SLOTS):
+            piece = self._digests[start : start + _PIECE_SLOTS]
+            yield piece[piece[:, 1] != 0]
 
     def take_final(self, digests: npt.NDArray[np.uint64], values: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
         """Return which rows of a batch hold their key's last value: one row per key, over all calls together.
@@ -128,9 +164,12 @@ class KeyMemory:
         chosen[first_rows] = True
         return chosen
 
-    def rewind(self) -> None:
-        """Let `take_final` begin again. No row may be noted afterwards."""
-        self._flags[:] = 0
+    def _added(self, digests: Digests) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.bool_]]:
+        """Insert keys, and return what `_slots_of` does."""
+        self._reserve(len(digests))
+        slots, fresh = self._slots_of(digests)
+        self.keys += len(np.unique(slots[fresh]))
+        return slots, fresh
 
     def _allocate(self, slots: int) -> None:
         self._mask = slots - 1

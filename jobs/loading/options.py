@@ -11,6 +11,9 @@ FIXED_OWNER = "--fixed-owner"  # the column that all rows get from that option
 Repeats = Literal["keep", "merge"]
 """What becomes of rows of one file with the same owner, time and id: an item each, or one item."""
 
+Escapes = Literal["none", "enclosed", "all"]
+"""The fields of a CSV file in which a backslash escapes (`csv_escapes.py`)."""
+
 
 @dataclass(frozen=True)
 class FileOptions:
@@ -22,6 +25,7 @@ class FileOptions:
     * `records`: where the list of records lies in a JSON document, such as "messages" or "data.items".
     * `max_record_mb`: the longest record of CSV or JSON. It bounds the memory that an unclosed quote takes.
     * `columns`: the names of the fields of CSV files that have no header line.
+    * `escapes`: what backslashes mean in CSV files.
     """
 
     format: str | None = None
@@ -30,6 +34,7 @@ class FileOptions:
     records: str | None = None
     max_record_mb: int = MAX_RECORD_MB
     columns: tuple[str, ...] = ()
+    escapes: Escapes | None = None
 
 
 @dataclass(frozen=True)

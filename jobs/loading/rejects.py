@@ -12,6 +12,7 @@ import msgspec
 
 from ...cluster.errors import InvalidRequest
 from ...cluster.support.durable_file import private_opener
+from .json_values import as_written_or_text
 from .options import FIXED_OWNER
 
 MAX_ROW_CHARS = 4 << 20  # maximum length of a row in the file of rejects
@@ -65,9 +66,12 @@ class Rejects:
             shown = {"detail": _short(detail), "record": _short(_text(record))}
             self.examples.append({"reason": key, **self.file, "row": row, **shown})
         self.reasons[key] = self.reasons.get(key, 0) + 1
+        self.write({**self.file, "row": row}, f"{reason}: {detail}" if detail else reason, record)
+
+    def write(self, place: dict[str, Any], reason: str, record: Any) -> None:
+        """Only write a row's line: those that are expired or overwritten have counts of their own."""
         if self._file is not None:
-            text = f"{reason}: {detail}" if detail else reason
-            self._file.write(_line({**self.file, "row": row, "reason": text, "record": record}))
+            self._file.write(_line({**place, "reason": reason, "record": record}))
 
 
 def _with_named_infinities(cell: Any) -> Any:
@@ -86,7 +90,7 @@ def _text(record: Any) -> str:
     if isinstance(record, str):
         return record.encode(errors="backslashreplace").decode()
     try:
-        return msgspec.json.encode(record, enc_hook=str).decode()
+        return msgspec.json.encode(record, enc_hook=as_written_or_text).decode()
     except (ValueError, TypeError, OverflowError, RecursionError):  # such as text that is not Unicode
         return ascii(record)
 
@@ -97,7 +101,7 @@ def _short(text: str) -> str:
 
 def _line(entry: dict[str, Any]) -> bytes:
     try:
-        line = msgspec.json.encode(entry, enc_hook=str)
+        line = msgspec.json.encode(entry, enc_hook=as_written_or_text)
     except (ValueError, TypeError, OverflowError, RecursionError):  # such as text that is not Unicode
         line = msgspec.json.encode({**entry, "record": ascii(entry["record"])})
     if len(line) > MAX_ROW_CHARS:

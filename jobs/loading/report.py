@@ -31,7 +31,7 @@ class LoadReport:
     * `replaced`: loaded rows that gave a stored item another value. `replacements` lists the first of them, with the
       fields that differ.
     * `unchanged`: already in the table with the same value.
-    * `duplicates`: equal to an earlier row of the files.
+    * `duplicates`: equal to an earlier row of the files; without ids, to one of an earlier file.
     * `merged`: rows with the key of an earlier row of the same file. They are among duplicates and overwritten rows.
     * `overwritten`: replaced by a later row with the same key and another value. `conflicting_keys` is the number of
       such keys. `conflicts` lists the first rows that replaced another: which row, and the fields that differ.
@@ -70,13 +70,13 @@ class LoadReport:
     replacements: list[dict[str, Any]] = field(default_factory=list)
 
     @property
-    def partial(self) -> bool:
-        """Whether some row of the files is missing from the table for another reason than its age."""
-        return self.rejected > 0 or self.overwritten > 0
+    def left_out(self) -> int:
+        """The number of rows of the files that are missing from the table."""
+        return self.rejected + self.overwritten + self.expired
 
     def fails_strictly(self, repeats: Repeats | None) -> bool:
         """Return whether a strict load refuses the files: equal rows may be separate events, unless the user says."""
-        return self.partial or (self.merged > 0 and repeats is None)
+        return self.left_out > 0 or (self.merged > 0 and repeats is None)
 
     def note_times(self, timestamps: list[int]) -> None:
         """Extend the span of times."""
@@ -117,6 +117,11 @@ def shown_item(batch: ItemBatch, at: int) -> dict[str, Any]:
     }
 
 
+def shown_row(batch: ItemBatch, at: int) -> dict[str, Any]:
+    """Return the key and the value of an item as text."""
+    return {**shown_item(batch, at), "value": batch.values[at].decode(errors="backslashreplace")}
+
+
 class Conflicts:
     """The first rows that replaced another value of their key.
 
@@ -150,7 +155,7 @@ class Conflicts:
             if entry is not None and key in self._last:
                 replaced, value = self._last[key]
                 entry["replaced"] = self._files.place(replaced)
-                entry["differs_in"] = _differences(value, batch.values[at])
+                entry["differs_in"] = ["time"] if value == batch.values[at] else _differences(value, batch.values[at])
             self._last[key] = row, batch.values[at]
 
 

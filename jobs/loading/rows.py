@@ -78,13 +78,17 @@ class Columns:
 
 @dataclass(frozen=True)
 class ItemBatch:
-    """Valid items. `rows`: int64[n], the row number (for text files: the line number) of each item in the file."""
+    """Valid items. `rows`: int64[n], the row number (for text files: the line number) of each item in the file.
+
+    `cut_ns`: int64[n], what the table's unit has cut off each time; None if that is nothing.
+    """
 
     owners: list[bytes]
     timestamps: list[int]
     ids: list[bytes]
     values: list[bytes]
     rows: npt.NDArray[np.int64]
+    cut_ns: npt.NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         return len(self.owners)
@@ -252,7 +256,7 @@ def _from_records(chunk: RecordChunk, columns: Columns, times: TimeReader, rejec
         values.append(value)
         kept.append(at)
     rows = np.array(chunk.rows, dtype=np.int64)
-    return ItemBatch(owners, timestamps[kept].tolist(), ids, values, rows[kept])
+    return ItemBatch(owners, timestamps[kept].tolist(), ids, values, rows[kept], _cut_ns(times, kept))
 
 
 def _from_columns(chunk: ColumnChunk, columns: Columns, times: TimeReader, rejects: Rejects) -> ItemBatch:
@@ -271,7 +275,7 @@ def _from_columns(chunk: ColumnChunk, columns: Columns, times: TimeReader, rejec
         values, bad_values = cell_values_of(fields[columns.value], columns.value)
     suspect |= bad_ids | bad_values
     if not suspect.any():
-        return ItemBatch(owners, timestamps.tolist(), ids, values, chunk.rows)
+        return ItemBatch(owners, timestamps.tolist(), ids, values, chunk.rows, _cut_ns(times, slice(None)))
     for at in np.flatnonzero(suspect).tolist():
         record = {name: cell_of(batch.column(name), at) for name in batch.schema.names}
         reason, *detail = _reason(record, columns, problems.get(at))
@@ -283,7 +287,13 @@ def _from_columns(chunk: ColumnChunk, columns: Columns, times: TimeReader, rejec
         [ids[at] for at in keep],
         [values[at] for at in keep],
         chunk.rows[keep],
+        _cut_ns(times, keep),
     )
+
+
+def _cut_ns(times: TimeReader, kept: list[int] | slice) -> npt.NDArray[np.int64] | None:
+    cut_ns = times.cut_ns[kept]
+    return cut_ns if cut_ns.any() else None
 
 
 def _field(batch: pa.RecordBatch, option: str, name: str) -> pa.Array:

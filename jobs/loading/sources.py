@@ -395,10 +395,11 @@ def _open_csv(
         if len(lines) > 1 and file.read(1):
             del lines[-1]  # it may be cut
     layout = find_layout(lines, usual, options.separator, wanted, place.name, options.columns)
+    layout.escapes = options.escapes or layout.escapes
     notes += layout.notes
 
     def chunks() -> Iterator[ColumnChunk]:
-        for columns, rows in read_csv(open_text, layout, rejects, options.max_record_mb << 20):
+        for columns, rows in read_csv(open_text, layout, rejects, notes, options.max_record_mb << 20):
             arrays = [pa.array(column, pa.string()) for column in columns]
             yield ColumnChunk(pa.RecordBatch.from_arrays(arrays, layout.names), np.array(rows, dtype=np.int64))
 

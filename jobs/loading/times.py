@@ -65,6 +65,7 @@ _UNREADABLE = "time can't be read"
 _OVERFLOW = (_UNREADABLE, "does not fit in 64 bits in the table's unit")
 _AMONG_DATES = (_UNREADABLE, "a small number among dates (pass its unit by --time-unit)")
 _DAY_S = 86_400
+_NS = EPOCH_UNITS["ns"]
 _CALENDAR_S = (-62_135_510_400, 253_402_214_400)  # the years 1 to 9999, less a day on each side
 _NUMBER = re.compile(r"[+-]?[0-9]{1,20}(?:\.[0-9]*)?")
 _SHORT_WHOLE_NUMBERS = r"^-?[0-9]{1,18}$"  # integers that always fit in 64 bits
@@ -81,7 +82,8 @@ class TimeReader:
     """How the times of one load are read, over all its files and both passes.
 
     `per_second`: the table's timestamp units per second. `all_cells`: reads the column of all files anew, in chunks;
-    it is called only if the order of day and month is open. Raises InvalidRequest for invalid options.
+    it is called only if the order of day and month is open. `cut_ns`: for each time of the last column, the nanoseconds
+    that were lost by rounding it down. Raises InvalidRequest for invalid options.
     """
 
     def __init__(self, options: TimeOptions, per_second: int) -> None:
@@ -99,6 +101,7 @@ class TimeReader:
         self.per_second = per_second
         self.known: set[str] = set()  # names that some file of the load had (`rows.py`)
         self.all_cells: Callable[[], Iterable[Sequence[object]]] = tuple
+        self.cut_ns: Numbers = np.zeros(0, dtype=np.int64)
         self._order = DateOrder()
         self._order_column = ""
         self._table_unit = next(unit for unit, count in EPOCH_UNITS.items() if count == per_second)
@@ -136,6 +139,7 @@ class TimeReader:
 
         Raises InvalidRequest if the column as a whole can't be read, or only with an option.
         """
+        self.cut_ns = np.zeros(len(array), dtype=np.int64)
         array = decoded(array)
         kind = array.type
         if pa.types.is_timestamp(kind):
@@ -165,6 +169,7 @@ class TimeReader:
 
     def of_cells(self, cells: Sequence[object], name: str) -> tuple[Numbers, Problems]:
         """Convert as `of_array` does, but values of any type."""
+        self.cut_ns = np.zeros(len(cells), dtype=np.int64)
         try:
             array = pa.array(cells)
         except (pa.ArrowException, ValueError, TypeError, OverflowError):  # of several types
@@ -206,6 +211,7 @@ class TimeReader:
         missing = array.is_null().to_numpy(zero_copy_only=False)
         numbers = pc.fill_null(array, 0).to_numpy(zero_copy_only=False)
         times, problems = self._converted(numbers, ~missing, name, from_text)
+        self.cut_ns = self._cut_off_numbers(numbers)
         problems.update(dict.fromkeys(np.flatnonzero(missing).tolist(), _MISSING))
         return times, problems
 
@@ -230,6 +236,13 @@ class TimeReader:
             self._note_span(int(times.max(where=good, initial=MIN_TIMESTAMP)), name)
         wrong = np.flatnonzero(present & bad).tolist()
         return times, {at: (_UNREADABLE, f"{numbers[at]} {detail}") for at in wrong}
+
+    def _cut_off_numbers(self, numbers: Numbers) -> Numbers:
+        """Return the nanoseconds that `_converted` has lost of each number."""
+        unit = self._table_unit if self._decision is None else self._decision.unit
+        if unit in EPOCH_UNITS:
+            return _cut_off(numbers, EPOCH_UNITS[unit], self.per_second)
+        return np.where(numbers >= 10**16, numbers % 1_000 * 1_000_000, 0)  # as 20240115090000123
 
     def _decide(self, numbers: Numbers, name: str, from_text: bool) -> UnitDecision:
         if self.options.unit is not None and self._decision is not None:
@@ -382,6 +395,7 @@ class TimeReader:
             time = seconds * self.per_second + moment.nanos * self.per_second // 1_000_000_000
             if MIN_TIMESTAMP <= time <= MAX_TIMESTAMP:
                 times[at] = time
+                self.cut_ns[at] = moment.nanos % (_NS // self.per_second)
             else:
                 problems[at] = _OVERFLOW
 
@@ -399,12 +413,14 @@ class TimeReader:
             return
         if self._decision.small and 2 * len(fractions) >= np.count_nonzero(whole) and len(fractions) > 1:
             raise self._unclear(whole, list(EPOCH_UNITS), "small numbers with fractions may count anything", name)
+        cut_ns = self._cut_off_numbers(whole)
         for at, number in fractions.items():
             if self._decision.small or self._decision.unit in CALENDAR_UNITS:
                 wrong[at] = (_UNREADABLE, f"{number} is not a whole number, and its unit is not clear (--time-unit)")
             elif at not in wrong:
                 found[at] = math.floor(number * self.per_second / EPOCH_UNITS[self._decision.unit])
-        times[places] = found
+                cut_ns[at] = math.floor(number * _NS / EPOCH_UNITS[self._decision.unit]) % (_NS // self.per_second)
+        times[places], self.cut_ns[places] = found, cut_ns
         problems.update({places[at]: problem for at, problem in wrong.items()})
 
     # ------------------------------------------------------------ time zones
@@ -421,6 +437,7 @@ class TimeReader:
                 seconds = counts // from_per_second
                 counts = counts + (self._to_utc(seconds) - seconds) * from_per_second
         times, bad = _rescaled(counts, from_per_second, self.per_second)
+        self.cut_ns = _cut_off(counts, from_per_second, self.per_second)
         problems: Problems = dict.fromkeys(np.flatnonzero(bad).tolist(), _OVERFLOW)
         problems.update(dict.fromkeys(np.flatnonzero(missing).tolist(), _MISSING))
         return times, problems
@@ -493,6 +510,11 @@ def _undecided(errors: list[AmbiguousDate], name: str) -> InvalidRequest:
             f"--time-format {(fitting or errors[0].formats)[0]!r} if they are in this order"
         )
     return InvalidRequest(f"column {name!r} has times with several readings: {errors[0]}")
+
+
+def _cut_off(counts: Numbers, from_per_second: int, to_per_second: int) -> Numbers:
+    """Return the nanoseconds that `_rescaled` loses of each count."""
+    return counts % max(1, from_per_second // to_per_second) * (_NS // from_per_second)
 
 
 def _rescaled(counts: Numbers, from_per_second: int, to_per_second: int) -> tuple[Numbers, Any]:

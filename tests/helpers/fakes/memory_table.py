@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -14,7 +15,8 @@ import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
 from timetier.cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
-from timetier.cluster.client.types import AddressLike, Page, PutLike
+from timetier.cluster.client.types import AddressLike, Page, Put, PutLike
+from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.timelines.packed_items import Item
@@ -34,7 +36,8 @@ class MemoryTable:
         self.puts = 0
         self.largest_call = (0, 0)
         self.before_put: Callable[[Sequence[PutLike]], None] = lambda items: None
-        self._lock = threading.Lock()
+        self.versions = Counter[bytes]()
+        self._lock = threading.RLock()
 
     def put_many(self, items: Sequence[PutLike]) -> list[int]:
         with self._lock:
@@ -45,6 +48,25 @@ class MemoryTable:
                 self.put(item)
             return [1] * len(items)
 
+    def put_at_versions(self, items: Sequence[Put], versions: Mapping[bytes, int]) -> list[Any]:
+        with self._lock:
+            outcomes = {item.owner: VersionConflict("changed") for item in items}
+            if fitting := [item for item in items if versions[item.owner] == self.versions[item.owner]]:
+                try:
+                    self.put_many(fitting)
+                    results = [self.versions[item.owner] for item in fitting]
+                except WriteManyError as error:
+                    results = error.results
+                outcomes.update(zip([item.owner for item in fitting], results, strict=True))
+            return [outcomes[item.owner] for item in items]
+
+    def put_each_if_absent(self, items: Sequence[Put]) -> list[Any]:
+        with self._lock:
+            return [
+                ItemExists("taken") if (item.owner, item.timestamp, item.id) in self.items else self.put_many([item])[0]
+                for item in items
+            ]
+
     def put(self, item: PutLike) -> None:
         owner, timestamp, value, item_id = (*item, b"")[:4]
         assert isinstance(owner, bytes)
@@ -52,16 +74,29 @@ class MemoryTable:
         assert isinstance(item_id, bytes)
         self.items[owner, timestamp, item_id] = value
         self.puts += 1
+        self.versions[owner] += 1
 
     def get_many(self, keys: Sequence[AddressLike]) -> list[Item | None]:
         with self._lock:
             found = [self.items.get(cast(Key, key)) for key in keys]
         return [None if value is None else Item(0, value, b"", 1, 0) for value in found]
 
-    def timelines(self, owners: Sequence[bytes], *, limit: int, before: int) -> list[Page]:
+    def timelines(self, owners: Sequence[bytes], *, limit: int, before: Any) -> list[Page]:
+        """A page's token is the time and the id of its last item."""
+        by_owner: dict[bytes, list[tuple[int, bytes]]] = {}
+        pages = []
         with self._lock:
-            written = {owner for owner, _, _ in self.items}
-        return [Page([], int(owner in written), None) for owner in owners]
+            for owner, at, item_id in self.items:
+                by_owner.setdefault(owner, []).append((at, item_id))
+            for owner, bound in zip(
+                owners, before if isinstance(before, list) else [before] * len(owners), strict=True
+            ):
+                end = (bound, b"") if isinstance(bound, int) else bound
+                keys = sorted((key for key in by_owner.get(owner, ()) if end is None or key < end), reverse=True)
+                items = [Item(at, self.items[owner, at, item_id], item_id, 1, 0) for at, item_id in keys[:limit]]
+                version = self.versions[owner] or int(owner in by_owner)
+                pages.append(Page(items, version, keys[limit - 1] if len(keys) > limit else None))
+        return pages
 
     def owners(self, *, after: str | None, limit: int) -> OwnersPage:
         return OwnersPage([OwnerFacts(owner, at, 1, False) for owner, at, _ in islice(self.items, 1)], None)
@@ -100,7 +135,7 @@ class Loaded:
         self.rejects = rejects
         self.reasons = [(entry["row"], entry["reason"]) for entry in rejects]
         assert accounted(report) == report.rows
-        assert report.rejected == len(rejects)
+        assert report.rejected + report.expired <= len(rejects) <= report.left_out
 
 
 def load_path(path: Path, columns: Columns = COLUMNS, *, per_second: int = 1_000_000, **options: Any) -> Loaded:

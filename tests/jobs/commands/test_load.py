@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from fakes import client_model
 from timetier.cluster.client.sync_store import Store
-from timetier.cluster.messages import ReadItems
+from timetier.cluster.messages import ReadItems, ReadPages
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
@@ -68,15 +68,18 @@ def test_a_load_does_not_count_as_reads(
 ) -> None:
     (tmp_path / "rows.jsonl").write_text('{"who": "a", "at": 1700000000000000}\n')
     assert run("rows.jsonl")[0] == 0
-    assert [message.own for _, message in opened[1].log if isinstance(message, ReadItems)] == [True]
+    assert [message.own for _, message in opened[1].log if isinstance(message, ReadItems | ReadPages)] == [True]
 
 
 def test_a_load_says_which_rows_nobody_will_see(retention: None, run: Run, tmp_path: Path) -> None:
     now_us = time.time_ns() // 1_000
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(json.dumps({"who": "a", "at": now_us - age * DAY_US}) + "\n" for age in range(0, 390, 3)))
+    status, _, err = run("rows.jsonl")
+    assert (status, "(expired: 120); nothing was written" in err, "--rejects" in err) == (1, True, True)
     for loaded, unchanged in ((10, 0), (0, 10)):
-        status, out, err = run("rows.jsonl", "--json")
+        status, out, err = run("rows.jsonl", "--json", "--rejects", "old.jsonl")
+        assert len((tmp_path / "old.jsonl").read_text().splitlines()) == 120
         report = json.loads(out)
         assert status == 0
         assert (report["rows"], report["loaded"], report["unchanged"], report["expired"]) == (
@@ -85,10 +88,10 @@ def test_a_load_says_which_rows_nobody_will_see(retention: None, run: Run, tmp_p
             unchanged,
             120,
         )
-        assert "120 of 130 rows were skipped as expired" in err
+        assert "120 of 130 rows are expired" in err
         assert time.strftime("%Y-%m-%d", time.gmtime(report["expired_before"] / 1e6)) in err
     status, out, _ = run("rows.jsonl")
-    assert status == 0
+    assert status == 1
     assert "expired: 120" in out.splitlines()
     assert "expired_before" not in out
 
@@ -96,8 +99,8 @@ def test_a_load_says_which_rows_nobody_will_see(retention: None, run: Run, tmp_p
 def test_the_report_shows_examples_and_what_was_assumed(run: Run, tmp_path: Path) -> None:
     rows = ["who;at;path", "a;2024-01-15 09:00;x", "a;2024-01-15 09:00;y", "a;soon;z", ";2024-01-16;z"]
     (tmp_path / "rows.csv").write_text("\n".join(rows))
-    status, out, err = run("rows.csv")
-    assert status == 0
+    status, out, err = run("rows.csv", "--repeats", "merge")
+    assert status == 1
     lines = out.splitlines()
     assert "times: 2024-01-15 09:00:00 UTC to 2024-01-15 09:00:00 UTC" in lines
     example = lines[lines.index("rejected: 1 time can't be read") + 1]
@@ -109,24 +112,28 @@ def test_the_report_shows_examples_and_what_was_assumed(run: Run, tmp_path: Path
     assert run("rows.csv", "--id", "path", "--json")[2].count("apart") == 0
 
 
-def test_a_dry_run_and_a_strict_load_of_bad_rows_write_nothing(run: Run, tmp_path: Path) -> None:
-    (tmp_path / "rows.csv").write_text("who,at,v\na,2024-01-15,x\na,soon,x\n")
-    status, out, err = run("rows.csv", "--dry-run")
+@pytest.mark.parametrize("bad", ["a,soon,1,x", "a,2024-01-15,1,y", "a,2024-01-15T00:00:00.0000001,1,x"])
+def test_a_row_is_left_out_only_with_rejects(run: Run, tmp_path: Path, bad: str) -> None:
+    (tmp_path / "rows.csv").write_text(f"who,at,n,v\na,2024-01-15,1,x\n{bad}\n")
+    rows, rejects = ("rows.csv", "--id", "n"), ("--rejects", "bad.jsonl")
+    status, out, err = run(*rows, *rejects, "--dry-run")
     assert (status, "would be loaded: 1" in out, "nothing was written, because of --dry-run" in err) == (0, True, True)
-    assert 'item: owner a, 2024-01-15 00:00:00 UTC: {"v":"x"}' in out.splitlines()
-    status, out, err = run("rows.csv", "--strict")
-    assert (status, "nothing was written, because of --strict" in err) == (1, True)
-    status, out, err = run("rows.csv", "--json")
+    assert "item: owner a, 2024-01-15 00:00:00 UTC, id 1: " in out
+    for options in ((), ("--dry-run",), ("--strict",), ("--strict", *rejects)):
+        status, _, err = run(*rows, *options)
+        assert (status, "nothing was written" in err) == (1, True)
+    status, out, err = run(*rows, *rejects, "--json")
     assert (status, json.loads(out)["loaded"]) == (0, 1)  # so nothing was there before
-    (tmp_path / "rows.csv").write_text("who,at,v\na,2024-01-15,x\n")
-    assert run("rows.csv", "--strict")[0] == 0
+    assert len((tmp_path / "bad.jsonl").read_text().splitlines()) == 1
 
 
-def test_merged_rows_are_named_and_can_be_kept(run: Run, tmp_path: Path) -> None:
+def test_equal_rows_are_merged_only_if_they_have_an_id(run: Run, tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text("who,at,v\n" + "a,2024-01-15,x\n" * 2)
-    status, _, err = run("rows.csv", "--strict")
+    status, _, err = run("rows.csv", "--id", "v", "--strict")
     assert (status, "of their file: 1;" in err, "--repeats keep" in err) == (1, True, True)
-    status, out, err = run("rows.csv", "--strict", "--repeats", "keep")
+    status, out, err = run("rows.csv", "--id", "v")
+    assert (status, "loaded: 1" in out.splitlines(), "of their file: 1;" in err) == (0, True, True)
+    status, out, err = run("rows.csv")
     assert (status, "loaded: 2" in out.splitlines(), "merged" in err) == (0, True, False)
     status, _, err = run("rows.csv", "--fixed-owner", "b")
     assert (status, "either --owner" in err) == (2, True)

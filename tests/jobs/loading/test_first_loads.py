@@ -55,7 +55,7 @@ def test_sorted_items_keep_their_order_conflicts_and_row_numbers(tmp_path: Path,
             raise WriteManyError.of([1 if item in kept else TooLarge("too large") for item in items])
 
     table.before_put = refuse_one
-    report = load(table, write_table(tmp_path, pa.Table.from_pylist(rows), "rows.parquet"))
+    report = load(table, write_table(tmp_path, pa.Table.from_pylist(rows), "rows.parquet"), repeats="merge")
     assert table.items == {key: value for key, value in ITEMS.items() if value != b"o7 2"}
     assert [[item.timestamp for item in call] for call in calls] == [[*TIMES, *TIMES]] * 10
     assert {len({item.owner for item in call}) for call in calls} == {2}

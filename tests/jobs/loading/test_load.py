@@ -146,7 +146,7 @@ def test_a_bad_json_line_is_rejected_and_the_rest_is_loaded(tmp_path: Path) -> N
     )
     loaded = load_path(path)
     assert loaded.items == {
-        (b"a", 1, b"x"): b'{"v":{"deep":[1,2.5]},"big":123456789012345678901}',
+        (b"a", 1, b"x"): b'{"v":{"deep":[1,2.50]},"big":123456789012345678901}',
         (b"12", 6, b""): b'{"other":null}',
     }
     assert [(row, reason.split(":")[0]) for row, reason in loaded.reasons] == [
@@ -371,13 +371,18 @@ def test_rows_older_than_the_retention_are_counted_and_never_written(
     monkeypatch.setattr(load_module, "KEEP_BYTES", keep_bytes)
     day, now_s = 86_400, 1_800_000_000
     times = [now_s - age * day for age in range(390)]
-    rows = {"who": ["a"] * 392, "at": [*times, times[-1], times[3]], "v": [*range(391), 3]}
+    rows = {"who": ["a"] * 392, "at": [*times, times[4], times[3]], "v": [*range(391), 3]}
     path = write_table(tmp_path, pa.table(rows), "rows.parquet")
     table = MemoryTable(per_second=1, retention=30 * day)
     told: list[tuple[int, int | None]] = []
     for loaded, unchanged in ((31, 0), (0, 31)):
         report = load_file(
-            table, path, Columns("who", "at"), wall_s=lambda: now_s + 0.5, progress=lambda *p: told.append(p)
+            table,
+            path,
+            Columns("who", "at"),
+            repeats="merge",
+            wall_s=lambda: now_s + 0.5,
+            progress=lambda *p: told.append(p),
         )
         assert (report.rows, report.loaded, report.unchanged, report.expired) == (392, loaded, unchanged, 359)
         assert (report.duplicates, report.overwritten) == (1, 1)
@@ -402,5 +407,8 @@ def test_a_table_that_is_known_to_be_empty_is_not_read(tmp_path: Path, monkeypat
     path = write_table(tmp_path, pa.table({"who": ["a", "b", "a"], "at": [5, 7, 5]}), "rows.parquet")
     table = MemoryTable()
     monkeypatch.setattr(table, "get_many", None)
+    monkeypatch.setattr(table, "timelines", None)
     report = load_file(table, path, Columns("who", "at"), is_empty=True, batch_items=1)
-    assert (report.rows, report.loaded, report.duplicates, table.puts) == (3, 2, 1, 2)
+    assert (report.rows, report.loaded, report.duplicates, table.puts) == (3, 3, 0, 3)
+    report = load_file(table, path, Columns("who", "at"), is_empty=True, batch_items=1, repeats="merge")
+    assert (report.rows, report.loaded, report.duplicates, table.puts) == (3, 2, 1, 5)

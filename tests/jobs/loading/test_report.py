@@ -24,7 +24,7 @@ def write(folder: Path, name: str, *lines: str) -> str:
 
 
 def load_all(table: MemoryTable, names: list[str], columns: Columns = COLUMNS, **options: Any) -> LoadReport:
-    report = load_file(table, find_places(names), columns, **options)
+    report = load_file(table, find_places(names), columns, **{"repeats": "merge", **options})
     assert accounted(report) == report.rows
     return report
 
@@ -70,7 +70,7 @@ def test_several_files_are_one_load(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (report.duplicates, report.overwritten, report.rejected) == (1, 2, 2)
     assert report.file == f"{names[0]} and 2 more"
     assert [(example["file"], example["row"]) for example in report.examples] == [(names[1], 2), (names[2], 4)]
-    assert [json.loads(line)["file"] for line in rejects.read_text().splitlines()] == names[1:]
+    assert [json.loads(line)["file"] for line in rejects.read_text().splitlines()] == [*names[1:], *names[:2]]
     places = [(entry["file"], entry["row"], entry["replaced"]) for entry in report.conflicts]
     assert places == [(names[1], 1, {"file": names[0], "row": 3}), (names[2], 2, {"file": names[1], "row": 1})]
 
@@ -112,10 +112,10 @@ def test_a_strict_load_writes_all_rows_or_none(tmp_path: Path, bad: str) -> None
     table = MemoryTable()
     partial = write(tmp_path, "partial.csv", "who,at,v", "a,7,x", "a,8,x", bad)
     report = load_all(table, [partial], strict=True)
-    assert (table.puts, report.dry_run, report.partial) == (0, True, True)
+    assert (table.puts, report.dry_run, report.left_out) == (0, True, 1)
     whole = write(tmp_path, "whole.csv", "who,at,v", "a,7,x", "a,8,x", "a,8,x")
     report = load_all(table, [whole], strict=True, repeats="merge")
-    assert (table.puts, report.dry_run, report.partial) == (2, False, False)
+    assert (table.puts, report.dry_run, report.left_out) == (2, False, 0)
 
 
 def test_a_column_with_a_comma_in_its_name_can_be_part_of_the_id(tmp_path: Path) -> None:

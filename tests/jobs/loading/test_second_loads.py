@@ -1,4 +1,4 @@
-"""A load reports the stored items that it replaces, and replaces none where only a row's number is its id."""
+"""A load reports the stored items that it replaces, which it does only where rows have keys."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from timetier.jobs.loading.report import MAX_EXAMPLES
 from timetier.jobs.loading.rows import Columns
 
 NUMBERED = Columns("", "Date")
+BY_TEXT = Columns("", "Date", ("Text",))
 HEADER = "Date,Text,Amount\n"
 ACCOUNT = "2024-03-28,Rent,-900\n2024-03-31,Bakery,-3\n2024-03-31,Books,-20\n"
-CARD = "2024-03-29,Cinema,-12\n2024-03-31,Fuel,-60\n"
 
 
 class Bank(MemoryTable):
@@ -40,7 +40,7 @@ class Bank(MemoryTable):
         paths = [self._folder / f"{number}.csv" for number in range(len(statements))]
         for path, rows in zip(paths, statements, strict=True):
             path.write_text(HEADER + rows)
-        options = {"repeats": "keep", "batch_items": 1, **options}
+        options = {"repeats": "merge", "batch_items": 1, **options}
         report = load_file(self, find_places(list(map(str, paths))), columns, fixed_owner="me", **options)
         assert accounted(report) == report.rows
         return report
@@ -58,20 +58,10 @@ def bank(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     return Bank(tmp_path)
 
 
-@pytest.mark.parametrize("statements", [[CARD], [ACCOUNT, CARD]], ids=["alone", "with the first"])
-def test_a_statement_that_would_replace_a_payment_writes_nothing(bank: Bank, statements: list[str]) -> None:
-    bank.load(ACCOUNT)
-    before = dict(bank.items)
-    report = bank.load(*statements)
-    assert bank.items == before
-    assert (report.dry_run, report.replaced) == (True, 1)
-    assert [(one["row"], one["differs_in"]) for one in report.replacements] == [(3, ["Text", "Amount"])]
-
-
 def test_the_same_statement_again_is_harmless_and_is_compared_once(bank: Bank) -> None:
-    bank.load(ACCOUNT)
+    bank.load(ACCOUNT, columns=BY_TEXT)
     bank.reads = 0
-    report = bank.load(ACCOUNT, strict=True)
+    report = bank.load(ACCOUNT, columns=BY_TEXT, strict=True)
     assert (report.dry_run, report.unchanged, report.replaced, report.sample) == (False, 3, 0, [])
     assert (bank.puts, bank.reads) == (3, 3)
 
@@ -84,24 +74,19 @@ def test_an_interrupted_load_of_overlapping_statements_resumes(bank: Bank) -> No
     later = ACCOUNT + "2024-03-31,Fuel,-60\n"
     bank.before_put = interrupt
     with pytest.raises(KeyboardInterrupt):
-        bank.load(ACCOUNT, later)
+        bank.load(ACCOUNT, later, repeats=None)
     bank.before_put = lambda items: None
-    report = bank.load(ACCOUNT, later, strict=True)
+    report = bank.load(ACCOUNT, later, strict=True, repeats=None)
     assert (report.dry_run, report.loaded, report.unchanged, report.duplicates, report.sample) == (False, 2, 2, 3, [])
     assert len(bank.items) == 4
 
 
-def test_statements_of_one_command_that_share_a_day_are_reported_and_a_strict_load_refuses_them(bank: Bank) -> None:
-    report = bank.load(ACCOUNT, CARD, strict=True)
-    assert (report.dry_run, report.overwritten, bank.items) == (True, 1, {})
-    report = bank.load(ACCOUNT, CARD)
-    assert (report.overwritten, report.replaced, report.conflicts[0]["differs_in"]) == (1, 0, ["Text", "Amount"])
-
-
 @pytest.mark.parametrize(
-    "options", [{"repeats": None}, {"repeats": "merge"}, {"columns": Columns("", "Date", ("Text",))}], ids=str
+    "options",
+    [{"repeats": "merge"}, {"repeats": None, "columns": BY_TEXT}, {"repeats": "keep", "columns": BY_TEXT}],
+    ids=str,
 )
-def test_any_other_load_corrects_stored_items_and_reports_them(bank: Bank, options: dict[str, Any]) -> None:
+def test_a_load_with_keys_corrects_stored_items_and_reports_them(bank: Bank, options: dict[str, Any]) -> None:
     bank.load("2024-03-28,Rent,-900\n2024-03-29,Bus,-2\n", **options)
     report = bank.load("2024-03-28,Rent,-950\n2024-03-29,Bus,-2\n2024-03-30,Tea,-1\n", strict=True, **options)
     assert (report.dry_run, report.loaded, report.replaced, report.unchanged) == (False, 2, 1, 1)
@@ -112,7 +97,7 @@ def test_any_other_load_corrects_stored_items_and_reports_them(bank: Bank, optio
 def test_the_first_replaced_items_are_listed_in_the_order_of_the_file(bank: Bank) -> None:
     for text in ("old", "new"):
         rows = "".join(f"{2000 + year}-03-28,{text},1\n" for year in range(MAX_EXAMPLES + 5))
-        report = bank.load(rows, repeats=None, batch_items=3)
+        report = bank.load(rows, batch_items=3)
     assert report.replaced == MAX_EXAMPLES + 5
     assert [one["row"] for one in report.replacements] == list(range(2, MAX_EXAMPLES + 2))
 
@@ -121,19 +106,19 @@ def test_a_row_that_the_store_rejects_has_replaced_nothing(bank: Bank) -> None:
     def reject(items: Sequence[PutLike]) -> None:
         raise WriteManyError.of([TooLarge("too large")])
 
-    bank.load("2024-03-28,Rent,-900\n", repeats=None)
+    bank.load("2024-03-28,Rent,-900\n")
     bank.before_put = reject
-    report = bank.load("2024-03-28,Rent,-950\n", repeats=None)
+    report = bank.load("2024-03-28,Rent,-950\n")
     assert (report.rejected, report.replaced, report.replacements) == (1, 0, [])
 
 
 @pytest.mark.long
-def test_the_command_keeps_large_payments_that_have_sunk_and_names_the_option_that_helps(
+def test_the_command_keeps_large_payments_that_have_sunk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def load(rows: str, *options: str) -> tuple[int, str, str]:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO((HEADER + rows).encode())))
-        always = ["-", "--format=csv", "--table=bank", "--fixed-owner=me", "--time=Date", "--repeats=keep"]
+        always = ["-", "--format=csv", "--table=bank", "--fixed-owner=me", "--time=Date"]
         status = run_command(commands, ["load", *always, f"--data-dir={tmp_path}", *options])
         return status, *capsys.readouterr()
 
@@ -147,17 +132,15 @@ def test_the_command_keeps_large_payments_that_have_sunk_and_names_the_option_th
         assert table.cold_dataset().count_rows() > 0
         before = table.timeline("me")
 
-        status, out, err = load(second)
-        assert (status, "nothing was written" in err, "by --id" in err) == (1, True, True)
-        assert "stored items that would be replaced: 1" in out.splitlines()
-        assert "replaces a stored item: row 2, which differs in Text: owner me, 2024-03-31 00:00:00 UTC" in out
         status, out, _ = load(second, "--dry-run", "--json")
-        assert (status, json.loads(out)["replaced"]) == (1, 1)
+        assert (status, json.loads(out)["loaded"], json.loads(out)["replaced"]) == (0, 2, 0)
         status, out, _ = load(first, "--strict")
         assert (status, "unchanged: 7" in out.splitlines()) == (0, True)
         assert table.timeline("me") == before
 
+        for _ in range(2):
+            assert load(second)[0] == 0
+            assert table.count("me") == 9
         assert load(second, "--id=Amount")[0] == 0
-        assert table.count("me") == 9
         status, out, _ = load(second.replace("Cinema", "Theatre"), "--id=Amount")
         assert (status, "stored items replaced: 1" in out.splitlines()) == (0, True)

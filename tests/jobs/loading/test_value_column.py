@@ -75,7 +75,7 @@ def test_base64_counts_only_with_value_and_must_be_valid(tmp_path: Path) -> None
 
 def test_the_report_shows_values_that_are_neither_json_nor_text(tmp_path: Path) -> None:
     rows = {"who": ["a", "a"], "at": [1, 1], "body": [b"[1]", b"\xff"]}
-    report = load_rows(tmp_path, rows, COLUMNS, dry_run=True).report
+    report = load_rows(tmp_path, rows, COLUMNS, dry_run=True, repeats="merge").report
     assert (report.sample[0]["value"], report.conflicts[0]["differs_in"]) == ("\\xff", ["value"])
 
 
