@@ -31,6 +31,7 @@ from ...cluster.support.arrow_cells import cells_of, decoded, is_text
 from .clock_texts import is_empty, joined, usual_form
 from .column_names import remark_on_wrapper
 from .date_order import DateOrder
+from .json_values import WrittenNumber
 from .options import TimeOptions
 from .repeated_hour import JUMP_S, RepeatedHour
 from .time_numbers import (
@@ -335,6 +336,12 @@ class TimeReader:
         self._put_moments(times, problems, moments, name)
         from_text = any(isinstance(cells[at], str) for at in numbers)
         self._put_numbers(times, problems, numbers, name, from_text)
+        if self._decision is not None and (unit := EPOCH_UNITS.get(self._decision.unit)):
+            # The timestamp of a JSON number is that of its float, as in every release. Further digits tell rows apart.
+            for at in numbers:
+                if isinstance(cell := cells[at], WrittenNumber):
+                    exact_ns = math.floor(Decimal(cell.text) * _NS / unit)
+                    self.cut_ns[at] = (exact_ns - int(times[at]) * (_NS // self.per_second)) % _NS
         return times, problems
 
     def _learn_order(self, cells: Sequence[object], name: str) -> None:

@@ -40,6 +40,13 @@ def test_an_id_does_not_lose_its_fraction(tmp_path) -> None:
     assert (list(loaded.items), loaded.report.rejected) == ([(b"a", 1, b"17")], 1)
 
 
+def test_times_that_differ_beyond_the_digits_of_a_float_are_different(tmp_path) -> None:
+    path = tmp_path / "rows.jsonl"
+    path.write_text("".join(f'{{"who":"a","at":1700000000.12345678{last},"id":1}}\n' for last in "122"))
+    report = load_path(path).report
+    assert (report.overwritten, report.duplicates) == (1, 1)
+
+
 def test_a_document_that_is_cut_between_records_is_not_whole(tmp_path) -> None:
     path = tmp_path / "rows.json"
     path.write_text('[{"who":"a","at":1,"v":1},')
