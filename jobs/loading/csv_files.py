@@ -268,7 +268,7 @@ def read_csv(
 
     Records with a wrong number of fields or with text that is not UTF-8 are rejected. After a misplaced quote, one line
     is rejected and reading continues with the next line, so that an unclosed quote does not swallow the rest; in a file
-    separated by tabs such a quote is text. Blank lines are skipped.
+    separated by tabs such a quote is text. Blank lines are skipped, as are those with only separators.
     """
     csv.field_size_limit(max(csv.field_size_limit(), max_chars))
     quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if layout.quoted else csv.QUOTE_NONE
@@ -315,7 +315,7 @@ def read_csv(
                     continue
             else:
                 number, text = lines.drop()
-            if not fields or (len(fields) < layout.width and text.isspace()):
+            if not any(fields) or (len(fields) < layout.width and text.isspace()):
                 continue
             if (len(fields) != layout.width or layout.empty) and not _fit(fields, layout):
                 detail = f"{len(fields)} instead of {len(layout.names)}"

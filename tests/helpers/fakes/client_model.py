@@ -24,6 +24,8 @@ from timetier.cluster.messages import (
     OK,
     STALE,
     WIPE,
+    AskClock,
+    ClockReading,
     FeedPart,
     FoundItems,
     Message,
@@ -147,6 +149,8 @@ class ModelStore:
             timeouts = [message.timeout_ms] * len(message.timelines)
             spans = zip(message.timelines, *columns, timeouts, strict=True)
             return SpanParts([self._span(ReadSpan(message.epoch, *span)) for span in spans])
+        if isinstance(message, AskClock):
+            return ClockReading(self.clock_us, self.clock_us, self.clock_us, 0, 0)
         if isinstance(message, Ping):
             return Pong()
         assert isinstance(message, StatusRequest)

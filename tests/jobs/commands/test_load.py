@@ -71,8 +71,10 @@ def test_a_load_does_not_count_as_reads(
     assert [message.own for _, message in opened[1].log if isinstance(message, ReadItems | ReadPages)] == [True]
 
 
-def test_a_load_says_which_rows_nobody_will_see(retention: None, run: Run, tmp_path: Path) -> None:
-    now_us = time.time_ns() // 1_000
+def test_a_load_says_which_rows_nobody_will_see(
+    retention: None, opened: tuple[Store, client_model.ModelStore], run: Run, tmp_path: Path
+) -> None:
+    now_us = opened[1].clock_us - 1
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(json.dumps({"who": "a", "at": now_us - age * DAY_US}) + "\n" for age in range(0, 390, 3)))
     status, _, err = run("rows.jsonl")

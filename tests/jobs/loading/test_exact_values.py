@@ -75,6 +75,12 @@ def test_csv_is_read_as_its_writer_means_it(tmp_path, dialect, texts, plain_rows
     assert any("--escapes" in note for note in loaded.report.notes) == ("escapechar" in dialect)
 
 
+def test_empty_rows_of_a_spreadsheet_are_no_rows(tmp_path) -> None:
+    path = tmp_path / "rows.csv"
+    path.write_text("who,at,v\n,,\na,1,x\n,,\n")
+    assert texts_of(load_path(path, COLUMNS)) == ["x"]
+
+
 def test_the_option_says_what_backslashes_mean(tmp_path) -> None:
     path = tmp_path / "rows.csv"
     path.write_text('who,at,v\na,1,x\\"y\na,2,"\\\\z"\n')

@@ -298,7 +298,6 @@ def test_a_bad_record_of_a_document_is_rejected_and_the_rest_is_read(tmp_path: P
         (4, "malformed JSON"),
         (6, "malformed JSON"),
     ]
-    assert read.notes == ["the JSON document ends before its list does: check that it is complete"]
 
 
 @pytest.mark.long

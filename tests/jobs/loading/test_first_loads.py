@@ -158,7 +158,7 @@ def test_only_owners_that_were_written_before_are_compared(
     monkeypatch.setattr(writes, "WRITERS", 1)
     table = tiers.table("others")
     table.put_many([("other", 1, b""), ("o1", 1, b"o1 1"), ("o1", 2, b"differs")])
-    report = load(table, path, batch_items=30)
+    report = load(table, path, batch_items=30, repeats="merge")
     assert (report.loaded, report.unchanged, stored(table), compared) == (199, 1, ITEMS, {b"o1"})
 
 
