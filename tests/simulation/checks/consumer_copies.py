@@ -50,16 +50,17 @@ class ConsumerCopy:
                     return f"{change} removes {place}"
         return ""
 
-    def kept(self, history: History) -> str:
-        """Return a deleted item that the copy keeps although all is done, "" if there is none."""
+    def kept(self, history: History, position: int) -> str:
+        """Return an item that the copy keeps although it was deleted up to a position, "" if there is none."""
         if self._has_had_no_sweeps or history.jump_to:
             return ""
         for key, version in self._puts.items():
             place = split_item_key(key)
-            if key in history.items(history.version) or place[0] < self._horizon():
+            if place[0] < self._horizon() or any(
+                key in history.items(at) for at in range(position, history.version + 1)
+            ):
                 continue
-            absent = [at for at in range(version, history.version + 1) if key not in history.items(at)]
-            is_told = any(at >= absent[0] and is_removed_by(change, place) for at, change in self._deletions)
-            if not is_told:
-                return f"{place} was deleted by version {absent[0]}"
+            deleted = next(at for at in range(version, history.version + 1) if key not in history.items(at))
+            if not any(at >= deleted and is_removed_by(change, place) for at, change in self._deletions):
+                return f"{place} was deleted by version {deleted}, and no change has said so"
         return ""

@@ -89,6 +89,11 @@ BUGS = [
         Edit("later_spans", "link.needed_version(owner_hash) > place.position", "False"),
     ),
     _bug(
+        "a deletion is lost with the log",
+        "a record that loses its keys is added to the summary of deletions",
+        Edit("DeletionSummary.add", "kinds.count(PUT) == len(kinds)", "True"),
+    ),
+    _bug(
         "a backlog comes in the order of time",
         "beyond the log, items come in the order of their versions",
         Edit("Backlog._collect_keys", "deque(sorted(keys))", "deque(keys)"),

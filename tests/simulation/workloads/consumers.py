@@ -136,9 +136,8 @@ class SimConsumers:
             stored = self._stored_positions(owner)
             if any(later < earlier for earlier, later in pairwise(stored)) or stored[-1] < self._saved[owner]:
                 self._world.report(STAYS_DONE, f"{owner} has the positions {stored}, after {self._saved[owner]}")
-            history = self._history(owner)
-            if stored[-1] == history.version and (kept := self._copies[owner].kept(history)):
-                self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}, and no change has said so")
+            if kept := self._copies[owner].kept(self._history(owner), stored[-1]):
+                self._world.report(DELETIONS_ARRIVE, f"{owner}: {kept}")
         entries = self._world.checks.truth.of(EFFECTS).entries.values()
         effects = Counter(key for entry in entries for key in entry.keys or ())
         if twice := [key for key, count in effects.items() if count > 1 and not self._world.plan.shape.keys_for_s]:
@@ -240,7 +239,7 @@ class SimConsumers:
             return
         if position < history.jump_to <= version and not (work.missed_deletions or portion.sweep):
             world.report(IN_ORDER, f"{what}, but a loss was accepted in between")
-        if wrong := self._copies[owner].wrong_in(work, history):
+        if wrong := self._copies[owner].kept(history, position) or self._copies[owner].wrong_in(work, history):
             world.report(DELETIONS_ARRIVE, f"{what}: {wrong}")
         is_sweep = portion.sweep and work.missed_deletions
         later = self._written(history, position, history.version) if is_sweep else []
