@@ -32,7 +32,7 @@ TAG: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x05"
 HOLD: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x06"
 ID_BYTES = 16
 TAG_KEY_BYTES: Annotated[int, TAGS_AND_HOLDS] = 12  # the start of a tag that does not depend on the content
-_NO_CONTENT = bytes(ID_BYTES - TAG_KEY_BYTES)
+_NO_CONTENT: Annotated[bytes, TAGS_AND_HOLDS] = bytes(ID_BYTES - TAG_KEY_BYTES)
 _MOST_ALIAS_BYTES = 32 * ID_BYTES
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 

@@ -16,7 +16,7 @@ from ...gates import Gate
 from ...messages import DELETE, ERASE, NO_BALLOT, NO_LIFE, PUT, WIPE, Ballot, Life, Value, life_of, round_of
 from ...messages.changes import DELETION_SUMMARIES
 from ...timelines.deleted_spans import DeletedSpans, decode_spans, encode_spans
-from ...timelines.request_stamps import LAST_STAMP
+from ...timelines.request_stamps import LAST_STAMP, TAGS_AND_HOLDS
 from .row_kinds import FACT, ITEM, LOG, META, TASK
 
 _U64 = struct.Struct(">Q")
@@ -165,7 +165,7 @@ _record_decoder = msgspec.msgpack.Decoder(Record)
 # Assembled this way, a record takes a quarter of the encoder's time.
 _NOTHING = b"\x90\xc4\x00\x90\xc3"  # no ids, no kinds, no keys, and a vote
 _ONE_ID = b"\x91\xc4\x10"
-BEFORE_TAG = b"\xc4\x10"
+BEFORE_TAG: Annotated[bytes, TAGS_AND_HOLDS] = b"\xc4\x10"
 SHORT_ITEM = 255  # longer ones have another header
 AFTER_ID = [[bytes((0xC4, 1, kind, 0x91, 0xC4, size)) for size in range(SHORT_ITEM + 1)] for kind in (PUT, DELETE)]
 """By kind and by length of the item's key."""
