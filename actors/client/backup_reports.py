@@ -39,11 +39,13 @@ class BackupReports:
 
     def progress(self, progress: BackupProgress) -> None:
         """Record the progress, for the next report."""
-        self._report |= {"done": progress.buckets_done, "total": progress.buckets, "items": progress.items}
+        self._report |= {"done": progress.buckets_done, "total": progress.buckets}
 
     def finish(self, report: BackupReport) -> None:
         """Record the result, for the final report."""
-        self._report |= {"items": report.items, "bytes": report.storage_bytes + report.cold_bytes}
+        self._report["bytes"] = report.storage_bytes + report.cold_bytes
+        if report.most_items is not None:
+            self._report["most_items"] = report.most_items
         self._report["error"] = "; ".join(report.warnings)
 
     def skip(self, state: str) -> None:
@@ -60,9 +62,11 @@ class BackupReports:
         assert self._task is not None, "it was entered"
         self._task.cancel()
         self._report["state"] = self._outcome
-        if error is not None:
-            self._report["state"] = FAILED if isinstance(error, Exception) else INTERRUPTED
-            self._report["error"] = error.message if isinstance(error, TimeTierError) else type(error).__name__
+        if isinstance(error, Exception):
+            reason = error.message if isinstance(error, TimeTierError) else type(error).__name__
+            self._report |= {"state": FAILED, "error": reason}
+        elif error is not None:
+            self._report |= {"state": INTERRUPTED, "error": "it was stopped before it was complete"}
         if self._outcome == SUCCEEDED:
             await self._send(DASHBOARD)
         for _ in range(_LAST_ATTEMPTS if self._report["run"] else 0):

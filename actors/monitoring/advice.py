@@ -36,6 +36,11 @@ _BY_STATE = {
     "starting": "Nothing to do, unless it lasts for minutes.",
     "joining": "Nothing to do, unless it lasts for minutes.",
 }
+_TO_BRING_BACK = ("unreachable", "absent", "refused", "away")
+_FOR_LOST_MAJORITY = (
+    "As soon as a majority of its nodes works, so does the group: what each of them lacks is above. If two "
+    "have lost their data for good, run `timetier backup --from-survivors`, and restore that in a new cluster."
+)
 _BY_TROUBLE = {
     "denied": "Give the nodes the rights to read, write, list and remove under this prefix.",
     "credentials": "Renew the nodes' credentials. New variables of the environment need a restart of Ray.",
@@ -53,6 +58,15 @@ def actor_advice(actor: ActorStatus) -> str:
     if is_node_status(actor) and (rejoin := actor.get("rejoin")):
         return f"It has done {rejoin['percent']} % of the phase {rejoin['phase']}. {_BY_STATE['learning']}"
     return _BY_STATE.get(actor["state"], "")
+
+
+def storage_advice(group: Group) -> str:
+    """Return the advice for a storage group without a majority: how to get its nodes back, then the last resort."""
+    states = [node["state"] for node in group.nodes if not works(node)]
+    if STALLED in states:
+        return FOR_HUNG_DISK
+    first = dict.fromkeys(_BY_STATE[state] for state in states if state in _TO_BRING_BACK)
+    return " ".join([*first, _FOR_LOST_MAJORITY])
 
 
 def store_advice(groups: Iterable[Group]) -> str:

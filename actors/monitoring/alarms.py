@@ -28,7 +28,7 @@ from ...cluster.status.storage import STALLED
 from ...cluster.support.formatting import count, duration
 from ..runtime.environments import LOST_ENVIRONMENT_REMEDY
 from ..runtime.names import STARTING
-from .advice import FOR_HUNG_DISK, actor_advice, cold_advice, store_advice
+from .advice import actor_advice, cold_advice, storage_advice, store_advice
 from .availability import (
     COLD_ROOM_BYTES,
     Group,
@@ -116,8 +116,7 @@ class Rule(NamedTuple):
 def _blocked_storage_groups(reports: _Reports) -> _Alarms:
     for group in reports.groups:
         if group.tier == "storage" and (why := _why_blocked(group)):
-            is_stalled = any(node["state"] == STALLED for node in group.nodes)
-            yield (group.name, why, FOR_HUNG_DISK) if is_stalled else (group.name, why)
+            yield group.name, why, storage_advice(group)
 
 
 def _blocked_cold_groups(reports: _Reports) -> _Alarms:
@@ -272,12 +271,7 @@ def _low_priority(reports: _Reports) -> _Alarms:
 
 RULES = (
     Rule("environment", _lost_environments),
-    Rule(
-        "storage group",
-        _blocked_storage_groups,
-        "As soon as a majority of its nodes works, so does the group: what each of them lacks is above. If two "
-        "have lost their data for good, run `timetier backup --from-survivors`, and restore that in a new cluster.",
-    ),
+    Rule("storage group", _blocked_storage_groups),
     Rule("cold group", _blocked_cold_groups),
     Rule("object store", _object_stores),
     Rule("router", _router),

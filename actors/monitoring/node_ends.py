@@ -66,6 +66,19 @@ def actor_machines(namespace: str) -> dict[str, str]:
     return _ask(read, namespace) or {}
 
 
+def actor_processes(namespace: str) -> dict[str, tuple[int, str]]:
+    """Return pid and host name of each actor that has a process, also one that hangs. Like `actor_machines`."""
+
+    def read(namespace: str) -> dict[str, tuple[int, str]]:  # nested, as in `node_ends`
+        hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _ray.nodes()}
+        return {
+            actor.name: (getattr(actor, "pid", 0), hosts.get(actor.worker.node_id, ""))  # 0.8 has no `pid`
+            for actor in named_actors(namespace, "ALIVE")
+        }
+
+    return _ask(read, namespace) or {}
+
+
 def revive_stranded(namespace: str) -> None:
     """Call `restart_stranded` in a way that also works over `ray://`."""
     _ask(restart_stranded, namespace)

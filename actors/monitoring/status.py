@@ -42,7 +42,7 @@ from .availability import absent_status, groups_of, outages_of
 from .frozen_disks import frozen_disks
 from .group_sizes import notes_on_sizes
 from .machine_notes import machine_notes
-from .node_ends import node_ends
+from .node_ends import actor_processes, node_ends
 from .versions import versions_of
 
 STATUS_S = 10.0
@@ -94,6 +94,7 @@ def cluster_status(
     places |= gateways
     away = nodes_away(zones, places)
     states = actor_statuses(namespace, [ROUTER, *[AUTOSCALER] * follows_load, *names, *gateways], away, patience_s)
+    _name_silent_processes(namespace, states)
     _name_frozen_disks(namespace, states, data_dir, patience_s)
     for name, ends in node_ends(namespace).items():
         if name in states:
@@ -112,6 +113,14 @@ def cluster_status(
     found["versions"] = versions_of(router_status, others, is_changing=find_actor(CHANGE_LOCK, namespace) is not None)
     found["notes"] = [*machine_notes(namespace, found), *notes_on_sizes(nodes)]
     return {"namespace": namespace, **found, "state": found["state"] if running else "down"}
+
+
+def _name_silent_processes(namespace: str, states: Mapping[str, ActorStatus]) -> None:
+    """Add pid and machine to the actors that hang, since the operator may have to kill them."""
+    silent = {name for name, state in states.items() if state["reason"].startswith(_SILENT)}
+    for name, (pid, machine) in actor_processes(namespace).items() if silent else ():
+        if name in silent and pid:
+            states[name]["pid"], states[name]["machine"] = pid, machine
 
 
 def _name_frozen_disks(

@@ -401,7 +401,7 @@ _TABLES = PrivateName(StartupPhase.CLUSTER, "ray._private.state", "state._connec
 PrivateName(StartupPhase.CLUSTER, "ray._raylet", "GlobalStateAccessor", has=("get_actor_table", "get_worker_info"))
 _ROWS = "ray.core.generated.gcs_pb2"
 _ACTOR_ROW = PrivateName(
-    StartupPhase.CLUSTER, _ROWS, "ActorTableData", has=("name", "ray_namespace", "num_restarts", "address")
+    StartupPhase.CLUSTER, _ROWS, "ActorTableData", has=("name", "ray_namespace", "num_restarts", "address", "pid")
 )
 _WORKER_ROW = PrivateName(
     StartupPhase.CLUSTER, _ROWS, "WorkerTableData", has=("is_alive", "end_time_ms", "exit_type", "exit_detail")
@@ -429,6 +429,7 @@ class ActorRecord(NamedTuple):
     worker: Worker
     restarts: int
     previous: Worker | None
+    pid: int = 0
 
 
 class WorkerEnd(NamedTuple):
@@ -448,7 +449,7 @@ def named_actors(namespace: str, *states: str) -> list[ActorRecord]:
             earlier = getattr(actor, "previous_incarnations", ())
             previous = Worker(earlier[-1].worker_id, earlier[-1].node_id.hex()) if earlier else None
             worker = Worker(actor.address.worker_id, actor.address.node_id.hex())
-            found.append(ActorRecord(actor.name, worker, actor.num_restarts, previous))
+            found.append(ActorRecord(actor.name, worker, actor.num_restarts, previous, actor.pid))
     return found
 
 

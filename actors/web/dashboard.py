@@ -15,7 +15,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,10 @@ import ray
 from aiohttp import web
 
 from ...cluster.admin.disk_use import ask_space
+from ...cluster.admin.explanation import Explanation
+from ...cluster.admin.item_places import Places, find_places
 from ...cluster.admin.tiers import Survey, survey
+from ...cluster.client.arguments import table_bytes
 from ...cluster.client.large.explanation import explain_with_parts
 from ...cluster.client.transport.read_requests import ReadQueries
 from ...cluster.client.transport.reads_and_writes import read_pages
@@ -35,11 +38,11 @@ from ...cluster.dashboard.backups import BackupLog
 from ...cluster.dashboard.charts import clock
 from ...cluster.dashboard.freshness import SurveySchedule, is_outdated
 from ...cluster.dashboard.history import SPANS_S, History, NodeLoad, node_loads
-from ...cluster.dashboard.jobs import jobs, next_sink
+from ...cluster.dashboard.jobs import jobs, next_job, next_sink
 from ...cluster.dashboard.tiers import tiers, totals
-from ...cluster.dashboard.timeline import NEWEST, newest, timeline
-from ...cluster.errors import InvalidRequest, TimeTierError, Unavailable
-from ...cluster.keys import timeline_key
+from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_owner, timeline
+from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
+from ...cluster.keys import owner_bytes, timeline_key
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
@@ -48,12 +51,13 @@ from ...cluster.scripting.drive import drive
 from ...cluster.status.actors import ActorStatus
 from ...cluster.status.cluster import ClusterStatus
 from ...cluster.status.scaling import BlockMoveStatus, BucketMoveStatus
-from ...cluster.status.summary import headline
+from ...cluster.status.summary import WORKS, headline
 from ...cluster.support.backoff import Backoff
 from ...cluster.support.durable_file import write_durably
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
+from ...cluster.timelines.packed_items import Item
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics
@@ -71,7 +75,7 @@ from .dashboard_site import DashboardSite
 
 POLL_S = 10.0
 _STATUS_TIMEOUT_S = 5.0
-_STALE_S = 3 * POLL_S  # a status of this age is stale
+_STALE_S = 6 * POLL_S  # a status of this age is stale, also if the next one is still being waited for
 _DISKS_EVERY_S = 60.0
 _LOOK_UP_S = 15.0
 _NEWEST_S = 5.0
@@ -79,7 +83,6 @@ _EVENTS = 50
 _AGES_EVERY_S = 3_600.0  # how often the age of the data is measured for the metrics
 _AGES_RETRY_S = 300.0
 _AGES_ERROR = 0.25  # relative error; a few buckets are then enough, however much data there is
-_LONGEST_NAME = 1_024
 _NICENESS = 5  # the data path comes first
 
 logger = logging.getLogger(__name__)
@@ -249,9 +252,10 @@ class Dashboard:
                 cluster_status, self._namespace, patience_s=_STATUS_TIMEOUT_S, data_dir=folder
             )
             topology = self._store.view.routing.topology
-            if topology.growth is not None:
+            has_router = found["router"]["state"] in WORKS  # else asking it would lose the whole status
+            if has_router and topology.growth is not None:
                 self._rebalancing = await asyncio.to_thread(rebalancing_status, self._namespace)
-            if topology.cold_growth is not None:
+            if has_router and topology.cold_growth is not None:
                 self._cold_rebalancing = await asyncio.to_thread(cold_rebalancing_status, self._namespace)
             self._loads = node_loads(pages.actors_of(self._status), pages.actors_of(found))
             self._status, self._status_at_s, self._problem = found, time.time(), ""
@@ -301,7 +305,7 @@ class Dashboard:
     def _frame(self, request: web.Request, content: dict[str, Any]) -> dict[str, Any]:
         """Return the content of a page together with the parts that all pages share."""
         found, summary = self._status, headline(self._status)
-        is_stale = bool(self._problem) and time.time() - self._status_at_s > _STALE_S
+        is_stale = bool(self._problem) or time.time() - self._status_at_s > _STALE_S
         if not self._status_at_s:
             summary = "The dashboard is starting."
         elif is_stale:
@@ -325,7 +329,7 @@ class Dashboard:
         self._refresh_survey()
         now_s = time.time()
         data = totals(self._survey, self._store.config.prices, self._store.view.routing.topology, now_s)
-        details = {"data": data, "waits": self._survey_problem, "next": next_sink(self._status["router"], now_s)}
+        details = {"data": data, "waits": self._survey_problem, "next": next_job(self._status["router"], now_s)}
         return self._frame(
             request, {**pages.overview(self._status, self._history, self._span(request), now_s), **details}
         )
@@ -388,41 +392,47 @@ class Dashboard:
             self._survey_times.note(began_s, time.monotonic())
 
     async def _timeline(self, request: web.Request) -> dict[str, Any]:
-        table, owner = (request.query.get(name, "")[:_LONGEST_NAME] for name in ("table", "owner"))
+        table, typed, exact = (request.query.get(name, "") for name in ("table", "owner", "exact"))
         known = {*self._store.config.tables, *(found.table for found in (self._survey.tables if self._survey else ()))}
-        content: dict[str, Any] = {"table": table, "owner": owner, "tables": sorted(known)}
+        content: dict[str, Any] = {"table": table, "owner": typed, "tables": sorted(known)}
         content["next"] = next_sink(self._status["router"], time.time())
-        if table and owner:
+        if table and typed:
             try:
+                owner = owner_bytes(owner_of_form(typed, exact))
+                if shown_owner(owner).encode() != owner:
+                    content |= {"owner": shown_owner(owner), "exact": owner.hex()}
+                table_bytes(table)
                 content |= await self._look_up(table, owner)
             except TimeTierError as error:
-                content["error"] = error.message
-        return self._frame(request, {**content, "refresh_s": 0})
+                content["error"] = f"Too long: {error.message}" if isinstance(error, TooLarge) else error.message
+        return self._frame(request, content)
 
-    async def _look_up(self, table: str, owner: str) -> dict[str, Any]:
-        now_us = time.time_ns() // 1_000
+    async def _look_up(self, table: str, owner: bytes) -> dict[str, Any]:
+        now_us, view, carrier = time.time_ns() // 1_000, self._store.view, self._store.carrier
         try:
             async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
-                script = explain_with_parts(self._store.view, table, owner.encode(), None, None, now_us=now_us)
-                found = await drive(script, self._store.carrier)
+                found = await drive(explain_with_parts(view, table, owner, None, None, now_us=now_us), carrier)
         except TimeoutError:
             raise Unavailable(f"no answer within {_LOOK_UP_S:.0f} s") from None
-        return timeline(found, now_us) | await self._newest(table, owner, found.per_second)
+        items, problem = await self._newest(found)
+        places: Places | None = None
+        with contextlib.suppress(TimeoutError):  # the page then says what is unknown
+            async with asyncio.timeout(_LOOK_UP_S), self._looking_up:
+                places = await drive(find_places(view, found, items), carrier)
+        shown = {"newest": newest(items, found.per_second, places), "newest_problem": problem}
+        return timeline(found, now_us, places) | shown
 
-    async def _newest(self, table: str, owner: str, per_second: int) -> dict[str, Any]:
-        """Read the newest items. If that fails, the rest of the page may show why."""
+    async def _newest(self, found: Explanation) -> tuple[Sequence[Item], str]:
+        """Return the newest items, or else why they can't be read."""
         view = self._store.view
-        queries = ReadQueries(
-            [timeline_key(table.encode(), owner.encode(), view.routing.topology.buckets)], [b""], [NEWEST]
-        )
+        key = timeline_key(found.table.encode(), found.owner, view.routing.topology.buckets)
         try:
             async with self._looking_up:
-                read = await drive(read_pages(view, queries, _NEWEST_S, own=True), self._store.carrier)
+                script = read_pages(view, ReadQueries([key], [b""], [NEWEST]), _NEWEST_S, own=True)
+                read = await drive(script, self._store.carrier)
         except TimeTierError as error:
-            return {"newest_problem": error.message}
-        if read.errors:
-            return {"newest_problem": read.errors[0].message}
-        return {"newest": newest(read.items[0], per_second)}
+            return [], error.message
+        return ([], read.errors[0].message) if read.errors else (read.items[0], "")
 
     def _span(self, request: web.Request) -> str:
         wanted = request.query.get("span", "")

@@ -20,6 +20,7 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-store",
 }
+_FAILED = "This page can't be shown at the moment; <code>timetier logs dashboard</code> says why."
 _MAX_BODY_BYTES = 4_096
 _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
@@ -42,9 +43,9 @@ class DashboardSite:
         """Listen at an address, or on a free port if `port` is in use. Return the port. Raises OSError."""
         application = web.Application(client_max_size=_MAX_BODY_BYTES)
         application.router.add_get("/static/{name}", self._static)
-        application.router.add_post("/token", self._submit_token)
         for address in self._pages:
             application.router.add_get(address, self._page)
+            application.router.add_post(address, self._submit_token)  # the form stands in for the page
         self._runner = web.AppRunner(application, access_log=None, handle_signals=False)
         await self._runner.setup()
         try:
@@ -72,34 +73,40 @@ class DashboardSite:
         is_admitted = access.admits(request.cookies, request.headers.get("Authorization", ""))
         if any(name in query for name in _CREDENTIALS):
             if access.spend(query.get("login", "")) or access.is_token(query.get("token", "")) or is_admitted:
-                rest = urlencode([pair for pair in query.items() if pair[0] not in _CREDENTIALS])
-                return self._log_in(request.path + (f"?{rest}" if rest else ""))  # hides the credentials
-            return self._ask(spent="login" in query, wrong="token" in query)
+                return self._log_in(request)
+            return self._ask(request, spent="login" in query, wrong="token" in query)
         if not is_admitted:
             # With SameSite=Strict, a browser omits the cookie after a link from another site, but not after our own.
-            return self._ask(from_elsewhere=request.headers.get("Sec-Fetch-Site") == "cross-site")
+            return self._ask(request, from_elsewhere=request.headers.get("Sec-Fetch-Site") == "cross-site")
         template, content = self._pages[request.path]
         try:
             return self._html(self._renderer.render(template, await content(request)))
         except Exception:
             logger.exception("the page %s can't be shown", request.path)
-            return self._html("This page can't be shown at the moment; `timetier logs dashboard` says why.", 500)
+            return self._html(
+                "This page can't be shown at the moment; <code>timetier logs dashboard</code> says why.", 500
+            )
 
     async def _submit_token(self, request: web.Request) -> web.Response:
         given = (await request.post()).get("token")
         if not isinstance(given, str) or not self.access.is_token(given):
-            return self._ask(wrong=True)
-        return self._log_in("/")
+            return self._ask(request, wrong=True)
+        return self._log_in(request)
 
-    def _ask(self, **why: bool) -> web.Response:
-        return self._html(self._renderer.render("token.html", why), 403)
+    def _ask(self, request: web.Request, **why: bool) -> web.Response:
+        return self._html(self._renderer.render("token.html", {**why, "address": _own_address(request)}), 403)
 
-    def _log_in(self, address: str) -> web.Response:
-        # Relative, since a proxy may serve the pages below a path of its own.
-        response = web.Response(status=303, headers={**_HEADERS, "Location": f".{address}"})
+    def _log_in(self, request: web.Request) -> web.Response:
+        response = web.Response(status=303, headers={**_HEADERS, "Location": _own_address(request)})
         response.set_cookie(self.access.cookie, self.access.session, httponly=True, samesite="Strict")
         return response
 
     @staticmethod
     def _html(text: str, status: int = 200) -> web.Response:
         return web.Response(text=text, status=status, content_type="text/html", headers=_HEADERS)
+
+
+def _own_address(request: web.Request) -> str:
+    """Return the address of a page without credentials. It is relative: a proxy may have a path of its own."""
+    rest = urlencode([pair for pair in request.query.items() if pair[0] not in _CREDENTIALS])
+    return f".{request.path}" + (f"?{rest}" if rest else "")

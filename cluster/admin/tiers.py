@@ -11,6 +11,7 @@ on disk (`disk_use.py`). The nodes pace these scans.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,7 +20,7 @@ from typing import TypeVar
 import xxhash
 
 from ..errors import InvalidRequest, Unavailable
-from ..keys import is_parts_table, main_table, parts_table
+from ..keys import MIN_TIMESTAMP, is_parts_table, main_table, parts_table
 from ..messages import (
     Ages,
     AskAges,
@@ -77,7 +78,8 @@ class TableTiers:
     `sunk_items`: among `cold_items`, and still to be evicted from the storage tier. `unsunk_since_us`: since when the
     oldest of `storage_items` in the buckets asked has been there, by the later of its timestamp and its time of
     writing, which is the age that the sink goes by. `disk_items`, `disk_log`, `disk_timelines`: live data in the
-    storage tier, `disk_cold`: in the cold tier; bytes on disk of one copy, see `DiskUse`.
+    storage tier, `disk_cold`: in the cold tier; bytes on disk of one copy, see `DiskUse`. `old_items`, `old_bytes`:
+    of the storage tier, with timestamps older than `cold_after`.
     """
 
     table: str
@@ -102,6 +104,8 @@ class TableTiers:
     disk_log: int = 0
     disk_timelines: int = 0
     disk_cold: int = 0
+    old_items: int = 0
+    old_bytes: int = 0
 
     def data_curve(self) -> list[float]:
         """Return the share of the data (bytes before encoding, both tiers) up to each age."""
@@ -193,11 +197,13 @@ class _Surveyor:
             policy = self.view.routing.policy(name)
             tiers = TableTiers(name, policy.per_second, self.topology.buckets)
             edges = edges_of(self.found.asked_at_us, policy.per_second)
-            yield from self._sample(tiers, edges)
+            now = self.found.asked_at_us * policy.per_second // 1_000_000
+            old_before = max(MIN_TIMESTAMP, now - policy.cold_after)
+            yield from self._sample(tiers, edges, old_before)
             yield from self._memory(tiers, edges)
             if parts_table(name) in stored:
                 parts = TableTiers(parts_table(name), policy.per_second, self.topology.buckets)
-                yield from self._sample(parts, edges)
+                yield from self._sample(parts, edges, old_before)
                 _add_parts(tiers, parts)
             self.found.tables.append(tiers)
         yield from self._reads()
@@ -250,8 +256,10 @@ class _Surveyor:
 
     # ------------------------------------------------------------ storage and cold
 
-    def _sample(self, tiers: TableTiers, edges: list[int]) -> Script[None]:
-        """Ask for more and more buckets, until the error is small enough."""
+    def _sample(self, tiers: TableTiers, edges: list[int], old_before: int) -> Script[None]:
+        """Ask for more and more buckets, until the error is small enough. `old_before` splits one bin meanwhile."""
+        split = bisect_right(edges, old_before)
+        edges = [*edges[:split], old_before, *edges[split:]]
         sums = _Sums(tiers.per_second, math.inf if self.found.exact else MAX_ROWS)
         wanted = tiers.buckets if self.found.exact else min(FIRST_SAMPLE, tiers.buckets)
         max_buckets = tiers.buckets if self.found.exact else min(MAX_SAMPLE, tiers.buckets)
@@ -267,7 +275,9 @@ class _Surveyor:
         tiers.factor = tiers.buckets / sums.asked
         storage, cold = (relative_error(figures, tiers.buckets) for figures in sums.error_figures())
         tiers.storage_error, tiers.cold_error = storage, cold
-        for name, by_bin in zip(_COLUMNS, sums.by_bin, strict=True):
+        tiers.old_items, tiers.old_bytes = (round(sum(one[: split + 1]) * tiers.factor) for one in sums.by_bin[:2])
+        for name, finer in zip(_COLUMNS, sums.by_bin, strict=True):
+            by_bin = [*finer[:split], finer[split] + finer[split + 1], *finer[split + 2 :]]
             setattr(tiers, name, [round(figure * tiers.factor) for figure in youngest_first(by_bin)])
         sizes = sums.sizes
         tiers.unsunk_since_us = sizes.unsunk_since_us
@@ -383,7 +393,7 @@ def _add_parts(tiers: TableTiers, parts: TableTiers) -> None:
     tiers.buckets_asked, tiers.factor = min((one.buckets_asked, one.factor) for one in both)
     for name in ("storage_bytes", "cold_raw_bytes", "cold_bytes"):
         add_to(getattr(tiers, name), getattr(parts, name))
-    for name in ("disk_items", "disk_log", "disk_timelines", "disk_cold"):
+    for name in ("disk_items", "disk_log", "disk_timelines", "disk_cold", "old_bytes"):
         setattr(tiers, name, getattr(tiers, name) + getattr(parts, name))
 
 
@@ -402,7 +412,7 @@ class _Sums:
         self.per_second = per_second
         self.sizes = BucketSizes()
         self._max_rows = max_rows
-        self.by_bin = [[0] * BINS for _ in _COLUMNS]
+        self.by_bin = [[0] * (BINS + 1) for _ in _COLUMNS]  # one is split at `cold_after`
         self._storage: dict[int, int] = {}
         self._cold: dict[int, int] = {}
 
@@ -444,8 +454,8 @@ def accuracy_text(tiers: TableTiers) -> str:
     parts = [f"{', '.join(within)} in 95 of 100 cases"] if within else []
     parts += [f"no {tier} data in these buckets" for tier, error in errors.items() if math.isinf(error)]
     return (
-        f"{tiers.buckets_asked:,} of {tiers.buckets:,} buckets were asked, figures are scaled by {tiers.factor:.4g}: "
-        f"{'; '.join(parts)}"
+        f"{tiers.buckets_asked:,} of {tiers.buckets:,} buckets were asked, figures are scaled by "
+        f"{float(f'{tiers.factor:.4g}'):g}: {'; '.join(parts)}"
     )
 
 

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import Unavailable
-from ..keys import bucket_of, bucket_prefix, is_internal, is_system, split_timeline
+from ..keys import bucket_of, bucket_prefix, is_internal, is_parts_table, is_system, split_timeline
 from ..messages import TimelineState
 from ..placement.bucket_set import BucketSet
 from ..scripting.drive import drive
@@ -103,6 +103,7 @@ class BucketsRead:
     storage_bytes: int = 0
     buckets_again: int = 0
     timelines_reused: int = 0
+    most_items: int = 0
     damage: str = ""
     is_repeated: bool = False
     unreadable: set[bytes] = field(default_factory=set)
@@ -122,6 +123,7 @@ class _Bucket:
     files: dict[str, NamedFile] = field(default_factory=dict)
     rows_of: dict[bytes, int] = field(default_factory=dict)  # of the last timeline, in earlier pieces
     reused: int = 0
+    most_items: int = 0
 
 
 class _RereadBucket(Exception):
@@ -320,6 +322,8 @@ class _BucketReader:
 
     def _add(self, bucket: _Bucket, state: TimelineState | StoredState) -> int:
         bucket.states.append(state)
+        if not (is_system(state.timeline) or is_parts_table(split_timeline(state.timeline)[1])):
+            bucket.most_items += state.items if isinstance(state, StoredState) else len(state.rows)
         if isinstance(state, StoredState):
             bucket.nbytes += state.size + _OBJECT_BYTES * (1 + 2 * state.items)  # as it will be in a restore
             bucket.reused += 1
@@ -328,7 +332,11 @@ class _BucketReader:
         bucket.rows_of = {state.timeline: state.before + len(state.rows)}
         if is_system(state.timeline):
             self.report.with_links.add(bucket.number)
-            bucket.files |= files_named_by(links_of(state), self.view.routing)
+            links = list(links_of(state))
+            bucket.files |= files_named_by(links, self.view.routing)
+            bucket.most_items += sum(
+                block.rows for link in links if not is_parts_table(link.table) for block in link.blocks
+            )
         size = state.nbytes()
         bucket.nbytes += size + _OBJECT_BYTES * (1 + len(state.rows) + len(state.request_ids))
         return size
@@ -345,6 +353,7 @@ class _BucketReader:
         if self.lone is not None and not copies.gone.keys().isdisjoint(bucket.files):
             self.report.incomplete.add(bucket.number)
         self.report.timelines_reused += bucket.reused
+        self.report.most_items += bucket.most_items
         self.left[bucket.number] = False
         self.report.parts += bucket.parts  # a large one's first states, before its waiting ones
         self.waiting += bucket.states

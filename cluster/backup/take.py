@@ -77,6 +77,8 @@ class BackupReport:
     `bytes`: read from the cluster. `files_kept`: cold files that existed from an earlier backup. `buckets_again`:
     buckets read more than once, because a sink was running. `removed`, `cold_files_removed`: by pruning afterwards.
     `timelines_reused`: taken from the backup before. `losses`: as in the manifest of a backup from survivors.
+    `items`: rows of the storage tier. `most_items`: rows of applications in both tiers, so no fewer than their items;
+    None for a backup from survivors.
     """
 
     name: str
@@ -97,6 +99,7 @@ class BackupReport:
     warnings: list[str] = field(default_factory=list)
     timelines_reused: int = 0
     losses: dict[str, Any] | None = None
+    most_items: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,6 +463,8 @@ class _BackupRun:
             report.storage_bytes += one.storage_bytes
             report.buckets_again += one.buckets_again
             report.timelines_reused += one.timelines_reused
+        if not self.settings.from_survivors:
+            report.most_items = sum(one.most_items for one in results)
         report.warnings += self.copies.warnings
         report.files_copied = len(self.copies.copied & self.files.keys())
         report.files_kept = len(self.files) - report.files_copied if self.settings.copy_cold else 0

@@ -291,7 +291,7 @@ class Peer:
                     _, connection = await loop.create_unix_connection(self._new_connection, address.unix_path)
                     return await self._await_handshake(connection)
             except OSError as error:
-                reasons.append(f"{address.unix_path}: {str(error) or 'timeout'}")
+                reasons.append(f"its local socket: {error.strerror or str(error) or 'timeout'}")
         if address.tcp_host and address.tcp_port:
             try:
                 async with asyncio.timeout(carrier.connect_timeout_s):

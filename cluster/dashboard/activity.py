@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlencode
 
+from ..keys import is_internal
 from ..logs.busiest import Busiest
 from ..status.nodes import NodeStatus
-from ..support import formatting
 from .charts import milliseconds, rate
+from .texts import readable
 
 _SLOWEST = 10
 
@@ -21,6 +22,7 @@ def activity(nodes: Sequence[NodeStatus], busiest: Busiest) -> dict[str, Any]:
     calls = [(node["node"], call) for node in nodes for call in node.get("slow_calls", ())]
     calls.sort(key=lambda pair: -pair[1]["seconds"])
     return {
+        "period_s": busiest.period_s,
         "busiest": [
             {
                 **_named(row["table"], row["owner"]),
@@ -43,8 +45,8 @@ def activity(nodes: Sequence[NodeStatus], busiest: Busiest) -> dict[str, Any]:
 
 
 def _named(table: str, owner: bytes) -> dict[str, str]:
-    """Return the names of a timeline, and the `link` that looks it up; "" if its owner can't be typed."""
+    """Return the names of a timeline, and the `link` that looks it up; "" if that is not possible."""
     text = owner.decode(errors="backslashreplace")
-    can_link = table and owner and text.encode() == owner
+    can_link = table and owner and not is_internal(table) and text.encode() == owner
     link = f"timeline?{urlencode({'table': table, 'owner': text})}" if can_link else ""
-    return {"table": table, "owner": formatting.one_line(text), "link": link}
+    return {"table": table, "owner": readable(text), "link": link}

@@ -12,16 +12,8 @@ from ..status.job_states import FAILED, INTERRUPTED, RUNNING, SUCCEEDED
 _SILENT_S = 60.0
 _KEPT = 10
 _LONGEST_TEXT = 1_000
-_FIELDS: dict[str, type] = {
-    "name": str,
-    "place": str,
-    "state": str,
-    "error": str,
-    "done": int,
-    "total": int,
-    "items": int,
-    "bytes": int,
-}
+_TEXTS = ("name", "place", "state", "error")
+_FIGURES = ("done", "total", "most_items", "bytes")
 
 
 class BackupLog:
@@ -44,18 +36,19 @@ class BackupLog:
 
         Raises ValueError if it is malformed.
         """
-        checked = _checked(report)
-        key = checked["name"], checked["place"]
-        backup = next((one for one in self._backups if (one["name"], one["place"]) == key), None)
-        if backup is not None and backup["state"] != RUNNING and checked["state"] == RUNNING:
-            self._backups.remove(backup)  # it is repeated under the same name
-            backup = None
+        checked, began_at = _checked(report), report.get("began_at")
+        if not isinstance(began_at, float):
+            raise ValueError(f"began_at={began_at!r} is not a float")
+        key = checked["name"], checked["place"], began_at
+        backup = next((one for one in self._backups if (one["name"], one["place"], one["began_at"]) == key), None)
         if backup is None:
-            backup = cast(LoggedBackup, {"started_at": now_s, "state": ""})  # completed below
+            backup = cast(LoggedBackup, {"began_at": began_at, "started_at": now_s, "state": ""})  # completed below
             self._backups = [*self._backups, backup][-_KEPT:]
+        elif backup["state"] != RUNNING:
+            return False  # its last report has overtaken this one
         has_changed = checked["state"] != backup["state"]
         ended_at = None if checked["state"] == RUNNING else now_s
-        backup.update({**checked, "started_at": backup["started_at"], "told_at": now_s, "ended_at": ended_at})
+        backup.update(cast(LoggedBackup, {**checked, "told_at": now_s, "ended_at": ended_at}))
         return has_changed
 
     def latest(self, now_s: float) -> list[LoggedBackup]:
@@ -72,6 +65,7 @@ def _loaded(stored: Mapping[str, Any]) -> LoggedBackup:
     ended = stored["ended_at"]
     return {
         **_checked(stored),
+        "began_at": float(stored.get("began_at", stored["started_at"])),
         "told_at": float(stored["told_at"]),
         "started_at": float(stored["started_at"]),
         "ended_at": None if ended is None else float(ended),
@@ -81,7 +75,8 @@ def _loaded(stored: Mapping[str, Any]) -> LoggedBackup:
 def _checked(report: Mapping[str, object]) -> BackupFacts:
     """Return the known fields of a report. Raises ValueError if one has another type, or there is no name or state."""
     checked: dict[str, object] = {}
-    for name, kind in _FIELDS.items():
+    for name in (*_TEXTS, *(figure for figure in _FIGURES if figure in report)):
+        kind = str if name in _TEXTS else int
         value = report.get(name, kind())
         if not isinstance(value, kind):
             raise ValueError(f"{name}={value!r} is not a {kind.__name__}")

@@ -115,15 +115,13 @@ def _round_up(value: float) -> float:
 
 
 def rate(value: float) -> str:
-    """Format a number of things per second."""
-    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+    """Format a number of things per second: two significant digits, whole numbers from 10 on, and no exponent."""
+    return f"{value:,.0f}" if value >= 10 else f"{round(value, 4):.2g}"
 
 
 def milliseconds(seconds: float) -> str:
     """Format the duration of a call."""
-    if seconds >= 1:
-        return f"{seconds:,.2g} s" if seconds < 10 else f"{seconds:,.0f} s"
-    return f"{seconds * 1e3:.0f} ms" if seconds >= 0.1 else f"{seconds * 1e3:.2g} ms"
+    return f"{rate(seconds)} s" if seconds >= 0.9995 else f"{rate(seconds * 1e3)} ms"
 
 
 def percent(share: float) -> str:

@@ -1,7 +1,8 @@
 """Rates and latencies of the last day, in bounded memory, from what the nodes report anyway.
 
 Nodes report totals since their start. Their increases are added up over all nodes, so a node that restarts or leaves
-changes nothing that was counted before.
+changes nothing that was counted before. Each increase is scaled from the node's own clock to the time between two
+reports: those take longer while some node hangs, and a node that was silent reports a longer time at once.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from ..node_names import tier_of
 from ..status.actors import ActorStatus
 from ..status.nodes import NodeStatus
 from ..support.latencies import quantile_s
@@ -70,6 +72,8 @@ class Point:
     reads_per_message: float | None
     blocks_read_per_s: float
     cache_nodes: float
+    silent: int  # cache and storage nodes that did not report, so that their calls are missing
+    is_known: bool  # some node did
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +90,7 @@ def node_loads(before: Iterable[ActorStatus], after: Iterable[ActorStatus]) -> d
     loads = {}
     for node in after:
         old = known.get((node["node"], node.get("pid")))
-        if old is not None and (seconds := node["uptime_s"] - old["uptime_s"]) > 0:
+        if old is not None and "cpu_s" in node and (seconds := node["uptime_s"] - old["uptime_s"]) > 0:
             calls, old_calls = (one.get("figures", {}).get("server_calls") for one in (node, old))
             calls_per_s = None if calls is None else (calls - (old_calls or 0)) / seconds
             loads[node["node"]] = NodeLoad((node["cpu_s"] - old["cpu_s"]) / seconds, calls_per_s)
@@ -98,40 +102,46 @@ class History:
 
     def __init__(self) -> None:
         self._now = Totals(0.0)
-        self._seen: dict[str, tuple[dict[str, float], dict[str, list[float]]]] = {}
+        self._seen: dict[str, Totals] = {}  # of each node, at its uptime
         self._kept = {span: deque[Totals](maxlen=int(SPANS_S[span] / _STEPS_S[span]) + 1) for span in SPANS_S}
 
     def add(self, at_s: float, nodes: Iterable[NodeStatus]) -> None:
         """Add a report. `nodes`: the status of each node; `at_s`: seconds since 1970."""
-        caches = 0
-        for node in nodes:
-            if "figures" in node:
-                caches += node.get("tier") == "cache"
-                self._add_node(node)
-        self._now.figures["cache_nodes"] = caches
+        serving = [node for node in nodes if tier_of(node["node"]) in _FIGURES]
+        reporting = [node for node in serving if "figures" in node]
+        for node in reporting:
+            self._add_node(node, max(0.0, at_s - self._now.at_s))
+        self._now.at_s = at_s
+        self._now.figures["cache_nodes"] = sum(node.get("tier") == "cache" for node in reporting)
+        self._now.figures["silent"] = len(serving) - len(reporting)
+        self._now.figures["reports"] = self._now.figures.get("reports", 0.0) + len(reporting)
         for span, kept in self._kept.items():
             if not kept or at_s - kept[-1].at_s >= 0.9 * _STEPS_S[span] or at_s < kept[-1].at_s:
                 kept.append(self._now.copy(at_s))
 
-    def _add_node(self, node: NodeStatus) -> None:
+    def _add_node(self, node: NodeStatus, period_s: float) -> None:
         names = _FIGURES.get(str(node.get("tier")), {})
         figures = {total: float(node["figures"].get(name, 0)) for name, total in names.items()}
         bins: dict[str, list[float]] = {}
         for kind, latency in node.get("latencies", {}).items():
             bins[kind] = [float(count) for count in latency["bins"]]
             figures[f"failed_{kind}"] = float(latency["errors"])
-        before, bins_before = self._seen.get(node["node"], ({}, {}))
-        first = not before  # what it did before its first report can't be assigned to a time
-        self._seen[node["node"]] = figures, bins
+        now = Totals(node.get("uptime_s", 0.0), figures, bins)
+        before, self._seen[node["node"]] = self._seen.get(node["node"]), now
+        if before is None:
+            return  # what it did before its first report can't be assigned to a time
+        elapsed_s = now.at_s - before.at_s
+        if elapsed_s < 0 or any(figures.get(name, 0.0) < old for name, old in before.figures.items()):
+            before = Totals(0.0)  # it has restarted
+        seconds = elapsed_s if elapsed_s > 0 else max(now.at_s, period_s)
+        scale = period_s / seconds if seconds else 1.0
         for name, value in figures.items():
-            increase = 0.0 if first else value - before.get(name, 0.0)
-            self._now.figures[name] = self._now.figures.get(name, 0.0) + (increase if increase >= 0 else value)
+            self._now.figures[name] = self._now.figures.get(name, 0.0) + scale * (value - before.figures.get(name, 0.0))
         for kind, counts in bins.items():
-            known = bins_before.get(kind, [0.0] * len(counts))
-            restarted = sum(counts) < sum(known)
+            known = before.bins.get(kind, [0.0] * len(counts))
             total = self._now.bins.setdefault(kind, [0.0] * len(counts))
             for at, count in enumerate(counts):
-                total[at] += 0.0 if first else count if restarted else count - known[at]
+                total[at] += scale * max(0.0, count - known[at])
 
     def first_span(self) -> str:
         """Return the span to show unless another is chosen: the shortest, as long as that holds all there is."""
@@ -174,4 +184,6 @@ def _point(before: Totals, after: Totals) -> Point:
         reads_per_message=increase("items_read") / messages if messages else None,
         blocks_read_per_s=increase("blocks_read") / seconds,
         cache_nodes=after.figures.get("cache_nodes", 0.0),
+        silent=int(after.figures.get("silent", 0.0)),
+        is_known=increase("reports") > 0,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,6 +16,8 @@ from ..status.scaling import BlockMoveStatus, BucketMoveStatus
 from ..status.sink_runs import SinkRun
 from ..support import formatting
 from ..support.formatting import duration
+
+_ROUTER_AWAY = "the Router, which starts jobs and records the runs of the sink, does not serve"
 
 
 def jobs(
@@ -31,8 +34,9 @@ def jobs(
         ("cold", cold_growth.get("cold_groups"), cold_growth),
     )
     return {
-        "sink": router.get("sink", {}),
+        "knows_runs": "runs" in router,
         "next": next_sink(router, now_s),
+        "next_backup": _next_backup(router, now_s),
         "runs": [_run(run, now_s) for run in reversed(router.get("runs", []))],
         "backups": [_backup(backup, now_s) for backup in backups],
         "consumers": [{**lag, "text": lag_text(lag, duration)} for lag in router.get("consumers", [])],
@@ -47,19 +51,45 @@ def jobs(
     }
 
 
+def next_job(router: RouterStatus, now_s: float) -> dict[str, Any]:
+    """Return the job that is at work, or else the one that is due first, in the form of `next_sink`."""
+    candidates = filter(None, (next_sink(router, now_s), _next_backup(router, now_s)))
+    return min(candidates, key=lambda job: job.get("at", math.inf))
+
+
 def next_sink(router: RouterStatus, now_s: float) -> dict[str, Any]:
-    """Return what the sink does next: `value`, a few words, `more`, and `share` of a run that is at work."""
-    running = [run for run in router.get("runs", []) if run["state"] not in ENDED]
-    sink = router.get("sink", {})
-    if running:
+    """Return what the sink does next: `value`, a few words, `more`, `at` if known, and `share` of a run at work."""
+    if "sink" not in router:
+        return {"value": "The next run is unknown", "more": _ROUTER_AWAY}
+    sink = router["sink"]
+    if running := [run for run in router.get("runs", []) if run["state"] not in ENDED]:
         run = running[-1]
         share = run["done"] / run["total"] if run.get("total") else None
-        more = f"{run.get('rows') or 0:,} items have sunk"
-        return {"value": "The sink is at work", "more": more, "share": share}
-    if next_at := sink.get("next_at"):
-        left = formatting.duration(max(0.0, next_at - now_s))
-        return {"value": f"The sink runs in {left}", "more": f"schedule: {sink['schedule']}"}
-    return {"value": "The sink runs by hand", "more": '"timetier sink" starts it, or set sink.cron or sink.every'}
+        more = f"{formatting.count(run.get('rows') or 0, 'item')} moved so far"
+        return {"value": "The sink is at work", "more": more, "share": share, "at": -math.inf}
+    if sink["schedule"]:
+        return _scheduled("The sink", sink["schedule"], sink["next_at"], now_s)
+    return {"value": "The sink runs by hand", "more": "`timetier sink` starts it, or set `sink.cron` or `sink.every`"}
+
+
+def _next_backup(router: RouterStatus, now_s: float) -> dict[str, Any] | None:
+    backup = router.get("backup")
+    if backup and backup["running"]:
+        return {"value": "A backup is at work", "more": backup["running"], "at": -math.inf}
+    if backup and backup["schedule"]:
+        return _scheduled("A backup", backup["schedule"], backup["next_at"], now_s)
+    return None
+
+
+def _scheduled(job: str, schedule: str, at_s: float | None, now_s: float) -> dict[str, Any]:
+    more = f"schedule: {schedule}"
+    if at_s is None:
+        return {"value": f"{job} is being planned", "more": more}
+    return {
+        "value": f"{job} runs in {duration(at_s - now_s)}" if at_s > now_s else f"{job} is due",
+        "more": more,
+        "at": at_s,
+    }
 
 
 def _seconds(job: SinkRun | LoggedBackup, now_s: float) -> str:
@@ -72,6 +102,7 @@ def _run(run: SinkRun, now_s: float) -> dict[str, Any]:
     return {
         **run,
         "took": _seconds(run, now_s),
+        "worked": formatting.seconds(round(run["seconds"], 1)) if "seconds" in run else "",
         "by": {"schedule": "schedule", "hand": "an operator"}.get(str(run.get("by")), "a Ray job"),
         "problems": list(run.get("errors") or []),
     }

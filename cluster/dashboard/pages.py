@@ -13,7 +13,7 @@ from ..status.nodes import NodeStatus, disk_latencies, is_node_status
 from ..status.storage import STALLED
 from ..status.summary import STATES, WORKS, has_alarm, urls_of
 from ..support import formatting
-from .charts import Chart, Formatter, line_chart, milliseconds, percent, rate
+from .charts import Chart, Formatter, Values, line_chart, milliseconds, percent, rate
 from .history import HOUR, SPANS_S, History, NodeLoad
 
 _TIERS = (
@@ -33,10 +33,11 @@ class _Charts:
 
     def draw(self, title: str, formatter: Formatter, **lines: str) -> Chart:
         """Return a chart. `lines`: the field that each line shows, by its name."""
-        named = [
-            (name.replace("_", " "), [(point.at_s, getattr(point, field)) for point in self._points])
-            for name, field in lines.items()
-        ]
+
+        def values(field: str) -> Values:
+            return [(point.at_s, getattr(point, field) if point.is_known else None) for point in self._points]
+
+        named = [(name.replace("_", " "), values(field)) for name, field in lines.items()]
         return line_chart(title, named, formatter, self._span_s, self._now_s)
 
 
@@ -45,6 +46,7 @@ def overview(found: ClusterStatus, history: History, span: str, now_s: float) ->
     draw = _Charts(history, span, now_s).draw
     return {
         "work": _work_now(history),
+        "silent": points[-1].silent if (points := history.points(HOUR)) else 0,
         "tiers": _map(found),
         "gateways": [_marked(one, found) for one in found.get("gateways", ())],
         "charts": [
@@ -62,10 +64,11 @@ def _marked(actor: ActorStatus, found: ClusterStatus) -> dict[str, object]:
 
 
 def _work_now(history: History) -> list[dict[str, str]]:
-    """Return calls and latencies of the last seconds; `value` is "" before the second report."""
+    """Return calls and latencies of the last seconds; if they are not known, `value` is "" and `lack` says so."""
     points = history.points(HOUR)
-    if not points:
-        return [{"name": name, "value": "", "more": ""} for name in ("Reads", "Writes", "Errors")]
+    if not points or not points[-1].is_known:
+        lack, more = ("unknown", "no node answers") if points else ("being counted", "takes ten seconds")
+        return [{"name": name, "value": "", "lack": lack, "more": more} for name in ("Reads", "Writes", "Errors")]
     last = points[-1]
     return [
         {"name": "Reads", "value": rate(last.reads_per_s), "more": _quantiles(last.read_p50_s, last.read_p99_s)},

@@ -10,6 +10,7 @@ from jinja2 import Environment, FileSystemLoader
 
 from ..support import formatting
 from .charts import percent
+from .texts import prose, readable
 
 FOLDER = Path(__file__).parent
 STATIC = FOLDER / "static"
@@ -52,9 +53,10 @@ class Renderer:
             size=formatting.size,
             duration=formatting.duration,
             percent=percent,
+            prose=prose,
             pages=PAGES,
         )
 
     def render(self, template: str, content: Mapping[str, Any]) -> str:
         """Return the page as HTML. Control characters, which HTML can't represent, are shown escaped."""
-        return formatting.escape_controls(self._templates.get_template(template).render(content))
+        return readable(self._templates.get_template(template).render(content), one_line=False)

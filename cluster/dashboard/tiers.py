@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from itertools import pairwise
+from bisect import bisect_left
 from typing import Any
 
 from ..admin.costs import cost_rows, costs_of, saving_text
@@ -13,7 +12,7 @@ from ..admin.tiers import Survey, TableTiers
 from ..config.model import PricesConfig
 from ..placement.topology import Topology
 from ..support import formatting
-from ..timelines.ages import AGES_S, edges_of
+from ..timelines.ages import AGES_S
 
 AGES = (
     "up to 1 hour",
@@ -28,7 +27,6 @@ AGES = (
 )
 """Names of the bins of `ages.py`, youngest first."""
 
-_LIMITS_S = [0.0, *(-float(edge) for edge in reversed(edges_of(0, 1))), math.inf]  # of these bins
 _TIERS = ("memory", "storage", "cold")
 
 
@@ -58,6 +56,9 @@ def totals(survey: Survey | None, prices: PricesConfig, topology: Topology, now_
     costs = costs_of(survey, prices, topology)
     return {
         "count": f"{round(items, 3 - len(str(items))) if is_sample else items:,}",
+        "noun": "item" if items == 1 else "items",
+        # Blocks keep what was deleted or replaced until it is erased.
+        "is_estimate": is_sample or any(any(tiers.cold_items) for tiers in survey.tables),
         "is_sample": is_sample,
         "counted": _ago(now_s - survey.asked_at_us / 1e6),
         "measured": _ago(now_s - survey.disks_at_us / 1e6),
@@ -89,34 +90,43 @@ def _table(tiers: TableTiers, topology: Topology) -> dict[str, Any]:
             "data_share": data[at] / (sum(data) or 1),
             "read_share": tiers.reads_day[at] / (reads or 1),
             "reads": tiers.reads_day[at],
-            "cells": [
-                (getattr(tiers, f"{tier}_items")[at], formatting.size(getattr(tiers, f"{tier}_bytes")[at]))
-                for tier in _TIERS
-            ],
+            "cells": _cells(tiers, slice(at, at + 1)),
         }
         for at, age in enumerate(AGES)
     ]
-    return {"name": tiers.table, "rows": rows, "reads": reads, **_sinking(tiers, topology)}
+    return {
+        "name": tiers.table,
+        "rows": rows,
+        "totals": _cells(tiers, slice(None)),
+        "reads": reads,
+        "is_sample": tiers.buckets_asked < tiers.buckets,
+        **_sinking(tiers, topology, data),
+    }
 
 
-def _sinking(tiers: TableTiers, topology: Topology) -> dict[str, Any]:
-    """Return how many items of the storage tier are old enough to sink, how many are not, and what that means."""
+def _cells(tiers: TableTiers, bins: slice) -> list[tuple[int, str]]:
+    """Return the items and the size of each tier in some bins."""
+    return [
+        (sum(getattr(tiers, f"{tier}_items")[bins]), formatting.size(sum(getattr(tiers, f"{tier}_bytes")[bins])))
+        for tier in _TIERS
+    ]
+
+
+def _sinking(tiers: TableTiers, topology: Topology, data: list[int]) -> dict[str, Any]:
+    """Return how many items of the storage tier are old enough to sink, and how much of data and reads is young.
+
+    Reads are only known by bin, so "young" is up to the end of the bin that has `cold_after`.
+    """
     policy = topology.policy(tiers.table)
     after_s = 0.0 if policy is None else policy.cold_after / policy.per_second
-    old_items = old_bytes = 0.0
-    young_reads = young_data = 0.0
-    for at, (low, high) in enumerate(pairwise(_LIMITS_S)):
-        share = min(1.0, max(0.0, (high - after_s) / (high - low))) if math.isfinite(high) else float(low >= after_s)
-        old_items += share * tiers.storage_items[at]
-        old_bytes += share * tiers.storage_bytes[at]
-        young_reads += (1 - share) * tiers.reads_day[at]
-        young_data += (1 - share) * (tiers.storage_bytes[at] + tiers.cold_raw_bytes[at])
-    items, nbytes = sum(tiers.storage_items), sum(tiers.storage_bytes)
-    data = nbytes + sum(tiers.cold_raw_bytes)
+    limits_s = list(AGES_S.values())
+    last = min(bisect_left(limits_s, after_s), len(limits_s) - 1)
+    young_items, young_bytes = sum(tiers.storage_items) - tiers.old_items, sum(tiers.storage_bytes) - tiers.old_bytes
     return {
         "cold_after": formatting.duration(after_s),
-        "ripe": (round(old_items), formatting.size(old_bytes)),
-        "young": (items - round(old_items), formatting.size(nbytes - old_bytes)),
-        "young_reads": young_reads / sum(tiers.reads_day) if any(tiers.reads_day) else None,
-        "young_data": young_data / data if data else None,
+        "ripe": (tiers.old_items, formatting.size(tiers.old_bytes)),
+        "young": (max(0, young_items), formatting.size(max(0, young_bytes))),  # a sample's figures are rounded
+        "young_until": formatting.duration(limits_s[last]),
+        "young_reads": tiers.read_curve()[last] if any(tiers.reads_day) else None,
+        "young_data": tiers.data_curve()[last] if any(data) else None,
     }

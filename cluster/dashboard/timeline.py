@@ -2,31 +2,50 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Any
 
-from ..admin.explanation import AGREES, Explanation
+from ..admin.explanation import AGREES, UNKNOWN, Explanation
+from ..admin.item_places import Places
 from ..support import formatting
 from ..timelines.chunks import is_whole
 from ..timelines.heads import length_of
 from ..timelines.packed_items import Item
+from .texts import readable
 
 WIDTH = 600
 NEWEST = 10  # items that are shown
 _LONGEST_TEXT = 200  # characters of a value or an id
 
-TimeRange = tuple[int, int, str, str]
-"""First and last timestamp, number of items, size."""
+TimeRange = tuple[int, int, str, str, bool]
+"""First and last timestamp, number of items, size, and whether it is a whole window that was not looked into."""
 
 
-def timeline(found: Explanation, now_us: int) -> dict[str, Any]:
+def owner_of_form(typed: str, exact: str) -> bytes | str:
+    """Return the owner that the form means. `exact`: the last one in hex, which the field may show with escapes."""
+    with contextlib.suppress(ValueError):
+        if typed == shown_owner(last := bytes.fromhex(exact)):
+            return last
+    return typed
+
+
+def shown_owner(owner: bytes) -> str:
+    """Return an owner as the form shows it."""
+    return readable(owner.decode(errors="backslashreplace"))
+
+
+def timeline(found: Explanation, now_us: int, places: Places | None = None) -> dict[str, Any]:
     """Return where the items of a timeline are, by time: in the storage tier, and behind cold links."""
-    hot = [(w.oldest, w.newest, f"{w.items:,}", formatting.size(w.nbytes)) for w in found.windows if w.items]
-    cold = [
-        (link.window_start, link.window_end - 1, f"{link.rows:,}", formatting.size(link.raw_bytes))
-        for link in found.links
-        if link.live and link.blocks
-    ]
+    hot = [(w.oldest, w.newest, f"{w.items:,}", formatting.size(w.nbytes), False) for w in found.windows if w.items]
+    cold: list[TimeRange] = []
+    for link in sorted(found.links, key=lambda link: link.window_start):
+        sunk = places.sunk.get(link.window_start) if places else None
+        size = formatting.size(link.raw_bytes)
+        if sunk:
+            cold.append((min(sunk), max(sunk), f"{len(sunk):,}", size, False))
+        elif sunk is None and link.live and link.blocks:
+            cold.append((link.window_start, link.window_end - 1, "unknown", size, True))
     agreeing = sum(replica.state == AGREES for replica in found.replicas)
     content = {
         "found": found,
@@ -57,13 +76,14 @@ def timeline(found: Explanation, now_us: int) -> dict[str, Any]:
                 "to": when(high),
                 "count": items,
                 "size": size,
+                "is_vague": is_vague,
             }
-            for low, high, items, size in spans
+            for low, high, items, size, is_vague in spans
         ]
 
     lanes = [
-        {"name": "Storage tier", "tier": "storage", "unit": "items", "boxes": boxes(hot)},
-        {"name": "Cold tier", "tier": "cold", "unit": "items of all owners in these blocks", "boxes": boxes(cold)},
+        {"name": "Storage tier", "tier": "storage", "size": "size", "boxes": boxes(hot)},
+        {"name": "Cold tier", "tier": "cold", "size": "size of the blocks, with other owners", "boxes": boxes(cold)},
     ]
     border = now - found.cold_after
     return {
@@ -75,12 +95,13 @@ def timeline(found: Explanation, now_us: int) -> dict[str, Any]:
     }
 
 
-def newest(items: Sequence[Item], per_second: int) -> list[dict[str, Any]]:
+def newest(items: Sequence[Item], per_second: int, places: Places | None = None) -> list[dict[str, Any]]:
     """Return items as short texts, newest first. `per_second`: units of their timestamps."""
     return [
         {
             "time_us": item.timestamp * 1_000_000 // per_second,
             "timestamp": item.timestamp,
+            "tier": places.tier_of(item) if places else UNKNOWN,
             "id": _text(item.id),
             "value": _text(item.value) if is_whole(item.id, item.value) else "(a large value)",
             "size": formatting.size(length_of(item.value)),
@@ -91,5 +112,5 @@ def newest(items: Sequence[Item], per_second: int) -> list[dict[str, Any]]:
 
 def _text(value: bytes) -> str:
     """Return the beginning of any bytes as one line, with escapes for what is not printable text."""
-    text = formatting.one_line(value[: 4 * _LONGEST_TEXT + 4].decode(errors="backslashreplace"))
+    text = readable(value[: 4 * _LONGEST_TEXT + 4].decode(errors="backslashreplace"))
     return text if len(text) <= _LONGEST_TEXT else text[:_LONGEST_TEXT] + "\N{HORIZONTAL ELLIPSIS}"

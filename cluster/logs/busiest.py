@@ -90,11 +90,14 @@ class Busiest:
         while self._periods and self._periods[0][0] < at_s - SPAN_S:
             self._periods.popleft()
 
+    @property
+    def period_s(self) -> float:
+        """The time that the rates of `rows` are averaged over."""
+        return max(1.0, self._ended_s - self._periods[0][0]) if self._periods and self._ended_s is not None else 0.0
+
     def rows(self) -> list[dict[str, Any]]:
         """Return the busiest timelines of applications: `table`, `owner` (bytes), `reads_per_s`, `writes_per_s`."""
-        if not self._periods or self._ended_s is None:
-            return []
-        seconds = max(1.0, self._ended_s - self._periods[0][0])
+        seconds = self.period_s
         known = [
             (key, counts)
             for key, counts in _sum(counts for _, counts in self._periods).items()

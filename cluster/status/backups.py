@@ -15,7 +15,7 @@ class BackupFacts(TypedDict):
     error: str  # why the backup failed, or the warnings of a backup that succeeded
     done: NotRequired[int]  # buckets
     total: NotRequired[int]
-    items: NotRequired[int]
+    most_items: NotRequired[int]  # like `bytes`, only of a complete backup; see `BackupReport`
     bytes: NotRequired[int]
 
 
@@ -29,6 +29,7 @@ class BackupUpdate(BackupFacts):
 class LoggedBackup(BackupFacts):
     """A backup in the dashboard's history. The times are by the dashboard's clock."""
 
+    began_at: float  # by the clock of its own process: this tells two attempts under one name apart
     started_at: float
     told_at: float  # when the last update arrived
     ended_at: float | None

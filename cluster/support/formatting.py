@@ -74,12 +74,13 @@ def first_of(names: Sequence[str], total: int) -> str:
 def size(nbytes: float) -> str:
     """Format a number of bytes, in units of 1,000.
 
-    >>> size(512), size(2_345_000)
-    ('512 B', '2.35 MB')
+    >>> size(512), size(2_345_000), size(999_600), size(1.5e15)
+    ('512 B', '2.35 MB', '1 MB', '1,500 TB')
     """
+    nbytes = float(f"{nbytes:.3g}")  # first, since rounding may reach the next unit
     for unit, one in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if nbytes >= one:
-            return f"{nbytes / one:.3g} {unit}"
+            return f"{nbytes / one:,g} {unit}"
     return f"{nbytes:.0f} B"
 
 

@@ -24,7 +24,7 @@ from ...cluster.status.sink_runs import SinkRun
 from ...cluster.status.summary import WORKS, has_alarm, headline, urls_of
 from ...cluster.status.tasks import OK, WAITING
 from ...cluster.support import formatting
-from .common import ClusterOptions, as_default, cluster_options, enter, one_line, run_async, show, table_of
+from .common import ClusterOptions, as_default, cluster_options, one_line, run_async, show, table_of
 from .disk import disks_table, listed_disk
 from .endings import ending_lines, local_history, not_running_text
 from .scrub import SCRUB_HEADINGS, STORAGE_SCRUB_HEADINGS, has_scrubbing, scrub_row, storage_scrub_row
@@ -63,7 +63,7 @@ def status(figures: bool, tasks: bool, strict: bool, cluster: ClusterOptions) ->
         result = {"namespace": cluster.namespace, "state": "down", **no_actors, **history}
         show(result, closed if cluster.is_local else not_running_text(folder, history), as_json=cluster.as_json)
         return 1
-    enter(folder, cluster.address)
+    cluster.enter()
     from ...actors.monitoring.status import cluster_status
 
     found: ClusterStatus = {**cluster_status(cluster.namespace, data_dir=folder), **history}
@@ -124,6 +124,8 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
     for row, actor in zip(rows, actors, strict=True):
         if not row[-1] and actor["state"] in WORKS and has_alarm(actor, found):
             row[-1] = "see the alarms above"
+        elif actor["state"] not in WORKS and actor.get("machine"):
+            row[-1] = "; ".join(filter(None, (row[-1], f"its process is on {actor['machine']}")))
     if any(actor.get("zone") for actor in actors):
         headings.insert(1, "zone")
         for row, actor in zip(rows, actors, strict=True):
@@ -155,6 +157,7 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
         lines += ["", table_of(SCRUB_HEADINGS, rows)]
     lines += _autoscaler_lines(found.get("autoscaler"))
     lines += _sink_lines(found["router"])
+    lines += _backup_lines(found["router"])
     lines += _erasure_lines(found)
     lines += _task_lines(found, is_complete=tasks)
     lines += _figures(found["nodes"], gateways) if figures else []
@@ -281,6 +284,16 @@ def _sink_lines(router: RouterStatus) -> list[str]:
         ]
         lines += ["", table_of(headings, [_run_row(run) for run in runs[-_SHOWN_RUNS:]])]
     return lines
+
+
+def _backup_lines(router: RouterStatus) -> list[str]:
+    """Format the schedule of backups, if there is one."""
+    backup = router.get("backup")
+    if not backup or not backup["schedule"]:
+        return []
+    following = f", next at {_time(backup['next_at'])}" if backup["next_at"] else ""
+    last = f"the last complete one began at {_time(backup['last_at'])}" if backup["last_at"] else "none is complete yet"
+    return ["", f"backup: {backup['schedule']}{following}; {last}"]
 
 
 def _erasure_lines(found: ClusterStatus) -> list[str]:

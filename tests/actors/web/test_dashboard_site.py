@@ -98,7 +98,7 @@ def test_the_token_itself_is_taken_from_the_address_or_a_form() -> None:
         async with session.get(f"{url}/nodes?token={TOKEN}") as answer:
             assert (answer.status, str(answer.url)) == (200, f"{url}/nodes")
         for given, status in ((f" {TOKEN}\n", 303), ("wrong", 403), ("wröng", 403)):
-            async with session.post(f"{url}/token", data={"token": given}, allow_redirects=False) as answer:
+            async with session.post(f"{url}/nodes", data={"token": given}, allow_redirects=False) as answer:
                 assert answer.status == status
 
     with_site(body)

@@ -40,6 +40,9 @@ def test_the_slowest_calls_of_all_nodes_come_first_and_names_stay_text() -> None
     text = words_of("activity.html", {**content, "events": [Event(0, "router", "warning", NASTY)]})
     for words in ("\\xff in t 5 2", "1.7 s failed read of &lt;script", "and 2 more", "router warning: &lt;script"):
         assert words in text
+    assert "averages over the last 10 seconds" in text
+    inner = actor_status("cache-0-0", slow_calls=[{**call, "table": "_consumers", "seconds": 1.0}])
+    assert not activity([inner], busiest)["slowest"][0]["link"]
 
 
 def test_a_node_is_shown_with_its_process_and_why_it_last_ended() -> None:

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
 import pytest
+from timetier.actors.client.backup_reports import BackupReports
 from timetier.cluster.dashboard.backups import BackupLog
 
 
 def report(state: str, name: str = "monday", **figures: object) -> dict[str, object]:
-    return {"name": name, "place": "s3://bucket", "state": state, **figures}
+    return {"name": name, "place": "s3://bucket", "state": state, "began_at": 1.0, **figures}
 
 
 def test_a_backup_is_followed_to_its_end() -> None:
     log = BackupLog()
     assert log.take(report("running"), 10.0)
     assert not log.take(report("running", done=5, total=10), 15.0)
-    assert log.take(report("succeeded", items=7), 20.0)
+    assert log.take(report("succeeded", most_items=7), 20.0)
     (backup,) = log.latest(1_000.0)
-    assert (backup["state"], backup["started_at"], backup["ended_at"], backup["items"]) == ("succeeded", 10.0, 20.0, 7)
+    assert (backup["state"], backup["started_at"], backup["ended_at"], backup["most_items"]) == (
+        "succeeded",
+        10.0,
+        20.0,
+        7,
+    )
 
 
 def test_a_silent_program_counts_as_interrupted() -> None:
@@ -35,12 +44,31 @@ def test_the_list_survives_a_restart_and_has_ten_backups_at_most() -> None:
     assert BackupLog("[{}]").latest(0.0) == BackupLog("damaged").latest(0.0) == []
 
 
-def test_a_backup_repeated_under_its_name_begins_anew() -> None:
+def test_each_attempt_under_one_name_has_its_row() -> None:
     log = BackupLog()
-    log.take(report("interrupted"), 10.0)
-    log.take(report("running"), 50.0)
-    (backup,) = log.latest(51.0)
-    assert (backup["state"], backup["started_at"]) == ("running", 50.0)
+    log.take(report("succeeded"), 10.0)
+    assert not log.take(report("running"), 11.0), "a report that comes late"
+    log.take(report("running", began_at=2.0), 50.0)
+    log.take(report("failed", began_at=2.0), 51.0)
+    assert [(one["state"], one["started_at"]) for one in log.latest(52.0)] == [("failed", 50.0), ("succeeded", 10.0)]
+
+
+def test_the_list_of_the_previous_release_is_read_without_its_partial_counts() -> None:
+    stored = '[{"name": "a", "state": "succeeded", "items": 3, "started_at": 1, "told_at": 2, "ended_at": 2}]'
+    (backup,) = BackupLog(stored).latest(3.0)
+    assert backup["name"] == "a" and "most_items" not in backup
+
+
+def test_a_backup_that_is_stopped_says_so() -> None:
+    reports = BackupReports(None, "a", "/b")
+
+    async def stopped() -> None:
+        with suppress(asyncio.CancelledError):
+            async with reports:
+                raise asyncio.CancelledError
+
+    asyncio.run(stopped())
+    assert (reports._report["state"], reports._report["error"][:14]) == ("interrupted", "it was stopped")
 
 
 @pytest.mark.parametrize("wrong", [{}, report("dancing"), report("running", done="5"), report("running", name="")])

@@ -45,6 +45,19 @@ def test_a_node_that_restarts_or_leaves_takes_nothing_back() -> None:
     assert [point.reads_per_s for point in history.points(HOUR)] == [20.0, 5.0, 0.0, 0.0]
 
 
+def test_a_node_that_hangs_and_delays_the_reports_does_not_change_the_rates() -> None:
+    history = History()
+    for asked_s, hangs in ((0, False), (10, False), (20, True), (35, True), (50, False), (60, False)):
+        steady: NodeStatus = {**cache("cache-0-0", 45 * asked_s), "uptime_s": 100.0 + asked_s}
+        other: NodeStatus = {**cache("cache-0-1", 5 * asked_s), "uptime_s": 100.0 + asked_s}
+        history.add(asked_s + 5.0 * hangs, [steady, actor_status("cache-0-1", "unreachable") if hangs else other])
+    points = history.points(HOUR)
+    assert [point.reads_per_s for point in points] == pytest.approx([50, 45, 45, 50, 50])
+    assert [point.silent for point in points] == [0, 1, 1, 0, 0]
+    history.add(70.0, [actor_status("cache-0-0", "unreachable")])
+    assert not history.points(HOUR)[-1].is_known
+
+
 def test_latencies_are_those_of_the_interval() -> None:
     history = History()
     history.add(0.0, [cache("cache-0-0", 1_000)])
@@ -82,5 +95,10 @@ def test_the_load_of_a_node_is_that_between_two_reports_of_one_process() -> None
         }
 
     before = [report("a", 1, 10, 4, server_calls=50), report("b", 2, 1, 1), report("c", 3, 1, 1), report("d", 4, 1, 1)]
-    after = [report("a", 1, 20, 9, server_calls=250), report("b", 2, 11, 2), report("c", 9, 5, 0), actor_status("d")]
+    after = [
+        report("a", 1, 20, 9, server_calls=250),
+        report("b", 2, 11, 2),
+        report("c", 9, 5, 0),
+        actor_status("d", pid=4),
+    ]
     assert node_loads(before, after) == {"a": NodeLoad(0.5, 20.0), "b": NodeLoad(0.1, None)}

@@ -13,9 +13,9 @@ from timetier.cluster.admin.explanation import AGREES, ErasureView, Explanation,
 from timetier.cluster.admin.tiers import Survey, TableTiers
 from timetier.cluster.config.model import Config
 from timetier.cluster.config.tables import TableConfig
-from timetier.cluster.dashboard.charts import line_chart, rate
+from timetier.cluster.dashboard.charts import line_chart, milliseconds, rate
 from timetier.cluster.dashboard.history import HOUR, History
-from timetier.cluster.dashboard.jobs import jobs, next_sink
+from timetier.cluster.dashboard.jobs import jobs, next_job, next_sink
 from timetier.cluster.dashboard.pages import memory, nodes, overview
 from timetier.cluster.dashboard.rendering import Renderer
 from timetier.cluster.dashboard.tiers import AGES, tiers, totals
@@ -109,7 +109,7 @@ def test_texts_of_users_and_nodes_stay_text() -> None:
         "place": NASTY,
         "error": NASTY,
         "state": "failed",
-        "items": 0,
+        "began_at": 0.0,
         "bytes": 0,
         "started_at": 0.0,
         "told_at": 1.0,
@@ -242,6 +242,7 @@ def test_no_page_claims_a_saving_while_the_space_is_still_taken() -> None:
 def test_an_old_item_of_the_storage_tier_may_sink() -> None:
     survey = measured()
     survey.tables[0].storage_items = [0, 0, 0, 10, 20, 0, 0, 0, 0]  # up to a month old, up to a quarter
+    survey.tables[0].old_items = 20
     (table,) = tiers(survey, CONFIG.prices, SHAPE, 0.0)["tables"]
     assert (table["ripe"][0], table["young"][0]) == (20, 10)
 
@@ -251,7 +252,38 @@ def test_the_next_run_of_the_sink_is_told() -> None:
     running = {"run": "a", "state": "running", "done": 25, "total": 100, "rows": 7}
     assert next_sink(actor_status("router", sink=sink, runs=[]), 0.0)["value"] == "The sink runs in 2 hours"
     assert next_sink(actor_status("router", sink=sink, runs=[running]), 0.0)["share"] == 0.25
-    assert "by hand" in next_sink(actor_status("router"), 0.0)["value"]
+    assert "by hand" in next_sink(cluster()["router"], 0.0)["value"]
+    assert "unknown" in next_job(actor_status("router", "unreachable"), 0.0)["value"]
+    for at_s, wanted in ((60.0, "A backup runs in 1 minute"), (9_000.0, "The sink runs in 2 hours")):
+        backup = {"schedule": "every so often", "next_at": at_s, "running": ""}
+        assert next_job(actor_status("router", sink=sink, backup=backup), 0.0)["value"] == wanted
+
+
+def test_a_run_shows_the_time_of_its_work_and_that_it_has_only_rewritten_blocks() -> None:
+    found = cluster()
+    found["router"]["runs"] = [
+        {"run": "a", "state": "succeeded", "started_at": 1.0, "ended_at": 6.0, "seconds": 1.31, "rows": 0},
+        {"run": "b", "state": "failed"},
+    ]
+    found["router"]["runs"][0] |= {"raw_bytes": 1_080_000, "cold_bytes": 249_000}
+    page = Renderer().render("jobs.html", frame(found, **jobs(found, [], {"state": "none"}, {"state": "none"}, 9.0)))
+    for words in ("1.3 s", "5 seconds with the start of its job", "only rewritten", '"items moved">unknown'):
+        assert words in page
+
+
+def test_reads_before_a_restart_are_not_denied() -> None:
+    survey = measured()
+    survey.tables[0].reads_day = [0] * len(AGES)
+    survey.disks_at_us = 60_000_000
+    assert "No read was counted since the start" in text_of("tiers.html", survey, 60.0)
+    survey.disks_at_us = 2 * DAY_US
+    assert "Nothing was read within a day" in text_of("tiers.html", survey, 60.0)
+
+
+def test_no_figure_has_an_exponent() -> None:
+    durations = [milliseconds(seconds) for seconds in (0.0, 0.00025, 0.0997, 0.9999, 9.99, 120.0)]
+    assert durations == ["0 ms", "0.25 ms", "100 ms", "1 s", "10 s", "120 s"]
+    assert [rate(value) for value in (1e-5, 0.0012, 99.7)] == ["0", "0.0012", "100"]
 
 
 def test_the_picture_of_a_timeline_shows_the_age_at_which_items_sink() -> None:
