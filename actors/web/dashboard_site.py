@@ -83,9 +83,7 @@ class DashboardSite:
             return self._html(self._renderer.render(template, await content(request)))
         except Exception:
             logger.exception("the page %s can't be shown", request.path)
-            return self._html(
-                "This page can't be shown at the moment; <code>timetier logs dashboard</code> says why.", 500
-            )
+            return self._html(_FAILED, 500)
 
     async def _submit_token(self, request: web.Request) -> web.Response:
         given = (await request.post()).get("token")

@@ -77,10 +77,9 @@ def size(nbytes: float) -> str:
     >>> size(512), size(2_345_000), size(999_600), size(1.5e15)
     ('512 B', '2.35 MB', '1 MB', '1,500 TB')
     """
-    nbytes = float(f"{nbytes:.3g}")  # first, since rounding may reach the next unit
     for unit, one in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if nbytes >= one:
-            return f"{nbytes / one:,g} {unit}"
+        if nbytes >= 0.9995 * one:  # that much is rounded up to this unit
+            return f"{float(format(nbytes / one, '.3g')):,g} {unit}"
     return f"{nbytes:.0f} B"
 
 

@@ -289,7 +289,7 @@ def _sink_lines(router: RouterStatus) -> list[str]:
 def _backup_lines(router: RouterStatus) -> list[str]:
     """Format the schedule of backups, if there is one."""
     backup = router.get("backup")
-    if not backup or not backup["schedule"]:
+    if not backup or not backup.get("schedule"):
         return []
     following = f", next at {_time(backup['next_at'])}" if backup["next_at"] else ""
     last = f"the last complete one began at {_time(backup['last_at'])}" if backup["last_at"] else "none is complete yet"
