@@ -101,6 +101,6 @@ def test_dev_counts_and_asks(folder, tmp_path, monkeypatch, capsys, answer, opti
     try:
         found = run_command(commands, ["dev", str(folder), "--port", "0", "--config", str(file), *options])
     except SystemExit as ended:
-        found = ended.code
+        found = int(ended.code or 0)
     assert (found, "about 2 items would expire" in capsys.readouterr().err) == (status, not options)
     assert ("ledger" in kept(folder)[0]) == bool(status)

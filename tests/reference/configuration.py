@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
-from timetier.cluster.config.changes import _duration, _is_duration
+from timetier.cluster.config.changes import _is_duration, written_duration
 from timetier.cluster.config.fields import MAX_DURATION_S
 from timetier.cluster.config.model import LOCAL_CONFIG, CacheRange, Config
 
@@ -153,7 +153,7 @@ def _default(field: FieldInfo) -> str:
         return "required"
     value = field.get_default(call_default_factory=True)
     if value is not None and any(map(_is_duration, (field.annotation, *field.metadata))):
-        value = _duration(value)
+        value = written_duration(value)
     return f"`{value if isinstance(value, str | Path) else json.dumps(value).removesuffix('.0')}`"
 
 
@@ -177,8 +177,8 @@ def _number(kind: type, constraints: Sequence[Any]) -> str:
     high = min(_bounds(constraints, "le"), default=None)
     above = low is not None and low in _bounds(constraints, "gt")
     if any(map(_is_duration, constraints)):
-        limits = [f"{'above' if above else 'at least'} {_duration(low or 0)}"] if low or above else []
-        limits += [f"at most {_duration(high)}"] if high and high < MAX_DURATION_S else []
+        limits = [f"{'above' if above else 'at least'} {written_duration(low or 0)}"] if low or above else []
+        limits += [f"at most {written_duration(high)}"] if high and high < MAX_DURATION_S else []
         return ", ".join(limits) or "duration"
     if kind is int and low is not None and high is not None and not above:
         return span(low, high)

@@ -97,7 +97,9 @@ def is_untouched(run):
 @pytest.mark.parametrize("command", list(all_commands()))
 def test_every_command_refuses_two_stores(run, place, local_ray, command):
     line, actors = f"{command} {ARGUMENTS.get(command, '')}", running_actors(NAMESPACE)
-    cases = [(f"--data-dir {name}", {}) for name in ("local", "stopped", "copy", "nothing")]
+    cases: list[tuple[str, dict[str, object]]] = [
+        (f"--data-dir {name}", {}) for name in ("local", "stopped", "copy", "nothing")
+    ]
     cases += [(f"--address {local_ray.address}", {"TIMETIER_DATA": place / name}) for name in ("local", "stopped")]
     for options, variables in cases:
         status, said = run(f"{line} {options}", **variables)
