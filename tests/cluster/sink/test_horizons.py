@@ -18,7 +18,7 @@ from timetier.cluster.keys import system_timeline
 from timetier.cluster.messages import PUT, Message, Versions
 from timetier.cluster.placement.topology import TablePolicy
 
-HORIZON = NOW_US - POLICY.retention
+HORIZON = POLICY.expired_before(NOW_US)
 OWNERS = [f"owner-{number}" for number in range(40)]
 
 

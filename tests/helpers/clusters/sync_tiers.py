@@ -97,6 +97,7 @@ async def open_tiers(
     """Run the tiers on the running event loop. `store`: of the cold group, at `prefix`; None for disks."""
     random = _client_random(folder, seed)
     storage = StorageCluster(folder)
+    storage.has_made_up_time = True
     if store is not None:
         storage.use_object_store(store, prefix)
     if tables is not None:

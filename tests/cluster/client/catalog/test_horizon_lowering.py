@@ -102,6 +102,7 @@ def test_a_dropped_table_has_no_horizon_in_the_future(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)
         assert (await cluster.store.drop_table("t")).expired_before is None
+        assert (await cluster.table.explain("a")).horizon is None
         await cluster.table.put("a", FAR_US, b"far")
         await check_recovery(cluster)
 
