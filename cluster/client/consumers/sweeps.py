@@ -40,12 +40,12 @@ from ...scripting.bucket_ownership import shared_timeout_s
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...timelines.deleted_spans import bound_position
+from ...timelines.packed_items import Item
 from ..changes import Change
 from ..group_calls import OwnerChanges, unreadable
 from ..spans import TimelineSpan, read_span
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
-from ..types import Item
 from .positions import Place
 
 PORTION_GAPS = 1_000  # a portion ends with the page that reaches so many

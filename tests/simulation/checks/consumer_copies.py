@@ -41,7 +41,7 @@ class ConsumerCopy:
         through = Sweep.decode(portion.sweep).through
         for key, row in history.items(history.version).items():
             place = split_item_key(key)
-            for change in filter(lambda change, place=place: is_removed_by(change, place), portion.changes):
+            for change in [change for change in portion.changes if is_removed_by(change, place)]:
                 if change.kind == "clear":
                     last = change.version - 1
                 else:  # one that has expired may go with a range that was deleted before it was written

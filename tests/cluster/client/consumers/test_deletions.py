@@ -8,7 +8,7 @@ import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US
-from support.copies import apply_change, copy_of
+from support.copies import Copy, apply_change, copy_of
 from timetier import Batch
 from timetier.cluster.client.catalog.horizon_lowering import lower_horizons
 from timetier.cluster.client.consumers import backlogs, portions, sweeps
@@ -24,7 +24,7 @@ class Mirror:
     """The `copies` of a group by owner, and what it has been `told` in its last run."""
 
     def __init__(self, cluster):
-        self.cluster, self.copies = cluster, defaultdict(dict)
+        self.cluster, self.copies = cluster, defaultdict[str, Copy](dict)
         self.told, self.flagged, self.longest = defaultdict(list), set(), 0
 
     def apply(self, work, changes=None):
