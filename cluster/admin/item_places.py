@@ -6,7 +6,7 @@ are read.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import google_crc32c
@@ -18,6 +18,7 @@ from ..scripting.effects import Call, Script
 from ..scripting.view import View
 from ..timelines.deleted_spans import is_deleted
 from ..timelines.packed_items import Item
+from .explain_erasure import newer_rows
 from .explanation import AGREES, BOTH, COLD, STORAGE, UNKNOWN, Explanation
 
 MAX_BLOCKS = 16
@@ -54,8 +55,12 @@ def find_places(view: View, found: Explanation, items: Sequence[Item]) -> Script
         for query in (AskTimeline(timeline, found.window, COUNTS), *queries)
     ]
     in_blocks: set[tuple[bytes, int]] = set()
-    if isinstance(whole, TimelineFacts):
-        in_blocks = yield from _read_windows(view, found, whole, places)
+    if (
+        isinstance(whole, TimelineFacts)
+        and whole.links
+        and (newer := (yield from newer_rows(node, timeline))) is not None
+    ):
+        in_blocks = yield from _read_windows(view, found, whole, newer, places)
     for item, key, facts in zip(items, keys, answers, strict=True):
         if not isinstance(facts, TimelineFacts) or facts.chosen < item.version:
             continue
@@ -68,9 +73,9 @@ def find_places(view: View, found: Explanation, items: Sequence[Item]) -> Script
 
 
 def _read_windows(
-    view: View, found: Explanation, facts: TimelineFacts, places: Places
+    view: View, found: Explanation, facts: TimelineFacts, newer: Mapping[bytes, int], places: Places
 ) -> Script[set[tuple[bytes, int]]]:
-    """Fill `places.sunk`. Return key and version of the rows that were read."""
+    """Fill `places.sunk`. Return key and version of the items that were read. `newer`: see `newer_rows`."""
     links: list[LinkFacts] = []
     for link in facts.links:
         if link.window_end > facts.horizon and sum(len(one.blocks) for one in (*links, link)) <= MAX_BLOCKS:
@@ -83,7 +88,8 @@ def _read_windows(
             for block in link.blocks:
                 keys, _, versions, _ = decoded[block.file, block.offset].rows_of(found.owner, block.low, block.high)
                 for key, version in zip(keys, versions, strict=True):
-                    if key >= floor and not is_deleted(facts.wiped, facts.deleted_spans, key, version):
+                    is_gone = key < floor or is_deleted(facts.wiped, facts.deleted_spans, key, version)
+                    if not is_gone and version >= newer.get(key, 0):
                         seen.add((key, version))
                         timestamps.append(split_item_key(key)[0])
     return seen

@@ -124,7 +124,7 @@ def status_text(found: ClusterStatus, *, figures: bool = False, tasks: bool = Fa
     for row, actor in zip(rows, actors, strict=True):
         if not row[-1] and actor["state"] in WORKS and has_alarm(actor, found):
             row[-1] = "see the alarms above"
-        elif actor["state"] not in WORKS and actor.get("machine"):
+        elif actor.get("machine") and "version" not in actor:  # it does not answer, and may have to be killed
             row[-1] = "; ".join(filter(None, (row[-1], f"its process is on {actor['machine']}")))
     if any(actor.get("zone") for actor in actors):
         headings.insert(1, "zone")

@@ -34,7 +34,7 @@ from timetier.jobs.commands.dashboard import dashboard, dashboard_place
 pytestmark = [pytest.mark.browser, pytest.mark.full]  # its tests share a cluster
 
 NAMESPACE = "test-browser"
-WIDTHS = (1_280, 390)
+WIDTHS = (1_280, 320)
 HEADINGS = {
     "Overview": "Where everything is",
     "Tiers": "Data and reads by age",

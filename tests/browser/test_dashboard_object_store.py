@@ -142,7 +142,7 @@ def test_any_name_can_be_looked_up_twice(page: Page) -> None:
 def test_tiers_have_totals_and_young_items_are_not_old_enough(page: Page) -> None:
     page.goto("tiers")
     await_refresh(page, page.get_by_role("row", name="all ages"))
-    expect(page.get_by_role("row", name="all ages").first).to_contain_text(re.compile(r"(?s)6 items.*~34 items"))
+    expect(page.get_by_role("row", name="all ages").first).to_contain_text(re.compile(r"6 items[^~]*~34 items"))
     expect(page.locator("[data-name^='old enough']")).to_contain_text(["3 items", "0 items"])
     assert "within a day" not in page.inner_text("main")
 
@@ -162,7 +162,7 @@ def test_a_refused_backup_leaves_the_complete_one_with_all_its_items(page: Page,
     expect(rows.locator("[data-name^=items]")).to_have_text(["", "42"])
     page.goto("./")
     await_refresh(page, page.get_by_text(re.compile("^A backup runs in")))
-    assert "backup: every 5 hours, next at" in status_text(cluster_status(NAMESPACE))
+    assert "backup: every 5h, next at" in status_text(cluster_status(NAMESPACE))
 
 
 def test_what_paused_processes_know_is_unknown(page: Page) -> None:
@@ -179,6 +179,17 @@ def test_what_paused_processes_know_is_unknown(page: Page) -> None:
         page.goto("nodes")
         status = status_text(cluster_status(NAMESPACE, patience_s=1.0))
         for name, pid in pids.items():
-            expect(page.locator(f"#{name}")).to_contain_text(re.compile(f"(?s){socket.gethostname()}.*pid {pid}"))
+            expect(page.locator(f"#{name}")).to_contain_text(
+                re.compile(f"{socket.gethostname()}.*pid {pid}", re.DOTALL)
+            )
             assert re.search(rf"(?m)^{name} +unreachable +{pid} .*on {socket.gethostname()}", status)
     await_refresh(page, page.get_by_role("heading", name="7 of 7 nodes work"))
+
+
+def test_a_look_up_does_not_count_a_cold_item_that_was_replaced(page: Page) -> None:
+    with connect(namespace=NAMESPACE) as store:
+        table = store.table("moments")
+        table.put("alice", table.timeline("alice", limit=8).items[-1].timestamp, b"again")
+    page.goto("timeline?table=moments&owner=alice")
+    expect(page.locator("[data-name=tier]")).to_have_text(["storage"] * 6 + ["cold", "storage", "cold", "cold"])
+    assert sum(map(int, page.locator(".dates").last.locator("td:nth-child(3)").all_inner_texts())) == 33
