@@ -88,7 +88,7 @@ class RowReader:
         item_id = cast(bytes, item.id)
         if not is_in_chunks(item_id, item.value):
             return item
-        timestamp = checked_timestamp(item.timestamp, per_second)
+        timestamp = checked_timestamp(cast(Time, item.timestamp), per_second)
         joined = self._joiner.add(owner_bytes(item.owner), timestamp, item_id, item.value, item)
         return None if joined is None else joined[0]._replace(value=joined[1])
 

@@ -58,7 +58,7 @@ class TimeBounds:
 
     def _in_other_unit(self, message: Write, lows: Sequence[int]) -> dict[int, OutOfBounds]:
         """Of a sender that names no units, only appends without a time show theirs."""
-        topology, found = self._topology, {}
+        topology, found = self._topology, dict[int, OutOfBounds]()
         for table, per_second in message.units:
             if (policy := topology.policy(table)) is not None and policy.per_second != per_second:
                 refusal, name = OutOfBounds(UNIT_CHANGED, policy.per_second), table.encode()

@@ -23,7 +23,7 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import large
 from clusters.marked_cluster import SETTINGS, START_S, MarkedCluster
-from clusters.storage_cluster import POLICY
+from clusters.storage_cluster import NUMBERS, POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
 from timetier.cluster.blocks.block import FileBuilder, PartialWindow, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
@@ -50,7 +50,7 @@ def sunk(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Rows]:
     folder = tmp_path_factory.mktemp("cold")
     keep_old = replace(SMALL_BLOCKS, orphan_grace_s=3600)
     rows: Rows = {}
-    with tiers_in_thread(folder) as tiers:
+    with tiers_in_thread(folder, tables={"t": NUMBERS}) as tiers:
         table = tiers.table()
         for turn in range(3):
             count = 0

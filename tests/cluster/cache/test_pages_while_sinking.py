@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from clusters.storage_cluster import POLICY
+from clusters.storage_cluster import NUMBERS, POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, OpenTiers, open_tiers
 from timetier.cluster.client.table import AsyncTable
 
@@ -93,7 +93,7 @@ def test_a_walk_of_any_page_size_finds_every_item_once_while_rows_sink_and_other
     choose = random.Random(seed)
 
     async def body() -> None:
-        async with open_tiers(tmp_path, seed=seed) as tiers:
+        async with open_tiers(tmp_path, seed=seed, tables={"t": NUMBERS}) as tiers:
             writers = Writers(tiers.client.table("t"), choose)
             await writers.fill()
             tasks = [asyncio.create_task(writers.run()), asyncio.create_task(sink_for_ever(tiers, choose))]

@@ -88,7 +88,7 @@ def test_every_method_answers_as_its_asynchronous_twin(world: World) -> None:
 
 @pytest.mark.parametrize(("face", "twin"), [(Table, AsyncTable), (Store, AsyncStore)])
 def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, twin: type) -> None:
-    inner = {"carrier", "view", "ray_dataset"}
+    inner = {"carrier", "view", "ray_dataset", "policies"}
     inner |= {
         "write_all",
         "write_one",
@@ -109,6 +109,7 @@ def test_both_faces_have_the_same_methods_arguments_and_docstrings(face: type, t
     for name in names:
         mine, theirs = getattr(face, name), getattr(twin, name)
         assert inspect.getdoc(mine) == inspect.getdoc(theirs) and mine.__doc__
+        mine, theirs = getattr(mine, "fget", mine), getattr(theirs, "fget", theirs)
         assert inspect.signature(mine).parameters == inspect.signature(theirs).parameters
 
 

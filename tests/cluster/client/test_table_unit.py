@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from datetime import UTC, date, datetime, timedelta
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -61,7 +62,7 @@ def set_policy(local, name, **changes):
     until(is_known, "the gateway has the policy")
 
 
-def unit_of(cluster_version: int = CHECKED_UNITS.since, **policy) -> TableUnit:
+def unit_of(cluster_version: int = CHECKED_UNITS.since, **policy: str) -> TableUnit:
     return TableUnit.of("t", TableConfig.model_validate(policy).policy(), cluster_version)
 
 
@@ -222,7 +223,8 @@ def test_text_with_a_time_of_day_needs_a_zone(table, text):
 def test_days_add_up(table):
     days = [date(2024, 1, 30) + timedelta(days=number) for number in range(4)]
     table.put_many([("a", time, b"") for day in days[:3] for time in (day, f"{day}T23:59:59.999999Z")])
-    for form, name in itertools.product((lambda day: day, str, np.datetime64), ("since", "after")):
+    forms: list[Any] = [lambda day: day, str, np.datetime64]
+    for form, name in itertools.product(forms, ("since", "after")):
         for day, next_day in itertools.pairwise(map(form, days)):
             span = {name: day, "before": next_day}
             assert table.count("a", **span) == len(table.timeline("a", **span).items) == 2

@@ -16,9 +16,8 @@ import pyarrow.compute as pc
 import pyarrow.dataset as ds
 import pytest
 from clusters import sync_tiers
-from clusters.storage_cluster import DAY_US, POLICY
+from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
 from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, TiersInThread, open_tiers
-from msgspec.structs import replace
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.dataset import open_dataset
@@ -28,8 +27,8 @@ from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import run_from_thread
 
-STEP = POLICY.window // 10  # as a time it would look like milliseconds
-tiers_in_thread = partial(sync_tiers.tiers_in_thread, tables={"t": replace(POLICY, has_times=False)})
+STEP = POLICY.window // 10
+tiers_in_thread = partial(sync_tiers.tiers_in_thread, tables={"t": NUMBERS})
 OWNERS = [f"owner-{number}" for number in range(12)]
 EACH = 40
 Rows = dict[tuple[str, int, bytes], bytes]

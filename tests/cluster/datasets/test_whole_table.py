@@ -19,9 +19,8 @@ import pyarrow.compute as pc
 import pyarrow.dataset as ds
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
-from clusters.storage_cluster import DAY_US, POLICY
+from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
 from clusters.sync_tiers import NOW_US, TiersInThread, tiers_in_thread
-from msgspec.structs import replace
 from support import page_examples
 from timetier.cluster.client.catalog.timeline_listing import list_timelines
 from timetier.cluster.client.table import access_to
@@ -39,7 +38,7 @@ from timetier.cluster.scripting.drive import run_from_thread
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
 
-STEP = POLICY.window // 10  # as a time it would look like milliseconds
+STEP = POLICY.window // 10
 OWNERS = [f"owner-{number}" for number in range(12)]
 NODES = ["storage-0-0", "storage-0-1", "storage-0-2"]
 Rows = dict[tuple[str, int, bytes], bytes]
@@ -48,7 +47,7 @@ OWNER, TIMESTAMP = pc.field("owner"), pc.field("timestamp")
 
 @pytest.fixture
 def tiers(tmp_path: Path) -> Iterator[TiersInThread]:
-    with tiers_in_thread(tmp_path, tables={"t": replace(POLICY, has_times=False)}) as opened:
+    with tiers_in_thread(tmp_path, tables={"t": NUMBERS}) as opened:
         yield opened
 
 

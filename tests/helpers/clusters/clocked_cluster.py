@@ -182,7 +182,7 @@ def play(
     replicas: int = 3,
     buckets: int = 2,
     skew_us: int = 0,
-    **policy: int,
+    **policy: Any,
 ) -> None:
     """Take the steps of a test on a new cluster.
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
 
+import msgspec
 from support.topologies import small_topology
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
@@ -20,6 +21,7 @@ from clusters.in_process import InProcessCluster, small_config
 BUCKETS = 64
 DAY_US = 86_400_000_000
 POLICY = TablePolicy(per_second=1_000_000, cold_after=30 * DAY_US, window=365 * DAY_US)
+NUMBERS = msgspec.structs.replace(POLICY, has_times=False)  # parts of a window after 1970 would look like milliseconds
 
 
 def topology(**changes: object) -> Topology:
