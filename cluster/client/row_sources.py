@@ -22,7 +22,7 @@ from .bounds import time_and_id
 from .chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from .rounded_times import Rounded, RoundedTimes
 from .table_unit import TableUnit
-from .times import MICROSECONDS, checked_timestamp, is_digits, timestamp_of
+from .times import MICROSECONDS, Time, checked_timestamp, is_digits, timestamp_of
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
 
