@@ -123,10 +123,6 @@ class KeyMemory:
         np.maximum.at(self._values, slots, counts)
         return counts
 
-    def count_down(self, digests: Digests) -> None:
-        """Undo `count` for rows that it has had."""
-        np.subtract.at(self._values, self._slots_of(digests)[0], np.uint64(1))
-
     def raise_to(self, digests: Digests, numbers: Counts) -> None:
         """Give each key the highest of its numbers so far."""
         slots, _ = self._added(digests)

@@ -20,7 +20,7 @@ from .key_memory import KeyMemory, combined, key_digests, with_numbers
 from .rejects import Rejects
 from .report import shown_item
 from .rows import ItemBatch
-from .stored_rows import StoredRows, cut_off_id, numbered_id
+from .stored_rows import StoredRows, cut_off_id, numbered_ids
 from .writes import selected
 
 
@@ -57,9 +57,9 @@ class RowIds:
             batch, times, rows, repeats = selected(batch, new), times[new], rows[new], repeats[new]
         numbers = self._positions.count(times)
         if self._is_first_pass:
-            self._stored.read(batch)
+            self._stored.read(batch, numbers)
         if self._stored.has_items:
-            is_stored = repeats <= self._stored.copies(rows)
+            is_stored = self._stored.has(batch, rows, repeats)
             if self._is_first_pass:
                 self._stored.note_matches(batch, times, is_stored)
             new = np.flatnonzero(~is_stored)
@@ -69,10 +69,7 @@ class RowIds:
             last = self._stored.last_numbers(times)
             behind = (numbers > last) | self._stored.is_taken(times, numbers)
             numbers[behind] = last[behind] + self._added.count(times[behind])
-        ids = list(batch.ids)
-        for at in np.flatnonzero(numbers > 1).tolist():
-            ids[at] = numbered_id(ids[at], int(numbers[at]))
-        return replace(batch, ids=ids)
+        return replace(batch, ids=numbered_ids(batch.ids, numbers))
 
 
 def numbered_repeats(batches: Iterator[ItemBatch], rejects: Rejects) -> Iterator[ItemBatch]:
@@ -80,9 +77,8 @@ def numbered_repeats(batches: Iterator[ItemBatch], rejects: Rejects) -> Iterator
     memory = KeyMemory()
     for batch in batches:
         counts = memory.count(key_digests(batch.owners, batch.timestamps, batch.ids))
-        ids, fits = list(batch.ids), np.ones(len(batch), dtype=bool)
+        ids, fits = numbered_ids(batch.ids, counts), np.ones(len(batch), dtype=bool)
         for at in np.flatnonzero(counts > 1).tolist():
-            ids[at] = numbered_id(ids[at], int(counts[at]))
             if len(ids[at]) > MAX_ID_BYTES:
                 fits[at] = False
                 reason = f"id is longer than {MAX_ID_BYTES} bytes with the number of its repeat"

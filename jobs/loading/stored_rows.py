@@ -1,7 +1,8 @@
 """What a table has at the times of a load without `--id`: which values, and under which numbers (`row_ids.py`).
 
 All items of a row's timestamp are read, since other files may have added any number, and deletions leave gaps. Items
-whose ids a load can't have made are none of its rows. Only digests are kept.
+whose ids a load can't have made are none of its rows. Only digests are kept. While a load finds most of its rows,
+as when it is repeated, it first looks for each under its own number, which is cheaper, and enough if all of a time are.
 
 Release 0.8 rounded JSON numbers, misread backslashes in CSV and the texts of Messenger, and forgot what it cut off
 a time. So an item that differs from a row only in such ways may be that row. That is a *doubt*, unless another row
@@ -42,9 +43,12 @@ def cut_off_id(cut_ns: int) -> bytes:
     return ID_SEPARATOR + b".%09d" % cut_ns if cut_ns else b""
 
 
-def numbered_id(first_id: bytes, number: int) -> bytes:
-    """Return the id of a further row. It has zeros, so that the rows sort in their order."""
-    return first_id + ID_SEPARATOR + b"#%06d" % number
+def numbered_ids(first_ids: list[bytes], numbers: Counts) -> list[bytes]:
+    """Return the ids of rows by their numbers among those of one key. Zeros make them sort in this order."""
+    ids = list(first_ids)
+    for at in np.flatnonzero(numbers > 1).tolist():
+        ids[at] += ID_SEPARATOR + b"#%06d" % numbers[at]
+    return ids
 
 
 class _Search(NamedTuple):
@@ -76,13 +80,14 @@ class StoredRows:
         self._has_asked = False
         self._read = KeyMemory()
         self._copies, self._taken, self._last = KeyMemory(), KeyMemory(), KeyMemory()
-        self._unmatched = KeyMemory()  # items that no row has, by `_likeness`
-        self._resembling = KeyMemory()  # new rows that were like such an item
+        self._finds_most = False
+        self._alike, self._matched = KeyMemory(), KeyMemory()  # items, and rows that have one, by `_likeness`
+        self._resembling = KeyMemory()  # new rows that were like an item without a row
         self._examples: list[tuple[Digests, int, dict[str, Any]]] = []
 
-    def copies(self, rows: Digests) -> Counts:
-        """Return how many items have the time and the value of each row."""
-        return self._copies.get(rows)
+    def has(self, batch: ItemBatch, rows: Digests, repeats: Counts) -> npt.NDArray[np.bool_]:
+        """Return which rows have an item, after `read`. `repeats`: the number of each among those equal to it."""
+        return (repeats <= self._copies.get(rows)) | (self._read.get(_whole_times(batch)) == 0)
 
     def last_numbers(self, times: Digests) -> Counts:
         """Return the highest number of an item of each time, 0 for none."""
@@ -91,17 +96,24 @@ class StoredRows:
     def is_taken(self, times: Digests, numbers: Counts) -> npt.NDArray[np.bool_]:
         return self._taken.get(with_numbers(times, numbers)).astype(bool)
 
-    def read(self, batch: ItemBatch) -> None:
-        """Read the items at the timestamps of a batch. Raises Unavailable."""
+    def read(self, batch: ItemBatch, numbers: Counts) -> None:
+        """Read the items at the timestamps of a batch. `numbers`: of its rows at their times. Raises Unavailable."""
         if self.is_read and not self._has_asked and len(batch) >= _MANY_ROWS:
             self._has_asked = True
             self.is_read = self.has_items or not is_surely_empty(self._table, ITEMS_A_PAGE)
         if not self.is_read:
             return
-        is_first = self._read.count(key_digests(batch.owners, batch.timestamps, [b""] * len(batch))) == 1
-        was_written = self.versions.get(owner_digests(batch.owners)) != 1
+        whole_times = _whole_times(batch)
+        unread = np.flatnonzero(self._read.get(whole_times) == 0)
+        if self._finds_most and len(unread):
+            ids = numbered_ids(batch.ids, numbers)
+            keys = [(batch.owners[at], batch.timestamps[at], ids[at]) for at in unread.tolist()]
+            found = zip(unread.tolist(), retried(lambda: self._table.get_many(keys)), strict=True)
+            unread = unread[[item is None or item.value != batch.values[at] for at, item in found]]
+        unread = unread[self._read.count(whole_times[unread]) == 1]
+        was_written = self.versions.get(owner_digests([batch.owners[at] for at in unread.tolist()])) != 1
         times: dict[bytes, list[int]] = defaultdict(list)
-        for at in np.flatnonzero(is_first & was_written).tolist():
+        for at in unread[was_written].tolist():
             times[batch.owners[at]].append(batch.timestamps[at])
         rows = Counter(batch.owners)
         searches = [_Search.of(owner, sorted(wanted), rows[owner]) for owner, wanted in times.items()]
@@ -151,18 +163,19 @@ class StoredRows:
         self._copies.count(combined(times, values))
         self._taken.count(with_numbers(times, numbers))
         self._last.raise_to(times, numbers)
-        self._unmatched.count(_likeness(times, values))
+        self._alike.count(_likeness(times, values))
 
     def note_matches(self, batch: ItemBatch, times: Digests, is_stored: npt.NDArray[np.bool_]) -> None:
         """Record which rows the table has, and which of the others resemble an item."""
         stored, new = np.flatnonzero(is_stored).tolist(), np.flatnonzero(~is_stored)
-        self._unmatched.count_down(_likeness(times[stored], [batch.values[at] for at in stored]))
-        times = times if batch.cut_ns is None else key_digests(batch.owners, batch.timestamps, [b""] * len(batch))
+        self._finds_most = len(stored) > len(new)
+        self._matched.count(_likeness(times[stored], [batch.values[at] for at in stored]))
+        times = times if batch.cut_ns is None else _whole_times(batch)
         new = new[self._last.get(times[new]) > 0]
         values = [batch.values[at] for at in new]
         for forms in (values, list(map(as_read_by_0_8, values)), list(map(garbled, values))):
             like = _likeness(times[new], forms)
-            doubtful = np.flatnonzero(self._unmatched.get(like))
+            doubtful = np.flatnonzero(self._is_unmatched(like))
             self._resembling.count(like[doubtful])
             for place in doubtful[: MAX_EXAMPLES - len(self._examples)]:
                 self._examples.append((like[[place]], int(batch.rows[new[place]]), shown_item(batch, new[place])))
@@ -170,9 +183,12 @@ class StoredRows:
     def doubt(self) -> tuple[int, dict[str, Any]] | bool:
         """Return whether there is a doubt after the last row: if it is known, the number and the key of such a row."""
         for like, row, key in self._examples:
-            if self._unmatched.get(like).any():
+            if self._is_unmatched(like).any():
                 return row, key
-        return any(self._unmatched.get(like).any() for like in self._resembling.digests())
+        return any(self._is_unmatched(like).any() for like in self._resembling.digests())
+
+    def _is_unmatched(self, like: Digests) -> npt.NDArray[np.bool_]:
+        return self._alike.get(like) > self._matched.get(like)
 
 
 def refuse_garbled_keys(table: ComparedTable, batch: ItemBatch) -> None:
@@ -189,6 +205,10 @@ def refuse_garbled_keys(table: ComparedTable, batch: ItemBatch) -> None:
                 f"release 0.8 has loaded these messages with garbled texts, for owners such as {key[0].decode()!r}. "
                 "Nothing was written. Delete the items of that load, and load the files again"
             )
+
+
+def _whole_times(batch: ItemBatch) -> Digests:
+    return key_digests(batch.owners, batch.timestamps, [b""] * len(batch))
 
 
 def _likeness(times: Digests, values: list[bytes]) -> Digests:
