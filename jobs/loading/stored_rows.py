@@ -87,7 +87,7 @@ class StoredRows:
 
     def has(self, batch: ItemBatch, rows: Digests, repeats: Counts) -> npt.NDArray[np.bool_]:
         """Return which rows have an item, after `read`. `repeats`: the number of each among those equal to it."""
-        return (repeats <= self._copies.get(rows)) | (self._read.get(_whole_times(batch)) == 0)
+        return np.asarray((repeats <= self._copies.get(rows)) | (self._read.get(_whole_times(batch)) == 0))
 
     def last_numbers(self, times: Digests) -> Counts:
         """Return the highest number of an item of each time, 0 for none."""

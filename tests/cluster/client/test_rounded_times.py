@@ -32,7 +32,7 @@ def columns_of(*offsets_ns):
 
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
-def test_different_times_are_refused_and_equal_ones_replace(form) -> None:
+def test_different_times_are_refused_and_equal_ones_replace(form):
     store, _ = client_model.open_store()
     with store:
         table = store.table("moments")
@@ -44,7 +44,7 @@ def test_different_times_are_refused_and_equal_ones_replace(form) -> None:
 
 
 @pytest.mark.parametrize("keeps_dates", [False, True])
-def test_datetimes_are_finer_than_seconds(keeps_dates) -> None:
+def test_datetimes_are_finer_than_seconds(keeps_dates):
     reader, unit = RowReader(None, keeps_dates=keeps_dates), TableUnit("t", 1)
     assert len(list(reader.items_of(("a", datetime(2024, 1, 1, microsecond=1, tzinfo=UTC), b""), unit))) == 1
     with pytest.raises(InvalidRequest, match="has another time"):
@@ -52,9 +52,10 @@ def test_datetimes_are_finer_than_seconds(keeps_dates) -> None:
 
 
 @pytest.mark.parametrize("uncut_rows", [0, 500])
-def test_keys_are_remembered_beyond_the_memory(monkeypatch, uncut_rows) -> None:
+def test_keys_are_remembered_beyond_the_memory(monkeypatch, uncut_rows):
     monkeypatch.setattr(rounded_times, "MEMORY_KEYS", 20)
-    chance, times, known = random.Random(1), rounded_times.RoundedTimes(), {}
+    chance, times = random.Random(1), rounded_times.RoundedTimes()
+    known: dict[tuple[bytes, int, bytes], int] = {}
     for row in range(3_000):
         key = chance.choice([b"a", b"b"]), chance.randrange(-300, 300), b""
         is_new = key not in known

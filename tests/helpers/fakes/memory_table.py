@@ -48,16 +48,15 @@ class MemoryTable:
                 self.put(item)
             return [1] * len(items)
 
-    def put_at_versions(self, items: Sequence[Put], versions: Mapping[bytes, int]) -> list[Any]:
+    def put_at_versions(self, items: Sequence[Any], versions: Mapping[bytes, int]) -> list[Any]:
         with self._lock:
-            outcomes = {item.owner: VersionConflict("changed") for item in items}
+            outcomes: dict[bytes, Any] = {item.owner: VersionConflict("changed") for item in items}
             if fitting := [item for item in items if versions[item.owner] == self.versions[item.owner]]:
                 try:
                     self.put_many(fitting)
-                    results = [self.versions[item.owner] for item in fitting]
+                    outcomes |= {item.owner: self.versions[item.owner] for item in fitting}
                 except WriteManyError as error:
-                    results = error.results
-                outcomes.update(zip([item.owner for item in fitting], results, strict=True))
+                    outcomes.update(zip([item.owner for item in fitting], error.results, strict=True))
             return [outcomes[item.owner] for item in items]
 
     def put_each_if_absent(self, items: Sequence[Put]) -> list[Any]:
@@ -95,7 +94,7 @@ class MemoryTable:
                 keys = sorted((key for key in by_owner.get(owner, ()) if end is None or key < end), reverse=True)
                 items = [Item(at, self.items[owner, at, item_id], item_id, 1, 0) for at, item_id in keys[:limit]]
                 version = self.versions[owner] or int(owner in by_owner)
-                pages.append(Page(items, version, keys[limit - 1] if len(keys) > limit else None))
+                pages.append(Page(items, version, cast(str, keys[limit - 1]) if len(keys) > limit else None))
         return pages
 
     def owners(self, *, after: str | None, limit: int) -> OwnersPage:

@@ -36,7 +36,7 @@ def path(tmp_path: Path) -> Path:
     return write_table(tmp_path, pa.Table.from_pylist(ROWS), "rows.parquet")
 
 
-def load(table: LoadTable, path: Path, batch_items: int = 20, **options: Any) -> LoadReport:
+def load(table: LoadTable | Table, path: Path, batch_items: int = 20, **options: Any) -> LoadReport:
     columns = Columns("who", "at", (), "v")
     return load_file(table, path, columns, batch_items=batch_items, times=TimeOptions("s"), **options)
 

@@ -23,7 +23,7 @@ DAY_S = 1_705_276_800  # 2024-01-15
 
 
 @pytest.fixture
-def load(tmp_path: Path):
+def load(tmp_path):
     def load(table, *texts, suffix=".csv", value="v", **options):
         paths = [tmp_path / f"{number}{suffix}" for number in range(len(texts))]
         for path, text in zip(paths, texts, strict=True):
@@ -44,7 +44,7 @@ def values(table):
     return [value.decode() for _, value in sorted(table.items.items())]
 
 
-def test_rows_of_one_time_keep_their_order_and_the_first_has_no_id(load) -> None:
+def test_rows_of_one_time_keep_their_order_and_the_first_has_no_id(load):
     table = MemoryTable(per_second=1)
     load(table, day_of("tea", "rent", "tea"))
     load(table, day_of("bus"))
@@ -54,8 +54,8 @@ def test_rows_of_one_time_keep_their_order_and_the_first_has_no_id(load) -> None
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_each_row_is_there_as_often_as_in_the_file_that_has_it_most(load, monkeypatch, seed) -> None:
-    chance, table, expected = random.Random(seed), MemoryTable(per_second=1), Counter()
+def test_each_row_is_there_as_often_as_in_the_file_that_has_it_most(load, monkeypatch, seed):
+    chance, table, expected = random.Random(seed), MemoryTable(per_second=1), Counter[tuple[str, int, str]]()
     monkeypatch.setattr(csv_files, "CHUNK_RECORDS", chance.choice([7, 1_000]))
     monkeypatch.setattr(stored_rows, "_FIRST_PAGE_ITEMS", chance.choice([1, 16]))
     monkeypatch.setattr("timetier.jobs.loading.load.KEEP_BYTES", chance.choice([0, 1 << 20]))
@@ -89,7 +89,7 @@ def test_each_row_is_there_as_often_as_in_the_file_that_has_it_most(load, monkey
             expected -= Counter([own[key]])
 
 
-def test_a_resumed_load_fills_its_gaps_in_the_order_of_the_file(load) -> None:
+def test_a_resumed_load_fills_its_gaps_in_the_order_of_the_file(load):
     table = MemoryTable()
     load(table, day_of(*"abcdef"))
     table.items = {key: value for key, value in table.items.items() if value in b"bd"}
@@ -107,7 +107,7 @@ def test_a_resumed_load_fills_its_gaps_in_the_order_of_the_file(load) -> None:
         ["20240115000000750", "20240115000000250"],
     ],
 )
-def test_times_within_the_tables_unit_tell_rows_apart_and_order_them(load, times) -> None:
+def test_times_within_the_tables_unit_tell_rows_apart_and_order_them(load, times):
     table = MemoryTable(per_second=1)
     for _ in range(2):
         for time in times:
@@ -121,7 +121,7 @@ def test_times_within_the_tables_unit_tell_rows_apart_and_order_them(load, times
     [{b"": b"tea"}, {b"": b"rent"}, {b"": b"rent", b"\x1f#000002": b"tea"}, {b"\x1f#000003": b"tea"}],
     ids=["merged", "of an earlier file", "kept in part", "kept with gaps"],
 )
-def test_what_0_8_has_loaded_is_completed(load, stored) -> None:
+def test_what_0_8_has_loaded_is_completed(load, stored):
     table = MemoryTable(per_second=1)
     table.items = {(b"a", DAY_S, item_id): value for item_id, value in stored.items()}
     assert load(table, day_of("rent", "tea", "tea")).unchanged == len(stored)
@@ -139,7 +139,7 @@ def test_what_0_8_has_loaded_is_completed(load, stored) -> None:
     ],
 )
 @pytest.mark.parametrize("examples", [0, 20])
-def test_a_row_that_0_8_has_read_in_another_way_is_refused(load, monkeypatch, suffix, row, stored, examples) -> None:
+def test_a_row_that_0_8_has_read_in_another_way_is_refused(load, monkeypatch, suffix, row, stored, examples):
     monkeypatch.setattr(stored_rows, "MAX_EXAMPLES", examples)
     table = MemoryTable(per_second=1)
     table.items[b"a", DAY_S, b""] = json.dumps(stored, separators=(",", ":")).encode()
@@ -148,13 +148,13 @@ def test_a_row_that_0_8_has_read_in_another_way_is_refused(load, monkeypatch, su
     assert table.puts == 0
 
 
-def test_an_item_that_another_row_accounts_for_leaves_no_doubt(load) -> None:
+def test_an_item_that_another_row_accounts_for_leaves_no_doubt(load):
     table = MemoryTable(per_second=1)
     load(table, "a,2024-01-15,x\n")
     assert load(table, "a,2024-01-15T00:00:00.5,x\na,2024-01-15,x\n").loaded == 1
 
 
-def test_a_write_whose_outcome_is_unknown_is_not_doubled(load) -> None:
+def test_a_write_whose_outcome_is_unknown_is_not_doubled(load):
     def lose_answer(items):
         table.before_put = lambda items: None
         table.put_many(items)
@@ -166,8 +166,9 @@ def test_a_write_whose_outcome_is_unknown_is_not_doubled(load) -> None:
 
 
 @pytest.mark.long
-def test_a_load_replaces_nothing_that_others_write_meanwhile(load, monkeypatch) -> None:
-    put_at_versions, meanwhile = TableWithGuards.put_at_versions, []
+def test_a_load_replaces_nothing_that_others_write_meanwhile(load, monkeypatch):
+    put_at_versions = TableWithGuards.put_at_versions
+    meanwhile: list[tuple[str, bytes]] = []
 
     def after_another_write(self, items, versions):
         if meanwhile:
