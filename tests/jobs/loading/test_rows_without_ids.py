@@ -6,7 +6,6 @@ import json
 import random
 from collections import Counter
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 import timetier
