@@ -213,7 +213,7 @@ def test_an_overdue_backup_is_an_alarm_and_missing_c_modules_are_a_note() -> Non
     lines = status_text(found).splitlines()
     assert lines[0].startswith("All data can be read and written, but 1 thing needs attention")
     assert lines[1] == "ALARM backup: the last backup is 3 days old"
-    assert lines[3].startswith("note: ") and "slower on storage-0-1, cache-0-0; " in lines[3]
+    assert lines[3].startswith("note: ") and "uncompiled on storage-0-1, cache-0-0: " in lines[3]
     assert assessed({}, ROUTER | {"backup": {"alarm": ""}})["alarms"] == []
 
 

@@ -112,7 +112,7 @@ def test_a_strict_status_fails_after_a_failed_backup(
     alarm: str, statuses: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = status_with(alarms=alarms_of(actor_status("router", backup={"alarm": alarm}), []))
-    monkeypatch.setattr("timetier.jobs.commands.status.enter", lambda *_: None)
+    monkeypatch.setattr("timetier.jobs.commands.common.ClusterOptions.enter", lambda *_: None)
     monkeypatch.setattr("timetier.actors.monitoring.status.cluster_status", lambda *_, **__: found)
     command = ["status", "--address", "127.0.0.1:1", "--data-dir", str(tmp_path)]
     assert [run_command(commands, command + more) for more in ([], ["--strict"])] == statuses
