@@ -72,7 +72,7 @@ def gateway(tmp_path: Path) -> Iterator[ServedGateway]:
 def test_it_has_the_version_and_the_error_codes_of_the_gateway() -> None:
     assert json.loads((ROOT / CLIENT / "package.json").read_text())["version"] == timetier.__version__
     codes = re.findall(r'^  "(\w+)",$', (ROOT / CLIENT / "src" / "errors.ts").read_text(), re.MULTILINE)
-    assert set(codes) == {code for code, _ in CODES.values()}
+    assert set(codes) == {"expired", *(code for code, _ in CODES.values())}  # which is `rejected` with `expired_before`
 
 
 def test_its_imports_form_no_circle_not_even_those_of_types() -> None:

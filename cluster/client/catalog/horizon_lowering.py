@@ -195,7 +195,7 @@ class _Lowering:
 
     def _delete_expired(self, horizons: Mapping[int, int]) -> Script[set[int]]:
         """Delete what the timelines of some buckets have below their horizons. Return those that have a lower one."""
-        view, overtaken = self._view, set()
+        view, overtaken = self._view, set[int]()
         only = BucketSet.of(horizons, view.routing.topology.buckets)
         cursor = bucket_prefix(min(horizons)) if horizons else b""
         while cursor:

@@ -89,6 +89,23 @@ def test_an_item_that_is_written_with_an_expired_time_does_not_come(
     run(tmp_path, body)
 
 
+def test_a_watch_does_not_trust_the_horizon_of_the_replica_that_sends_the_log(tmp_path: Path) -> None:
+    async def body(tiers: ThreeTiers) -> None:
+        await tiers.stop_chores()
+        for at in (EXPIRED, NOW_US):
+            await tiers.table.put("alice", at, b"x")
+        async with tiers.table.watch("bob") as early:  # no replica has a horizon when it begins
+            await early.begin()
+            await expire(tiers)
+            with pytest.MonkeyPatch.context() as patches:
+                patches.setattr(node_changes, "horizon_of", lambda core, key: MIN_TIMESTAMP)
+                patches.setattr(ExpiredWrites, "refusals", lambda *_: {})
+                await tiers.table.put_many([("bob", EXPIRED, b"x"), ("bob", NOW_US, b"x")])
+                assert [one.timestamp for one in await up_to(early, 1)] == [NOW_US]
+
+    run(tmp_path, body)
+
+
 def test_what_expires_while_the_log_or_the_watch_still_has_it_does_not_come(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

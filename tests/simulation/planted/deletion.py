@@ -49,6 +49,12 @@ BUGS = [
         "rows written below the horizon stay",
         "rows that are written below the horizon are freed too",
         [Edit("Expiry.note", "if least and least < floor:", "if False:")],
+        schedule="test_rows_that_are_written_below_the_horizon_are_freed_too",
+    ),
+    Bug(
+        "expired rows stay",
+        "a horizon that moves frees the rows below it",
+        [Edit("Expiry.moved", "self._quiet.may_be_below(place, floor)", "False")],
         plans="retention",
     ),
     Bug(
@@ -73,7 +79,7 @@ BUGS = [
         "watcher goes by the horizon of one replica",
         "a watch reads the horizon from a majority, after the entries have come",
         [Edit("_may_expire", "if cursor.horizon != MIN_TIMESTAMP:", "return False\n    if False:")],
-        plans="expiring watchers",
+        schedule="test_a_watch_does_not_trust_the_horizon_of_the_replica_that_sends_the_log",
     ),
     Bug(
         "wiped timeline not noted",
