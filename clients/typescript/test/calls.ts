@@ -184,7 +184,7 @@ test("results can be turned into JSON and back", async () => {
   const watch = await raw.watch(owner);
   const value = { timestamp: "not ours", idBase64: "!", valueError: 1 };
   const results = [
-    await raw.put(owner, 2n ** 62n, Uint8Array.of(255), { id: owner }),
+    await raw.put(owner, 1_700_000_000_000_001n, Uint8Array.of(255), { id: owner }),
     await raw.apply(owner, [
       { op: "append", value: owner },
       { op: "delete_range", before: 7n },
@@ -193,7 +193,7 @@ test("results can be turned into JSON and back", async () => {
     await store.table("t", json()).timelines(["plain"]),
     await raw.feed([owner]),
     await raw.getMany([{ owner, timestamp: 0n }]),
-    await raw.get(owner, 2n ** 62n, { id: owner }),
+    await raw.get(owner, 1_700_000_000_000_001n, { id: owner }),
     await all(raw.owners({ prefix: owner })),
     await take(watch, 3).finally(watch.close),
     await store.issueToken("ann", { verbs: ["read"], owners: [] }),
