@@ -4,9 +4,11 @@
 #
 # 1. Build the image with Ray and TimeTier by the Dockerfile, in a checkout of TimeTier, and push it to your registry:
 #        docker build --tag timetier:0.9.0 .
-# 2. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
+# 2. Create the nodes' certificate as docs/reference/security.md shows, and store it:
+#        kubectl create secret generic timetier-tls --from-file=node.pem --from-file=node.key --from-file=ca.pem
+# 3. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
 #        kubectl apply -f kuberay.yaml -f kuberay-sink.yaml
-# 3. The cluster starts by itself. Commands run in the head:
+# 4. The cluster starts by itself. Commands run in the head:
 #        kubectl exec svc/timetier-head-svc -- timetier status
 #
 # Before you apply this to Pods without the label `timetier`, label them as docs/reference/releases.md shows.
@@ -54,6 +56,7 @@ spec:
               - {name: data, mountPath: /var/lib/timetier}
               - {name: gcs, mountPath: /var/lib/gcs}
               - {name: config, mountPath: /etc/timetier}
+              - {name: tls, mountPath: /etc/timetier-tls}
               - {name: shm, mountPath: /dev/shm}
         volumes:
           - name: data          # the Router's state, of which the storage nodes have copies
@@ -62,6 +65,9 @@ spec:
             persistentVolumeClaim: {claimName: timetier-gcs}
           - name: config
             configMap: {name: timetier}
+          - &tls
+            name: tls
+            secret: {secretName: timetier-tls}
           - &shm
             name: shm           # Ray's object store, and version_cache_mb of each storage node; counts as memory
             emptyDir: {medium: Memory, sizeLimit: 1Gi}
@@ -83,6 +89,9 @@ spec:
         # for each cache node that may be added here, and keep tasks out by label_selector={"timetier": "!node"}.
         num-cpus: "0"
         object-store-memory: "268435456"
+        # A sink run, a backup or another job runs one task here for each GiB of this. Ray's default is the whole Pod,
+        # since nodes reserve nothing. With more groups, raise it together with the Pod's memory.
+        memory: "1073741824"
       template:
         spec:
           nodeSelector: {topology.kubernetes.io/zone: zone-a}   # <- zone of your Kubernetes cluster
@@ -111,16 +120,20 @@ spec:
                 periodSeconds: 2
                 timeoutSeconds: 5
                 failureThreshold: 1
-              resources:        # <- at least what `timetier status` shows as budget_mb, and 2 GiB for Ray
-                requests: {cpu: "4", memory: 9Gi}
-                limits: {memory: 9Gi}
+              # At least what `timetier status` shows as budget_mb, 2 GiB for Ray, and twice `memory` above, for the
+              # tasks of two jobs at once. At the limit Kubernetes ends the whole container, with all its nodes.
+              resources:        # <-
+                requests: {cpu: "4", memory: 12Gi}
+                limits: {memory: 12Gi}
               volumeMounts:
                 - {name: data, mountPath: /var/lib/timetier}
                 - {name: cold, mountPath: /mnt/cold}
+                - {name: tls, mountPath: /etc/timetier-tls}
                 - {name: shm, mountPath: /dev/shm}
           volumes:
             - {name: data, persistentVolumeClaim: {claimName: timetier-a}}
             - {name: cold, persistentVolumeClaim: {claimName: timetier-a-cold}}
+            - *tls
             - *shm
     - groupName: zone-b
       replicas: 1
@@ -138,6 +151,7 @@ spec:
           volumes:
             - {name: data, persistentVolumeClaim: {claimName: timetier-b}}
             - {name: cold, persistentVolumeClaim: {claimName: timetier-b-cold}}
+            - *tls
             - *shm
     - groupName: zone-c
       replicas: 1
@@ -155,6 +169,7 @@ spec:
           volumes:
             - {name: data, persistentVolumeClaim: {claimName: timetier-c}}
             - {name: cold, persistentVolumeClaim: {claimName: timetier-c-cold}}
+            - *tls
             - *shm
 ---
 # Configuration of TimeTier; production.yaml explains these fields, and local.yaml has all others with their defaults.
@@ -172,8 +187,16 @@ data:
       disk_dirs: [/mnt/cold]
       rejoin: true              # a node that lost its volumes copies its files from the others
     sink: {every: null}         # kuberay-sink.yaml has the schedule
-    network: {tcp_host: auto}
-    dashboard: {host: 0.0.0.0}
+    network:
+      tcp_host: auto
+      tls_cert: /etc/timetier-tls/node.pem
+      tls_key: /etc/timetier-tls/node.key
+      tls_ca: /etc/timetier-tls/ca.pem
+      tls_name: timetier.internal
+    dashboard:
+      host: 0.0.0.0
+      tls_cert: /etc/timetier-tls/node.pem   # <- better one that your browsers trust
+      tls_key: /etc/timetier-tls/node.key
     gateway:
       host: 0.0.0.0
       # <- Tokens cross the network of the Pods in clear, as behind an Ingress that ends TLS. Else mount a Secret in the
@@ -215,7 +238,7 @@ metadata:
 spec:
   selector: {ray.io/cluster: timetier, ray.io/node-type: head}
   ports:
-    - {name: http, port: 8270}
+    - {name: https, port: 8270}
 ---
 # The HTTP gateways: the first of each zone, since further ones have other ports. They serve while the head is away.
 # `timetier token create` in the head makes a token for http://timetier-gateway:8271.

@@ -118,17 +118,21 @@ client:                       # time-outs of the client, and limits for merging 
 zones: null                   # placement of nodes in zones, see production.yaml; null = all on Ray's head
 
 network:                      # addresses and certificates of the nodes
-  tcp_host: 127.0.0.1         # address at which nodes listen and are reached; auto = that of the machine in Ray
+  tcp_host: 127.0.0.1         # where nodes listen; auto = the machine's address in Ray; other addresses than loopback need TLS
   tls_cert: null              # PEM files for TLS: set all three, or none
   tls_key: null
   tls_ca: null
   tls_name: null              # DNS name in all certificates; null = each contains its node's address
   compress: null              # compress large messages between machines; null = only without TLS
   max_connections: 10000      # of clients, to each node; each Ray worker that uses a table is a client
+  allow_plain_tcp: false      # true = no TLS on other addresses than loopback, as in a network that is encrypted already
 
 dashboard:                    # web pages for operators: `timetier dashboard`
-  host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all; it always needs its token
+  host: 127.0.0.1             # address at which it listens; 0.0.0.0 = all; other addresses than loopback need TLS
   port: 8270                  # if it is in use, another one is taken
+  tls_cert: null              # PEM files with its certificate and the key
+  tls_key: null
+  allow_plain_http: false     # true = no TLS on other addresses than loopback, as behind a proxy that ends TLS
 
 gateway:                      # HTTP for applications; every request needs a token: `timetier token create`
   count: 1                    # gateways in each zone; 0 = none

@@ -41,16 +41,19 @@ backup:                       # see docs/reference/backup.md
 
 network:
   tcp_host: auto              # nodes listen and are reached at the address that Ray has for their machine
-  tls_cert: null              # <- PEM files on every machine, if others can read the network: see docs/reference/security.md
-  tls_key: null
-  tls_ca: null
-  tls_name: null              # DNS name in all certificates; null = each contains its node's address
+  tls_cert: /opt/timetier/node.pem   # <- PEM files on every machine; docs/guide/machines.md creates them
+  tls_key: /opt/timetier/node.key
+  tls_ca: /opt/timetier/ca.pem
+  tls_name: timetier.internal # DNS name in all certificates; null = each contains its node's address
   compress: null              # compress large messages between machines; null = only without TLS
   max_connections: 10000      # clients of each node, such as Ray workers
+  allow_plain_tcp: false      # true, and the four tls_ keys null = no TLS, as in a network that is encrypted already
 
 dashboard:
-  host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; `timetier dashboard` prints its token
-  port: 8270                  # on the head
+  host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; then set the last two
+  port: 8270                  # on the head; `timetier dashboard` prints its token
+  tls_cert: null              # <- PEM files with its certificate and the key
+  tls_key: null
 
 gateway:                      # let a load balancer check GET /readyz
   host: 127.0.0.1             # <- 0.0.0.0 = also from other machines; then set the next two

@@ -8,6 +8,10 @@ storage: {groups: 3}          # each zone is first, second and third choice once
 cache: {nodes: 3, budget_mb: 1024}
 cold: {groups: 3}
 sink: {every: 24h}
-network: {tcp_host: auto}
-dashboard: {host: 0.0.0.0}
+network:
+  tcp_host: auto
+  tls_cert: /opt/timetier/node.pem
+  tls_key: /opt/timetier/node.key
+  tls_ca: /opt/timetier/ca.pem
+  tls_name: timetier.internal
 default_table: {cold_after: 30d}

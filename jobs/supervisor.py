@@ -31,6 +31,7 @@ from ..actors.runtime.local_ray import (
     stop_local_ray,
 )
 from ..actors.runtime.supervisor_lock import is_ending, is_in_place, sign, take_lock
+from ..cluster.support.helper_process import with_own_isolation
 from ..cluster.errors import ConfigError, TimeTierError
 from ..cluster.logs.writer import start_log
 
@@ -71,7 +72,7 @@ def supervise_in_background(orders: Orders, environment: Mapping[str, str]) -> N
             stderr=subprocess.DEVNULL,
             start_new_session=True,
             cwd=orders.data_dir,
-            env=environment,
+            env=with_own_isolation(environment),
             pass_fds=[lock],
         )
         sign(lock, process.pid, orders.namespace)

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ..cluster.config.model import Config
+from ..cluster.config.model import Config, DashboardConfig, NetworkConfig
 from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_document
 from ..cluster.connection.local_stores import NAMESPACE
 from ..cluster.errors import ConfigError, InvalidRequest
@@ -69,7 +69,9 @@ def local_config(given: ConfigLike, folder: Path) -> Config:
         if reduce(getattr, key.split("."), config) != fixed:
             place = document.at(tuple(key.split(".")))
             raise ConfigError(f"{place}: {key} is for a cluster: leave it out, or start one with `timetier up`")
-    return config
+    # It has no dashboard, and its nodes have only Unix sockets.
+    network = config.network.model_copy(update={"tcp_host": NetworkConfig().tcp_host})
+    return config.model_copy(update={"network": network, "dashboard": DashboardConfig()})
 
 
 @contextlib.contextmanager

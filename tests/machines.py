@@ -57,6 +57,7 @@ WORKER = "10.0.0.5"  # of other people's jobs: it is in Ray only during one even
 _ALL = (*MACHINES, WORKER)
 _START = "Start a cluster"
 _ON_THE_HEAD, _TAKE_OVER = "Keep the data on the head", "Where nodes run"
+_PRODUCTION = "configs/production.yaml"
 _TRIAL = "--namespace trial --data-dir ~/trial"
 _INSTALLS = re.compile(r"^(sudo install|python3 -m venv|\S*pip install) ")
 _SAMPLE, _EVERY = "jobs/commits.parquet", 8  # only each eighth row is loaded; the demo loads all
@@ -241,6 +242,10 @@ class Machines:
 
     def _shell(self, machine: str, command: str) -> list[str]:
         named = {"/opt/timetier": f"{self._here}/opt", "/var/lib/timetier": f"{self._here}/data"}
+        if _PRODUCTION in command:  # it names the certificates' folder
+            own = self._folder / "production.yaml"
+            own.write_text((ROOT / _PRODUCTION).read_text().replace("/opt/timetier", named["/opt/timetier"]))
+            command = command.replace(_PRODUCTION, str(own))
         for name, path in named.items():
             command = command.replace(name, path)
         if "scp " not in command:  # it finds the folder by the name
@@ -431,7 +436,7 @@ class Trial:
         join = "ray start --address=$RAY_ADDRESS --labels zone=c"
         data, with_data = self._folder / WORKER / "data", {"storage-0-2", "cold-0-2"}
         before = self._client.ask("status")["nodes"]["storage-0-2"]["incarnation"]
-        self._do(HEAD, f"scp -p /opt/timetier/token /opt/timetier/env {WORKER}:/opt/timetier/")
+        self._do(HEAD, f"scp -p /opt/timetier/{{token,env,ca.pem,node.*}} {WORKER}:/opt/timetier/")
         self._start_ray(WORKER, f"RAY_memory_monitor_refresh_ms=250 RAY_memory_usage_threshold=1 {join}")
         _until("the worker is marked", lambda: {path.name for path in data.glob("elsewhere/*")} == with_data)
         self._do(ZONE_C, "ray stop")

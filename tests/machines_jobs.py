@@ -26,7 +26,7 @@ from .machines import HEAD, MACHINES, ZONE_A, Machines, Trial, _until, run_trial
 _CONFIG = {
     "buckets": 256,
     "zones": {"names": ["a", "b", "c"]},
-    "network": {"tcp_host": "auto"},
+    "network": {"tcp_host": "auto", "allow_plain_tcp": True},
     "sink": {"every": None},
     "gateway": {"count": 0},
     "default_table": {},

@@ -22,6 +22,7 @@ import ray
 from ...cluster.node_names import is_node, tier_of
 from ...cluster.scripting.shares import Connection, Runner, Share, TaskLost
 from ...cluster.support.error_reasons import root_cause
+from ...cluster.version import __version__
 from ..runtime.blocking_calls import in_thread
 from ..runtime.environments import pin_options
 from ..runtime.ray_internals import named_actors, with_backpressure
@@ -176,7 +177,8 @@ class TaskRunner(Runner):
     async def _in_task(self, share: Share[T], machine: _Machine, attempt: int) -> T:
         portion, every_s = self._portion_of_a_task(), report_interval_s(self._at_once())
         pickled = pickle.dumps((share.work, share.needs))
-        order = Order(self._connect, self._topology.cluster_id, pickled, attempt, portion, self._delay_s(), every_s)
+        cluster_id = self._topology.cluster_id
+        order = Order(self._connect, cluster_id, pickled, attempt, portion, self._delay_s(), every_s, __version__)
         options = {"name": f"timetier {share.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
         task = _Task(options, order)
         self._portions += portion

@@ -22,6 +22,7 @@ from ...cluster.errors import TimeTierError
 from ...cluster.scripting.shares import Connection, Site
 from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.interruption import interruptible
+from ...cluster.version import __version__
 from ..runtime.process_facts import ray_threads_cpu_s
 
 _WAKE_S = 1.0  # `ray.cancel` does not interrupt a wait
@@ -36,7 +37,11 @@ Connect = Callable[[], Awaitable[ClusterStore]]
 
 
 class Order(NamedTuple):
-    """What a task is to do. `pickled`: the `work` and the `needs` of its share."""
+    """What a task is to do. `pickled`: the `work` and the `needs` of its share.
+
+    `release`: that of the job. A job of 0.8 sends none. A task of 0.8 can't unpickle an order that has one, which the
+    job takes for a refusal.
+    """
 
     connect: Connect
     cluster_id: str
@@ -45,6 +50,7 @@ class Order(NamedTuple):
     rate_portion: float
     delay_s: float
     report_every_s: float
+    release: str = "0.8"
 
 
 class TaskMessage(NamedTuple):
@@ -124,7 +130,7 @@ class _Worker(threading.Thread):
     async def _work(self) -> None:
         order, has_begun, began_s = self._order, False, time.monotonic()
         try:
-            work = await asyncio.to_thread(_prepared, order.pickled)
+            work = await asyncio.to_thread(_prepared, order)
             self._began_ray_cpu_s = ray_threads_cpu_s()
             self._began_cpu_s = time.process_time()  # imports are part of the worker's start
             async with await order.connect() as store:
@@ -152,9 +158,11 @@ class _Worker(threading.Thread):
             self._tell(ENDED, result)
 
 
-def _prepared(pickled: bytes) -> Any:
+def _prepared(order: Order) -> Any:
     """Return the work of a share, if this machine can do it."""
-    work, needs = pickle.loads(pickled)
+    if order.release != __version__:  # the pickle names code, which may mean something else here
+        raise TimeTierError(f"they run timetier {__version__}, and the job runs {order.release}")
+    work, needs = pickle.loads(order.pickled)
     for need in needs:
         need()
     return work

@@ -77,6 +77,6 @@ def refuse_new_cluster_on_several_machines(data_dir: Path) -> None:
     raise ConfigError(
         f"no cluster was created: this Ray has {len(search.machines)} machines, and no zones say which of them keep "
         "the data. Start Ray on three lasting machines with `--labels zone=a`, `zone=b` and `zone=c`, and add the "
-        "lines `zones: {names: [a, b, c]}` and `network: {tcp_host: auto}` to the file of --config. Or keep all data "
-        "on the head: `timetier up --one-machine`"
+        "line `zones: {names: [a, b, c]}` and the `network` of production.yaml to the file of --config. Or keep all "
+        "data on the head: `timetier up --one-machine`"
     )

@@ -2,7 +2,7 @@
 
 `timetier up` without an address starts it and leaves it running: a `ray start --head --block` in its own session,
 described in `<data folder>/ray/head.json`. Several can run side by side; each has its own ports, temporary folder and
-token, so that only users who can read the data folder may use the cluster.
+token, so that only users who can read the data folder may use the cluster. It listens only on loopback.
 
 A copy of a data folder contains the description, too, but of the original's Ray. So the head keeps a file of its folder
 open and locked, `<data folder>/ray/running`: in a moved folder this is the same file, in a copy it is another one.
@@ -34,6 +34,7 @@ import msgspec
 
 from ...cluster.errors import ConfigError, Unavailable
 from ...cluster.support.durable_file import make_folder_durably, private_opener, write_durably
+from ...cluster.support.helper_process import with_own_isolation
 from ...cluster.support.own_folder import is_locked
 from .endings import CRASH, REBOOT, VITAL_PARTS, Ending, crash_reason, keep_logs, read_ending, write_ending
 from .ports import free_ports, require_client_port
@@ -41,6 +42,8 @@ from .processes import children_named, is_of_earlier_boot, process_family, send_
 from .proxies import proxy_exceptions
 from .ray_internals import ADDRESS_FILE, UV_SETTING, reload_settings
 from .supervisor_lock import supervisor_dismissed
+
+LOOPBACK = "127.0.0.1"
 
 _LONGEST_TEMP_DIR = 38  # bytes: Ray adds about 60 for its sockets, and a socket's path is limited to 107
 _ATTEMPTS = 3  # another process may take a chosen port before Ray binds it
@@ -53,13 +56,12 @@ _KILLED_S = 60.0  # SIGKILL takes effect immediately, unless the machine is busy
 _OBJECT_STORE_BYTES = 512 << 20
 _POLL_S = 0.05
 _LONG_TIMEOUTS = {
-    # By default Ray continues without a dashboard, kills processes that take a minute to start, and declares the only
-    # machine dead when it is busy for long. Real failures are still detected: the head watches its processes.
+    # By default Ray continues without a dashboard, and declares the only machine dead when it is busy for long. Real
+    # failures are still detected: the head watches its processes.
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "600",
     "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "600",
     "RAY_CLIENT_SERVER_CHECK_CHANNEL_TIMEOUT_S": "600",
     "RAY_NUM_REDIS_GET_RETRIES": "600",  # seconds to wait for its control store
-    "RAY_worker_register_timeout_seconds": "600",
     "RAY_gcs_rpc_server_reconnect_timeout_s": "600",
     "RAY_health_check_failure_threshold": "60",  # checks, 10 s apart
 }
@@ -75,6 +77,9 @@ _SPARE_NODES = {
     # prefer them, too. With these defaults the kernel kills the largest process.
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_worker_oom_score_adjustment": "0",
+    # Ray starts one process for each CPU at a time. One that dies while it starts keeps its place for this long, and so
+    # may keep a node from restarting. One that takes longer to start is killed.
+    "RAY_worker_register_timeout_seconds": "50",
 }
 
 
@@ -108,7 +113,7 @@ class LocalRay(msgspec.Struct, frozen=True):
 
     @property
     def client_address(self) -> str:
-        return f"ray://{self.address.rpartition(':')[0] or '127.0.0.1'}:{self.client_port}"
+        return f"ray://{self.address.rpartition(':')[0] or LOOPBACK}:{self.client_port}"
 
 
 def find_local_ray(data_dir: Path) -> LocalRay | None:
@@ -377,7 +382,7 @@ def _locked_folder(folder: Path, kind: int) -> Iterator[int]:
 
 def _targets(metrics_port: int) -> bytes:
     """Return where Prometheus finds the metrics, in the format of its `file_sd_configs`."""
-    return msgspec.json.encode([{"targets": [f"127.0.0.1:{metrics_port}"]}])
+    return msgspec.json.encode([{"targets": [f"{LOOPBACK}:{metrics_port}"]}])
 
 
 def _command(temp_dir: str, ports: list[int], num_cpus: int | None) -> list[str]:
@@ -396,7 +401,8 @@ def _command(temp_dir: str, ports: list[int], num_cpus: int | None) -> list[str]
         # Each process takes any free port: from Ray's fixed range, two Rays on one machine would pick the same ones.
         "--min-worker-port=0",
         "--max-worker-port=0",
-        "--dashboard-host=127.0.0.1",
+        f"--node-ip-address={LOOPBACK}",  # with any other address, most of its servers listen on all
+        f"--dashboard-host={LOOPBACK}",
         "--include-dashboard=true",
         f"--object-store-memory={_OBJECT_STORE_BYTES}",
     ]
@@ -413,7 +419,7 @@ def settings_of_local_ray(data_dir: Path) -> dict[str, str]:
 
 
 def _child_environment(data_dir: Path, temp_dir: str) -> dict[str, str]:
-    mine = {k: v for k, v in os.environ.items() if k not in {"RAY_ADDRESS", "RAY_AUTH_TOKEN"}}
+    mine = {k: v for k, v in with_own_isolation(os.environ).items() if k not in {"RAY_ADDRESS", "RAY_AUTH_TOKEN"}}
     return {
         **_LOW_IDLE_CPU,
         **_SPARE_NODES,
@@ -422,6 +428,8 @@ def _child_environment(data_dir: Path, temp_dir: str) -> dict[str, str]:
         UV_SETTING: "0",
         **mine,
         **settings_of_local_ray(data_dir),
+        # Despite its name this holds on Linux too. Without it, Ray replaces loopback by the machine's address.
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "TMPDIR": str(_inner_tmp(temp_dir)),  # removed when the Ray is stopped, with the files of killed processes
         # By default Ray waits 30 s after SIGTERM for actors to end by themselves, but they end only on request.
         "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",

@@ -23,7 +23,7 @@ from ...cluster.support.per_process import PerProcess
 from . import ray_internals
 from .forks import inherits_ray, note_ray
 from .late_import import after_import_of_ray
-from .local_ray import apply_settings, find_local_ray, remark_on_copy, settings_of_local_ray, use_local_ray
+from .local_ray import LOOPBACK, apply_settings, find_local_ray, remark_on_copy, settings_of_local_ray, use_local_ray
 from .proxies import proxy_exceptions
 from .ray_guest import RayUseDetector, preserve_process_state, quiet_start
 from .ray_refcount import RayRefCount
@@ -264,6 +264,8 @@ def _begin_session(address: str, folder: Path) -> None:
     os.environ.update(proxy_exceptions(os.environ))
     _check_listening(address)
     own_ip = "" if place.settings is None else locate_local_ray(folder).address.rpartition(":")[0].strip("[]")
+    if address.rpartition(":")[0] == LOOPBACK:  # Ray would call the machine's address instead, where none may listen
+        own_ip = LOOPBACK
     for attempt in range(1, _ATTEMPTS + 1):
         try:
             with quiet_start(own_ip):

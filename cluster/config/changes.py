@@ -13,10 +13,12 @@ from pydantic import BaseModel
 from ..errors import ConfigError
 from .fields import parse_duration
 from .model import Config
+from .plain_text import Listener
 
 _NAMED_KEYS = 8  # in one message
 _NEW_CLUSTER = "it is fixed when a cluster is created: keep it, or restore a backup into a new cluster"
 _OUTAGE = "keep it, or run `timetier down`, then `timetier up --config`"
+_PERMISSIONS = {"network": "allow_plain_tcp", "dashboard": "allow_plain_http"}
 _FIXED = {
     "namespace": _NEW_CLUSTER,
     "data_dir": "keep it, or run `timetier down`, move the folder, and run `timetier up`",
@@ -68,6 +70,38 @@ def check_while_running(new: Config, configured: Config, running: Config) -> Non
         problems.append(f"network.tls_cert: nodes with and without TLS can't reach each other: {_OUTAGE}")
     if problems:
         raise ConfigError("; ".join(problems))
+
+
+def check_plain_text(new: Config, kept: Config | None) -> None:
+    """Raise ConfigError if the nodes or the dashboard begin to break the rule of `plain_text.py`.
+
+    `kept`: the cluster's configuration until now; None for a new cluster.
+    """
+    problems = [
+        f"{name}: {problem}"
+        for name in _PERMISSIONS
+        if (problem := _plain_text_problem(new, name)) and not (kept and _plain_text_problem(kept, name))
+    ]
+    if problems:
+        raise ConfigError("; ".join(problems))
+
+
+def without_needless_permissions(new: Config, kept: Config) -> Config:
+    """Leave out a permission for plain text where a cluster from before the rule has never needed one.
+
+    So one file serves it and a new cluster: the key restarts no node, and need not wait for the end of an upgrade.
+    """
+    sections = {
+        name: getattr(new, name).model_copy(update={key: False})
+        for name, key in _PERMISSIONS.items()
+        if _plain_text_problem(kept, name)
+    }
+    return new.model_copy(update=sections)
+
+
+def _plain_text_problem(config: Config, section: str) -> str:
+    listener: Listener = getattr(config, section).listener
+    return listener.problem()
 
 
 def to_yaml(config: Config) -> str:

@@ -7,7 +7,8 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
 from . import defaults
-from .fields import FullPath, Seconds, Section, added_key
+from .fields import FullPath, Seconds, Section, added_key, gated_key
+from .plain_text import PLAIN_TEXT_KEYS, Listener, check_pair
 
 MOST_CONNECTIONS = 50_000
 _LABEL_KEY = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
@@ -83,7 +84,7 @@ class NetworkConfig(Section):
         min_length=1,
         max_length=253,
         description="address at which nodes listen and are reached, or auto: the address that Ray has for each "
-        "machine; nodes of one machine also use Unix sockets",
+        "machine; nodes of one machine also use Unix sockets. Other addresses than loopback need TLS",
     )
     tls_cert: FullPath | None = Field(
         default=None, description="PEM file with each node's certificate; all three or none"
@@ -107,6 +108,16 @@ class NetworkConfig(Section):
         le=MOST_CONNECTIONS,
         description="connections of clients to each node; a client is any process that uses a table, such as a worker",
     )
+    allow_plain_tcp: StrictBool = gated_key(
+        PLAIN_TEXT_KEYS,
+        default=False,
+        description="true = no TLS on other addresses than loopback, as in a network that is encrypted already",
+    )
+
+    @property
+    def listener(self) -> Listener:
+        keys = "tcp_host", "tls_cert, tls_key and tls_ca", "allow_plain_tcp"
+        return Listener(self.tcp_host, self.tls_cert, self.allow_plain_tcp, keys)
 
     @property
     def compresses(self) -> bool:
@@ -133,12 +144,32 @@ class DashboardConfig(Section):
         default="127.0.0.1",
         min_length=1,
         max_length=253,
-        description="address at which the dashboard listens, on the head; 0.0.0.0 = all. It always needs the token "
-        "that `timetier dashboard` prints",
+        description="address at which the dashboard listens, on the head; 0.0.0.0 = all. Other addresses than "
+        "loopback need TLS. It always needs the token that `timetier dashboard` prints",
     )
     port: StrictInt = Field(
         default=8270, ge=0, le=65_535, description="port of the dashboard; if it is in use, another one is taken"
     )
+    tls_cert: FullPath | None = gated_key(
+        PLAIN_TEXT_KEYS, default=None, description="PEM file with its certificate and the chain"
+    )
+    tls_key: FullPath | None = gated_key(
+        PLAIN_TEXT_KEYS, default=None, description="PEM file with the certificate's private key"
+    )
+    allow_plain_http: StrictBool = gated_key(
+        PLAIN_TEXT_KEYS,
+        default=False,
+        description="true = no TLS on other addresses than loopback, as behind a proxy that ends TLS",
+    )
+
+    @property
+    def listener(self) -> Listener:
+        return Listener(self.host, self.tls_cert, self.allow_plain_http)
+
+    @model_validator(mode="after")
+    def _tls_whole(self) -> DashboardConfig:
+        check_pair(self.tls_cert, self.tls_key)
+        return self
 
 
 class ZonesConfig(Section):

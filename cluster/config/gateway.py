@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
 from .fields import FullPath, Section
+from .plain_text import Listener, check_pair
 
 # As browsers send it: in lower case, without a path or the scheme's own port.
 _ORIGIN = re.compile(r"\*|(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://([a-z0-9_.-]+|\[[0-9a-f:]+\])(:\d+)?")
@@ -78,19 +78,7 @@ class GatewayConfig(Section):
 
     @model_validator(mode="after")
     def _tls_beyond_loopback(self) -> GatewayConfig:
-        if (self.tls_cert is None) != (self.tls_key is None):
-            missing = "tls_key" if self.tls_key is None else "tls_cert"
-            raise ValueError(f"{missing} is not set: set tls_cert and tls_key, or neither")
-        if self.tls_cert is None and not self.allow_plain_http and not _is_loopback(self.host):
-            raise ValueError(
-                f"host = {self.host!r} is not loopback, and tokens would cross the network in clear: set tls_cert and "
-                "tls_key, or allow_plain_http = true"
-            )
+        check_pair(self.tls_cert, self.tls_key)
+        if problem := Listener(self.host, self.tls_cert, self.allow_plain_http).problem():
+            raise ValueError(problem)
         return self
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -42,6 +42,7 @@ _MOST_DESCRIPTORS = 8
 _KEPT_OUTPUT_BYTES = 4096
 _READY = "\0ready\0"  # and the pid
 _PID_BYTES = 8
+_VARIABLE_CHARACTERS = 30_000  # Linux takes 128 KiB in one environment variable
 _PACKAGE = __name__.partition(".")[0]
 _PACKAGE_FOLDER = Path(__file__).absolute().parents[2]
 
@@ -51,7 +52,8 @@ _PACKAGE_FOLDER = Path(__file__).absolute().parents[2]
 # The garbage collector would scan the imported modules over and over, and again at the exit.
 _LAUNCH = """\
 import gc, os, sys
-package, folder, installed, others = os.environ.pop("TIMETIER_HELPER_PATH").split("\\n\\n")
+pieces = [os.environ.pop(name) for name in sorted(os.environ) if name.startswith("TIMETIER_HELPER_PATH_")]
+package, folder, installed, others = "".join(pieces).split("\\n\\n")
 library = os.path.dirname(os.__file__)
 own = [entry for entry in sys.path if entry not in others.split("\\n")]
 standard = [entry for entry in sys.path if entry == library or os.path.basename(entry) == "lib-dynload"]
@@ -82,6 +84,16 @@ def find_python() -> str | None:
     return next((str(path) for path in found if "python" in path.name.lower() and os.access(path, os.X_OK)), None)
 
 
+def with_own_isolation(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a Python that ignores what this one does by `-I`, `-E` or `-s`.
+
+    Unlike those options, it also reaches the Pythons that the child starts, such as Ray's workers.
+    """
+    ignored = ("PYTHON",) if sys.flags.ignore_environment else ()
+    kept = {name: value for name, value in environment.items() if not name.startswith(ignored)}
+    return kept | ({"PYTHONNOUSERSITE": "1"} if sys.flags.no_user_site else {})
+
+
 class HelperProcess:
     """Starts a `module` that calls `serve_channels`, and blocks until it does.
 
@@ -89,8 +101,9 @@ class HelperProcess:
     """
 
     def __init__(self, module: str, *arguments: str, environment: Mapping[str, str] | None = None) -> None:
-        variables = dict(os.environ if environment is None else environment)
-        variables["TIMETIER_HELPER_PATH"] = _import_path()
+        variables, path = with_own_isolation(os.environ if environment is None else environment), _import_path()
+        for at in range(0, len(path), _VARIABLE_CHARACTERS):
+            variables[f"TIMETIER_HELPER_PATH_{at:09}"] = path[at : at + _VARIABLE_CHARACTERS]
         ours, theirs = socket.socketpair()
         with ours:
             with theirs:

@@ -36,7 +36,7 @@ def dashboard(rotate_token: bool, cluster: ClusterOptions) -> None:
     """Open the dashboard in a browser, and print its address.
 
     The address logs in once, within an hour. The token works until it is replaced: in the dashboard's form, or for
-    programs as `Authorization: Bearer TOKEN`. For other machines, set `dashboard.host` in the configuration.
+    programs as `Authorization: Bearer TOKEN`. For other machines, configure `dashboard.host` and a certificate.
     """
     cluster.enter()
     from ...actors.lifecycle.actor_calls import call_actor, running_router

@@ -40,7 +40,7 @@ def token() -> None:
     "--table", "tables", metavar="NAME", multiple=True, required=True, help="Repeat it for several; '*' for all."
 )
 @click.option("--owner", help="Only this owner.")
-@click.option("--prefix", help="Only owners that begin with this. End it with a separator, as in acme/.")
+@click.option("--prefix", help="Only owners that begin with this. It must end with a separator, as in acme/.")
 @click.option("--read", is_flag=True, help="May read, count and watch items.")
 @click.option("--write", is_flag=True, help="May append, put and replace items.")
 @click.option("--append", is_flag=True, help="May append items, but not put or replace any.")

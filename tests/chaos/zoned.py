@@ -57,7 +57,7 @@ class ZonedSystem(System):
                 zones={"names": list(ZONES)},
                 cache={"nodes": len(ZONES)},
                 cold=cold,
-                network={"tcp_host": "auto"},
+                network={"tcp_host": "auto", "allow_plain_tcp": True},
                 # A namespace has a loopback of its own, and no other address than that on the bridge.
                 gateway={"host": "0.0.0.0", "allow_plain_http": True} if self.network else {"port": 0},
             ).open_gateways()

@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 import yaml
 from ray.dashboard.modules.job.cli import submit
+from timetier.actors.client.share_tasks import TASK_BYTES, tasks_on
 from timetier.cluster.config.budget import budget_mb
+from timetier.cluster.config.changes import check_plain_text
 from timetier.cluster.config.model import Config, load_config
 from timetier.cluster.config.placement import machines_of, place_nodes
 from timetier.cluster.config.schedule import check_cron, time_zone
@@ -248,7 +250,16 @@ def test_each_zone_gets_its_replicas_and_room_for_them(manifest: Manifest) -> No
         object_store = int(group["rayStartParams"]["object-store-memory"])
         assert size(shared["sizeLimit"]) >= object_store + tiers["storage"] * (config.storage.version_cache_mb << 20)
         needed = sum(budget_mb(tier, config) * count for tier, count in tiers.items()) + 2_048
-        assert size(container["resources"]["limits"]["memory"]) >= needed << 20
+        tasks = 2 * tasks_on(0, int(group["rayStartParams"]["memory"]))  # of a sink run and a backup
+        assert size(container["resources"]["limits"]["memory"]) >= (needed << 20) + tasks * TASK_BYTES
+
+
+def test_every_pod_has_the_certificates(manifest: Manifest) -> None:
+    network, dashboard = manifest.config.network, manifest.config.dashboard
+    for group in (manifest.head, *manifest.zones):
+        for path in (network.tls_cert, network.tls_key, network.tls_ca, dashboard.tls_cert, dashboard.tls_key):
+            assert "secret" in mounts(group)[str(path.parent)]
+    check_plain_text(manifest.config, None)
 
 
 def test_all_that_must_survive_is_on_volumes_and_no_two_pods_share_one(manifest: Manifest) -> None:

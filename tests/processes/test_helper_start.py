@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -43,6 +44,19 @@ def python(code):
 def test_a_debugger_does_not_hold_the_helper_up(opening):
     listen = "import debugpy, timetier; debugpy.listen(('127.0.0.1', 0))"
     assert python(f"{listen}\nstore = {opening}\n{WRITE}") == "True"
+
+
+@WITH_HELPER
+def test_the_helper_ignores_the_variables_that_the_application_ignores(opening, tmp_path):
+    command = [sys.executable, "-I", "-c", f"import timetier\nwith {opening} as store: {WRITE}"]
+    foreign = os.environ | {"PYTHONHOME": str(tmp_path)}
+    done = subprocess.run(command, env=foreign, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert done.stdout.strip() == "True", done.stderr
+
+
+def test_the_import_path_may_be_longer_than_an_environment_variable():
+    longer = "import sys, timetier; sys.path += [f'/missing/{number:0200}' for number in range(750)]"
+    assert python(f"{longer}\nwith timetier.local() as store: {WRITE}") == "True"
 
 
 @WITH_HELPER

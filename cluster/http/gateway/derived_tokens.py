@@ -30,7 +30,7 @@ def looks_derived(token: str) -> bool:
 def sign(rights: DerivedRights, parent: Rights) -> str:
     """Return a token with these rights. Raises TooLarge."""
     payload = msgspec.msgpack.encode((_FORMAT, rights))
-    token = _PREFIX + _jws.encode(payload, parent.signing_key, _ALGORITHM, {"kid": parent.name, "typ": None})
+    token = _PREFIX + _jws.encode(payload, _key(parent), _ALGORITHM, {"kid": parent.name, "typ": None})
     if len(token) > MAX_CHARACTERS:
         raise TooLarge(
             f"the token would have {len(token)} characters, and the limit is {MAX_CHARACTERS}: name fewer owners or "
@@ -50,8 +50,13 @@ def verify(token: str, parents: Mapping[str, Rights]) -> DerivedRights | None:
         parent = parents.get(_jws.get_unverified_header(text).get("kid", ""))
         if parent is None:
             return None
-        payload = _jws.decode(text, parent.signing_key, [_ALGORITHM])
+        payload = _jws.decode(text, _key(parent), [_ALGORITHM])
         number, rights = msgspec.msgpack.decode(payload, type=tuple[int, DerivedRights])
     except (jwt.PyJWTError, msgspec.DecodeError):
         return None
     return msgspec.structs.replace(rights, digest=parent.family) if number == _FORMAT else None
+
+
+def _key(parent: Rights) -> jwt.Key:
+    """Unlike `Key.load`, this takes any bytes, also random ones that happen to look like a public key."""
+    return jwt.Key.from_secret(parent.signing_key, _ALGORITHM, jws=_jws)

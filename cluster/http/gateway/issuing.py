@@ -14,7 +14,7 @@ from ..schema import types
 from ..schema.names import joined
 from .derived_tokens import sign
 from .requests import Request
-from .rights import ALL_TABLES, NO_OWNER, DerivedRights, Rights, check_subject
+from .rights import ALL_TABLES, NO_OWNER, DerivedRights, Rights, check_prefix, check_subject
 
 
 async def issue_token(request: Request) -> types.IssuedToken:
@@ -96,6 +96,8 @@ def _owners_within(parent: Rights, asked: types.IssueBody) -> tuple[tuple[bytes,
         raise InvalidRequest("`prefix` is empty: for all owners pass `all_owners`")
     if parent.owner or not parent.has_owner(owner_bytes(prefix)):
         raise parent.refusal(f"those that begin with {owner_text(prefix)}")
+    if prefix != parent.prefix:  # that of a parent from before 0.9 may end in any way
+        check_prefix(prefix)
     return (), prefix
 
 

@@ -5,6 +5,7 @@ Rights are checked before the store is accessed, so a refusal reveals nothing ab
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Hashable, Iterable
 from typing import Literal
 
@@ -193,3 +194,13 @@ def check_subject(subject: str) -> None:
     """Raise InvalidRequest unless this can be a subject."""
     if not 0 < len(subject) <= MAX_SUBJECT_CHARACTERS:
         raise InvalidRequest(f"the subject has {len(subject)} characters: pass 1 to {MAX_SUBJECT_CHARACTERS}")
+
+
+def check_prefix(prefix: bytes) -> None:
+    """Raise InvalidRequest if a new token's prefix ends within a name: `user1` would cover `user12`."""
+    last = prefix.decode(errors="replace")[-1:]
+    if last and unicodedata.category(last)[0] in "LMN":  # letters, their marks, and digits, of any script
+        raise InvalidRequest(
+            f"the prefix {owner_text(prefix)} ends in a letter or digit, so it would also cover longer names: end it "
+            f"with a separator, as in {owner_text(prefix + b'/')}, or name the owners themselves"
+        )

@@ -26,7 +26,7 @@ from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
 from ...timelines.packed_items import Item
 from .revocations import Revocations
-from .rights import ALL_TABLES, Rights, check_subject
+from .rights import ALL_TABLES, Rights, check_prefix, check_subject
 from .subject_rates import SubjectRates
 
 if TYPE_CHECKING:
@@ -194,6 +194,7 @@ def _check(store: AsyncStore, rights: Rights) -> None:
     _check_name(rights.name)
     if not rights.has_all_owners:
         owner_bytes(rights.owner or rights.prefix)
+    check_prefix(rights.prefix)
     if "consume" in rights.verbs and not (rights.has_all_owners and "read" in rights.verbs):
         raise InvalidRequest("a token that may consume must be for all owners, and may read: a group gets them all")
     if len(rights.tables) > MAX_TABLES:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ...backup.redacted_uri import RedactedUri
 from ...cold_placement import ColdPlacement, name_of
+from ...config.changes import without_needless_permissions
 from ...config.model import ColdConfig, Config
 from ...identity.folder_identity import Refused
 from ...keys import digest_seed
@@ -54,7 +55,7 @@ class Changes(msgspec.Struct, frozen=True):
 
 def successor(config: Config, kept: Config) -> Config:
     """Return `config` as the successor of `kept`, with the credentials that `timetier config show` has left out."""
-    config = config.replacing(kept)
+    config = without_needless_permissions(config.replacing(kept), kept)
     if kept.backup.uri is None or config.backup.uri != RedactedUri(kept.backup.uri).shown:
         return config
     return config.model_copy(update={"backup": config.backup.model_copy(update={"uri": kept.backup.uri})})

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterable
 from pathlib import Path
 
+from ...config.changes import check_plain_text
 from ...config.model import Config, load_config
 from ...config.placement import NodePlace
 from ...errors import InvalidRequest
@@ -66,6 +67,7 @@ class RouterState:
         if not path.exists():
             _refuse_orphans(data_dir)
             first = config or load_config(None, data_dir=data_dir).model_copy(update={"namespace": namespace})
+            check_plain_text(first, None)
             shape = first.topology(cluster_id="", namespace="", epoch=0, addresses={}, secret="")
             places = places_of(first, shape, machines, {})
             folder = OwnFolder(path.parent).open(create=True)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from ...config.changes import check_plain_text
 from ...config.model import Config
 from ...config.placement import NodePlace
 from ...errors import InvalidRequest
@@ -81,6 +82,7 @@ class Settings:
         `written`: see `table_policies.check_units`.
         """
         config = self._successor(config)
+        check_plain_text(config, self._store.config)
         changes = msgspec.structs.replace(self.changes, former_config="", ended_tables={})
         self._apply_config(config, machines, self._tables_under(config, is_undo=False), changes, written)
 
@@ -127,6 +129,8 @@ class Settings:
         the former configuration. `written`: see `table_policies.check_units`.
         """
         data = self._store.data
+        if not is_undo:
+            check_plain_text(config, self._store.config)
         if config.to_json() != data.config:
             former = data.config if is_proven else self.changes.former_config or data.config
             tables = self._tables_under(config, is_undo=is_undo)

@@ -21,6 +21,7 @@ import pytest
 import timetier
 from timetier.actors.client import share_tasks
 from timetier.actors.client.connection import connect_async
+from timetier.actors.client.share_worker import Order
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.cluster.config.model import Config
 from timetier.cluster.connection.sink_run import sink_once
@@ -75,6 +76,34 @@ def test_a_killed_task_is_repeated_and_a_machine_that_cannot_do_a_share_leaves_i
     lost, refusal = with_runner(steps)
     assert re.fullmatch(r"the task `trial` on \S+ was lost \(WorkerCrashedError\), and is repeated", lost)
     assert re.fullmatch(r"tasks on \S+ can't do their share, so this command does it: no such folder", refusal)
+
+
+class UnknownOrder:
+    """Fails to unpickle in the way that this release's order does in a task of 0.8."""
+
+    def __init__(self, *fields: Any) -> None:
+        self._fields = fields
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Order, (*self._fields, "a further field")
+
+
+@pytest.mark.parametrize(
+    ("order", "reason"),
+    [(lambda *fields: Order(*fields[:-1]), "and the job runs 0.8"), (UnknownOrder, "so this command does it")],
+    ids=["job of 0.8", "task of 0.8"],
+)
+def test_a_task_of_another_release_leaves_its_share_to_the_job(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, order: Any, reason: str
+) -> None:
+    monkeypatch.setattr(share_tasks, "Order", order)
+
+    async def steps(runner: Runner) -> None:
+        results = await runner.results([Share("trial", partial(sample_shares.die, 0))] * 2)
+        assert [pid for _, pid, _ in results] == [os.getpid()] * 2
+
+    (refusal,) = with_runner(steps)
+    assert reason in refusal
 
 
 @pytest.mark.full

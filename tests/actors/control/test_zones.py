@@ -56,7 +56,7 @@ class Zones:
             storage=StorageConfig(groups=2),
             cache=CacheConfig(nodes=1, budget_mb=16),
             zones=ZonesConfig(names=["a", "b", "c"], host_label="host"),
-            network=NetworkConfig(tcp_host="auto"),
+            network=NetworkConfig(tcp_host="auto", allow_plain_tcp=True),
             gateway=GatewayConfig(port=0),  # these machines share their loopback
             default_table=TableConfig(),
         )

@@ -20,7 +20,8 @@ import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, gateway_of, serve_gateway
 from support.waiting import TIMEOUT_S
-from timetier.cluster.http.gateway import revocations, token_cache
+from timetier.cluster.errors import InvalidRequest
+from timetier.cluster.http.gateway import revocations, token_cache, tokens
 from timetier.cluster.http.gateway.derived_tokens import sign, verify
 from timetier.cluster.http.gateway.revocations import Revocations
 from timetier.cluster.http.gateway.rights import VERBS, DerivedRights, Rights
@@ -70,8 +71,8 @@ def parent(gateway: ServedGateway) -> Parent:
     return Parent(gateway)
 
 
-def statuses(gateway: ServedGateway, *tokens: str) -> list[int]:
-    return [gateway.request("GET", "/v1/token", token=token).status for token in tokens]
+def statuses(gateway: ServedGateway, *held: str) -> list[int]:
+    return [gateway.request("GET", "/v1/token", token=token).status for token in held]
 
 
 def test_a_token_has_at_most_the_rights_and_the_time_of_its_parent(gateway: ServedGateway) -> None:
@@ -88,6 +89,25 @@ def test_a_token_has_at_most_the_rights_and_the_time_of_its_parent(gateway: Serv
     of_one = Parent(gateway, owner=b"room")
     assert of_one.ask(prefix="room").status == 403
     assert gateway.request("GET", "/v1/token", token=of_one.issue()).json["owners"] == [{"owner": "room"}]
+
+
+@pytest.mark.parametrize("prefix", ["user1", "acme/al", "zoë", "zoe\u0308", "用户"])
+def test_a_new_prefix_does_not_end_within_a_name(gateway: ServedGateway, parent: Parent, prefix: str) -> None:
+    refused = parent.ask(prefix=prefix)
+    assert refused.status == 400 and "separator" in str(refused.json)
+    with pytest.raises(InvalidRequest, match="separator"):
+        Parent(gateway, prefix=prefix.encode())
+    assert [parent.ask(prefix=prefix + end).json.keys() >= {"token"} for end in "/:-_"] == [True] * 4
+
+
+def test_a_token_that_has_such_a_prefix_keeps_working(gateway: ServedGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as earlier:
+        earlier.setattr(tokens, "check_prefix", lambda prefix: None)
+        parent = Parent(gateway, prefix=b"room")
+    _, parent.token = gateway.run(tokens.rotate_token(gateway.store, parent.name, 0))
+    for token in (parent.token, parent.issue(), parent.ask(prefix="room").json["token"]):
+        assert gateway.request("GET", ITEMS, token=token).status == 200
+    assert parent.ask(prefix="room1").status == 400
 
 
 def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent) -> None:
@@ -144,8 +164,8 @@ def test_item_times_are_bounded_by_default(gateway: ServedGateway, parent: Paren
 def test_keys_and_accounts_belong_to_the_subject(gateway: ServedGateway, parent: Parent) -> None:
     tokens = parent.issue(), parent.issue(expires_in_s=9_000), parent.issue("bo"), Parent(gateway).issue(), parent.token
     key = {"Idempotency-Key": "k"}
-    versions = [gateway.request("POST", ITEMS, b"", token=token, headers=key).json["version"] for token in tokens]
-    accounts = [gateway.run(gateway.server.api.token_cache.check(token)).account for token in tokens]
+    versions = [gateway.request("POST", ITEMS, b"", token=token, headers=key).json["version"] for token in held]
+    accounts = [gateway.run(gateway.server.api.token_cache.check(token)).account for token in held]
     for found in (versions, accounts):
         assert found[0] == found[1] and len(set(found)) == 4
 
@@ -272,6 +292,7 @@ def test_tokens_cost_no_row_and_bounded_memory(
     assert parent.rows() == 0 and gateway.run(read_version(gateway.store)) == version
 
 
+@pytest.mark.filterwarnings("error::DeprecationWarning")
 def test_only_the_parents_signature_of_a_known_format_counts() -> None:
     parent = Rights(name="p", tables=("*",), verbs=VERBS, signing_key=bytes(32))
     rights = DerivedRights(name="p", tables=("t",), verbs=("read",), subject="ann", issued_at=0)
@@ -279,12 +300,13 @@ def test_only_the_parents_signature_of_a_known_format_counts() -> None:
     assert verify(token, {"p": parent}) == rights
     wrong = [token[:at] + "AB"[token[at] == "A"] + token[at + 1 :] for at in range(len(token) - 1)]
     wrong.append(sign(rights, msgspec.structs.replace(parent, signing_key=b"x" * 32)))
+    secret = jwt.Key.from_secret(parent.signing_key)
     for payload, key, algorithm in (
-        ((1, rights), b"", "none"),
-        ((2, rights), parent.signing_key, "HS256"),
-        ((1, msgspec.structs.asdict(rights) | {"only_from": "here"}), parent.signing_key, "HS256"),
+        ((1, rights), None, "none"),
+        ((2, rights), secret, "HS256"),
+        ((1, msgspec.structs.asdict(rights) | {"only_from": "here"}), secret, "HS256"),
     ):
-        wrong.append("ttd_" + jwt.PyJWS().encode(msgspec.msgpack.encode(payload), key or "", algorithm, {"kid": "p"}))
+        wrong.append("ttd_" + jwt.PyJWS().encode(msgspec.msgpack.encode(payload), key, algorithm, {"kid": "p"}))
     assert [one for one in wrong if verify(one, {"p": parent})] == []
 
 

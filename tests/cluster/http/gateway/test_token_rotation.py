@@ -56,10 +56,10 @@ class Token:
 
 
 def test_rights_keys_and_limits_stay(gateway):
-    token = Token(gateway, prefix=b"room", max_ahead_s=60.0, expires=time.time() + 9 * HOUR_S)
+    token = Token(gateway, prefix=b"room/", max_ahead_s=60.0, expires=time.time() + 9 * HOUR_S)
 
     def seen_by(secret):
-        path = "/v1/tables/t/owners/room/items"
+        path = "/v1/tables/t/owners/room%2F1/items"
         written = gateway.request("POST", path, b"once", token=secret, headers={"Idempotency-Key": "k"}).json
         account = gateway.run(gateway.server.api.token_cache.check(secret)).account
         return written, account, gateway.request("GET", "/v1/token", token=secret).json | {"now_us": 0}
@@ -67,7 +67,7 @@ def test_rights_keys_and_limits_stay(gateway):
     before = seen_by(token.first)
     assert seen_by(token.rotate(0)) == before
     assert seen_by(token.rotate()) == before
-    assert gateway.run(gateway.store.table("t").count("room")) == 1
+    assert gateway.run(gateway.store.table("t").count("room/1")) == 1
 
 
 def test_the_old_secret_ends_with_its_grace_and_takes_its_streams_along(gateway, clock):
