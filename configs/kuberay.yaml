@@ -123,8 +123,8 @@ spec:
               # At least what `timetier status` shows as budget_mb, 2 GiB for Ray, and twice `memory` above, for the
               # tasks of two jobs at once. At the limit Kubernetes ends the whole container, with all its nodes.
               resources:        # <-
-                requests: {cpu: "4", memory: 12Gi}
-                limits: {memory: 12Gi}
+                requests: {cpu: "4", memory: 13Gi}
+                limits: {memory: 13Gi}
               volumeMounts:
                 - {name: data, mountPath: /var/lib/timetier}
                 - {name: cold, mountPath: /mnt/cold}

@@ -45,7 +45,7 @@ def address(ray_session: None, local_ray: LocalRay, tmp_path_factory: pytest.Tem
 def send(address: str, program: Path, tasks: Path, *more: str) -> Any:
     """Run the program. It and its tasks import `timetier` from these folders; Ray tells tasks its working folder."""
     command = [sys.executable, "-P", sends_tables.__file__, address, NAMESPACE, str(tasks), *more]
-    variables = os.environ | {"PYTHONPATH": str(program)}
+    variables = os.environ | {"PYTHONPATH": str(program), "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
     done = subprocess.run(command, env=variables, cwd=tasks, capture_output=True, text=True, timeout=COMMAND_S)
     assert done.returncode == 0, done.stdout + done.stderr
     (report,) = [line for line in done.stdout.splitlines() if line.startswith('{"')]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from timetier.cluster.config.model import LOCAL_CONFIG, Config, load_config
 from timetier.cluster.config.changes import check_plain_text
+from timetier.cluster.config.model import LOCAL_CONFIG, Config, load_config
 from timetier.cluster.errors import ConfigError
 from timetier.cluster.router.state.router_state import RouterState
 
