@@ -42,6 +42,7 @@ from ...cluster.dashboard.jobs import jobs, next_job, next_sink
 from ...cluster.dashboard.tiers import tiers, totals
 from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_owner, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
+from ...cluster.http.gateway.tls import Certificate
 from ...cluster.keys import owner_bytes, timeline_key
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
@@ -218,9 +219,10 @@ class Dashboard:
             },
         )
         host = config.dashboard.host
-        port = await self._site.start(host, config.dashboard.port)
+        tls = Certificate(config.dashboard, DASHBOARD).renewing_context()
+        port = await self._site.start(host, config.dashboard.port, tls)
         shown = "127.0.0.1" if host in ("0.0.0.0", "::") else host
-        return f"http://{f'[{shown}]' if ':' in shown else shown}:{port}/"
+        return f"{'http' if tls is None else 'https'}://{f'[{shown}]' if ':' in shown else shown}:{port}/"
 
     def _replace_token(self) -> str:
         with self._folder.open(create=True).entered() as anchor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import ssl
 from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import urlencode
@@ -39,7 +40,7 @@ class DashboardSite:
         self._files = {path.name: (path.read_bytes(), _TYPES[path.suffix]) for path in STATIC.iterdir()}
         self._runner: web.AppRunner | None = None
 
-    async def start(self, host: str, port: int) -> int:
+    async def start(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> int:
         """Listen at an address, or on a free port if `port` is in use. Return the port. Raises OSError."""
         application = web.Application(client_max_size=_MAX_BODY_BYTES)
         application.router.add_get("/static/{name}", self._static)
@@ -49,10 +50,10 @@ class DashboardSite:
         self._runner = web.AppRunner(application, access_log=None, handle_signals=False)
         await self._runner.setup()
         try:
-            await web.TCPSite(self._runner, host, port).start()
+            await web.TCPSite(self._runner, host, port, ssl_context=tls).start()
         except OSError as error:
             logger.warning("the dashboard can't listen on port %d, and takes another one: %s", port, error)
-            await web.TCPSite(self._runner, host, 0).start()
+            await web.TCPSite(self._runner, host, 0, ssl_context=tls).start()
         found: int = self._runner.addresses[0][1]
         return found
 
@@ -96,7 +97,9 @@ class DashboardSite:
 
     def _log_in(self, request: web.Request) -> web.Response:
         response = web.Response(status=303, headers={**_HEADERS, "Location": _own_address(request)})
-        response.set_cookie(self.access.cookie, self.access.session, httponly=True, samesite="Strict")
+        response.set_cookie(
+            self.access.cookie, self.access.session, secure=request.secure, httponly=True, samesite="Strict"
+        )
         return response
 
     @staticmethod

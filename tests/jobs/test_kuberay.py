@@ -47,6 +47,7 @@ VOLUME = {
     "name": str,
     "persistentVolumeClaim": {"claimName": str},
     "configMap": {"name": str},
+    "secret": {"secretName": str},
     "emptyDir": {"medium": str, "sizeLimit": str},
 }
 TEMPLATE = {

@@ -1,4 +1,4 @@
-"""The certificate of a gateway or the dashboard: its files are checked at the start, and read again when they have been renewed."""
+"""The certificate of a gateway or the dashboard: checked at the start, and read again when it has been renewed."""
 
 from __future__ import annotations
 

@@ -162,7 +162,7 @@ def test_item_times_are_bounded_by_default(gateway: ServedGateway, parent: Paren
 
 
 def test_keys_and_accounts_belong_to_the_subject(gateway: ServedGateway, parent: Parent) -> None:
-    tokens = parent.issue(), parent.issue(expires_in_s=9_000), parent.issue("bo"), Parent(gateway).issue(), parent.token
+    held = parent.issue(), parent.issue(expires_in_s=9_000), parent.issue("bo"), Parent(gateway).issue(), parent.token
     key = {"Idempotency-Key": "k"}
     versions = [gateway.request("POST", ITEMS, b"", token=token, headers=key).json["version"] for token in held]
     accounts = [gateway.run(gateway.server.api.token_cache.check(token)).account for token in held]
