@@ -259,7 +259,7 @@ def test_every_pod_has_the_certificates(manifest: Manifest) -> None:
     network, dashboard = manifest.config.network, manifest.config.dashboard
     for group in (manifest.head, *manifest.zones):
         for path in (network.tls_cert, network.tls_key, network.tls_ca, dashboard.tls_cert, dashboard.tls_key):
-            assert "secret" in mounts(group)[str(path.parent)]
+            assert path is not None and "secret" in mounts(group)[str(path.parent)]
     check_plain_text(manifest.config, None)
 
 
