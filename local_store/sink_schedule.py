@@ -88,7 +88,7 @@ class LocalSinkRuns(SinkRuns):
     def due_at(self, now: float) -> float | None:
         if self._last_start > self._wall_s() + MAX_STEP_US / 1e6:  # the clock was ahead
             self._last_start = 0.0
-        self._next_at = self._planned and self._planned.next_after(self._last_start, self._last_start)
+        self._next_at = self._planned.next_after(self._last_start, self._last_start) if self._planned else None
         return self._next_at
 
     def may_start(self, due_at: float) -> bool:

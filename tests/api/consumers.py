@@ -13,12 +13,12 @@ from timetier.cluster.scripting.drive import drive
 
 from .cluster import Shape
 from .model import LEAST, Owner, raw
-from .session import Session
+from .writes import Writes
 
 _STUCK_S = 30.0
 
 
-class Consumers(Session):
+class Consumers(Writes):
     """`_done`: by table and owner, the version up to which the table's group is done.
 
     `_copies`: what applying all of its changes has left, with the version of each item. Nothing expires in them.

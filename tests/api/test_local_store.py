@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 from support.local_stores import local_in_this_process
 from support.waiting import TIMEOUT_S, until
+from timetier import LocalStore
 from timetier.cluster.storage.clock_monitor import ClockMonitor
 from timetier.local_store import server
 from timetier.local_store.clock import Clock
@@ -96,6 +97,7 @@ class LocalChecked(Checked):
 
     def _publish_policy(self, table: str) -> None:
         """The run of the sink comes at once, or a later one that is due would lower the horizon unnoticed."""
+        assert isinstance(self.store, LocalStore)
         self.store.set_policy(table, retention=self.model.policy(table).retention / 1_000 or None)
         self.sink(table)
 

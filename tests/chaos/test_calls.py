@@ -91,7 +91,9 @@ def test_a_scenario_notices_a_lost_deletion(system: InProcessSystem, monkeypatch
     with Store.open(system.connect) as store:
         context = Context(store, Calls(), {}, Notices(system.folder), "copies", Random(1), ballast=0)
         consumers.copying_worker(context)
-        monkeypatch.setattr(consumers, "apply_change", lambda copy, one: one.kind == "put" and apply_change(copy, one))
+        monkeypatch.setattr(
+            consumers, "apply_change", lambda copy, one: apply_change(copy, one) if one.kind == "put" else None
+        )
         with pytest.raises(AssertionError, match="copy of"):
             consumers.copying_worker(context)
 

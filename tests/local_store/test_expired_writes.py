@@ -18,7 +18,7 @@ OLD = datetime.now(UTC) - timedelta(days=100)
 
 
 @pytest.fixture
-def store(tmp_path: Path):
+def store(tmp_path):
     """Its table `t` has the horizon of a retention of 30 days, and still has that retention."""
     with local_in_this_process(tmp_path / "data", {"buckets": 64}) as opened:
         opened.table("t").put_many([("ann", OLD, b"expires"), ("ann", datetime.now(UTC), b"stays")])
@@ -36,7 +36,9 @@ def test_the_name_of_a_dropped_table_takes_old_items_again(store: timetier.Local
 
 
 @pytest.mark.medium
-def test_a_load_rejects_only_the_rows_below_the_horizon_until_the_sink_has_run(store, tmp_path: Path) -> None:
+def test_a_load_rejects_only_the_rows_below_the_horizon_until_the_sink_has_run(
+    store: timetier.LocalStore, tmp_path: Path
+) -> None:
     def load() -> tuple[int, int, int]:
         report = load_file(store.table("t"), tmp_path / "in.csv", Columns("who", "day", (), None))
         return report.loaded, report.expired, report.rejected

@@ -89,9 +89,9 @@ def _copy_until_equal(context: Context, table: Table[str], copies: dict[str, Cop
             with suppress(TimeoutError, Unavailable):
                 for work in worker:
                     with work:
-                        flagged |= {work.owner} if work.missed_deletions else set()
+                        flagged |= {str(work.owner)} if work.missed_deletions else set()
                         for change in work.changes:
-                            apply_change(copies[work.owner], change)
+                            apply_change(copies[str(work.owner)], change)
                 break
     for owner, copy in copies.items():
         expect(copy, copy_of(context.retry(table.timeline, owner).items), f"copy of {owner}")
@@ -99,7 +99,7 @@ def _copy_until_equal(context: Context, table: Table[str], copies: dict[str, Cop
 
 
 def _join(context: Context, table: Table[Any], *, drain: bool = False) -> Consumer[Any]:
-    options = {"takeover_s": 6, "timeout_s": 1.0 if drain else 0.05, "drain": drain}
+    options: dict[str, Any] = {"takeover_s": 6, "timeout_s": 1.0 if drain else 0.05, "drain": drain}
     while True:
         try:
             return table.consume("bots", max_changes=context.random.choice([None, 1]), **options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from typing import Any
 
 from timetier import Expired, OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
 
@@ -21,7 +22,7 @@ def filled_table(context: Context) -> tuple[Table, list[TableTimeline]]:
     return table, timelines
 
 
-def drop(context: Context, table: Table) -> int | None:
+def drop(context: Context, table: Table[Any]) -> int | None:
     """Drop a table, and return the number of its timelines; None if that took several attempts."""
     is_first, key = not context.over_http, context.name()  # the balancer repeats requests
     while True:

@@ -73,7 +73,7 @@ def test_any_damaged_byte_of_the_identity_is_noticed(tmp_path: Path) -> None:
             open_identity(tmp_path, "c1", "storage-0-1", may_format=True)
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "an earlier TimeTier"), (7, "a newer TimeTier")])
+@pytest.mark.parametrize(("version", "advice"), [(1, "an earlier TimeTier"), (8, "a newer TimeTier")])
 def test_another_format_is_refused(tmp_path: Path, version: int, advice: str) -> None:
     open_and_close(tmp_path, may_format=True)
     body = json.loads((tmp_path / "IDENTITY").read_bytes())

@@ -39,7 +39,7 @@ ONE_EFFECT = "a write with a OnceKey is applied once"
 WORKERS = 3
 
 
-class _Logged(list):
+class _Logged(list[Any]):
     """Changes that come from a log. Nothing else tells them from items that are read beyond it."""
 
 

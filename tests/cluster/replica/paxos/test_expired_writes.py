@@ -28,6 +28,7 @@ from timetier.cluster.messages import (
     Chosen,
     ChosenAll,
     PeerBatch,
+    Written,
     unpack_i64,
 )
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
@@ -112,6 +113,7 @@ def test_a_client_of_the_earlier_release_gets_a_refusal_that_it_knows(tmp_path: 
         request = WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(OLD_US)], [b""])
         message = WriteBatch(cluster.store.view, [request], 1.0).message([0], 1_000)
         answer = await cluster.client.call(cluster.names[0], message, 1.0)
+        assert isinstance(answer, Written)
         assert (list(answer.outcomes), list(answer.refusals)) == ([TOO_FAR_BEHIND], [EXPIRED])
         assert unpack_i64(answer.versions)[0] > OLD_US
 
@@ -153,7 +155,8 @@ def test_a_replica_that_has_only_accepted_a_horizon_hides_no_write(tmp_path: Pat
         for name in cluster.names:
             request = WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(OLD_US)], [b""])
             message = WriteBatch(cluster.store.view, [request], 1.0).message([0], 1_000)
-            assert (await cluster.client.call(name, message, 1.0)).outcomes[0] in (TOO_FAR_BEHIND, UNAVAILABLE)
+            answer = await cluster.client.call(name, message, 1.0)
+            assert isinstance(answer, Written) and answer.outcomes[0] in (TOO_FAR_BEHIND, UNAVAILABLE)
 
     play(tmp_path, steps)
 

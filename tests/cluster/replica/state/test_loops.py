@@ -7,7 +7,7 @@ from timetier.cluster.replica.state import loops
 from timetier.cluster.replica.state.version_cache import DIRTY
 
 BUCKET, DIGEST, BATCH = 5, bytes(range(16)), 10
-NOTHING = b"", b"", []
+NOTHING = b"", b"", list[int]()
 
 
 def clean_at_3():
