@@ -32,8 +32,11 @@ def test_it_speaks_only_tls_and_takes_a_renewed_certificate(tmp_path):
         async with aiohttp.request("GET", url, allow_redirects=False, ssl=trusted) as answer:
             return answer.status, [bool(cookie["secure"]) for cookie in answer.cookies.values()]
 
+    async def content(request):
+        return {}
+
     async def run():
-        trusted, site = renew(), DashboardSite(TOKEN, {"/": ("overview.html", None)})
+        trusted, site = renew(), DashboardSite(TOKEN, {"/": ("overview.html", content)})
         port = await site.start("127.0.0.1", 0, Certificate(config, "dashboard").renewing_context())
         page = f"127.0.0.1:{port}/?token={TOKEN}"
         try:

@@ -29,7 +29,8 @@ def test_a_new_cluster_needs_tls_or_the_permission(tmp_path, section, wide, perm
     with pytest.raises(ConfigError, match=f"{section}: .* not loopback.*{permission} = true"):
         RouterState.open(tmp_path, "ns", refused)
     assert not list(tmp_path.iterdir())
-    for more in ({}, wide | {permission: True}, wide | tls):
+    accepted: list[dict[str, object]] = [{}, wide | {permission: True}, wide | tls]
+    for more in accepted:
         state = RouterState.open(tmp_path, "ns", config(tmp_path, **{section: more}))
         before = state.config
         with pytest.raises(ConfigError, match=permission):

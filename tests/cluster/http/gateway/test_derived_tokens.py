@@ -300,7 +300,8 @@ def test_only_the_parents_signature_of_a_known_format_counts() -> None:
     assert verify(token, {"p": parent}) == rights
     wrong = [token[:at] + "AB"[token[at] == "A"] + token[at + 1 :] for at in range(len(token) - 1)]
     wrong.append(sign(rights, msgspec.structs.replace(parent, signing_key=b"x" * 32)))
-    secret = jwt.Key.from_secret(parent.signing_key)
+    secret: Any = jwt.Key.from_secret(parent.signing_key)
+    key: Any
     for payload, key, algorithm in (
         ((1, rights), None, "none"),
         ((2, rights), secret, "HS256"),
