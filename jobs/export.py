@@ -15,8 +15,9 @@ import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import msgspec
 import pyarrow as pa
@@ -28,7 +29,9 @@ from ..cluster.backup.redacted_uri import RedactedUri
 from ..cluster.backup.target import Target
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.object_stores.files import BucketFiles
+from ..cluster.support import system_calls
 from ..cluster.support.durable_file import sync_folder
+from ..cluster.support.nameless_file import give_name, open_nameless
 from .loading.item_fields import BASE64_SUFFIX
 from .parquet_joining import MAGIC, JoinedParquet
 
@@ -203,8 +206,41 @@ class ExportFile:
         """Write the file whole or not at all, and return its size. Raises InvalidRequest, Unavailable."""
         if isinstance(self._filesystem, BucketFiles):
             return self._upload(pieces)
+        nameless = open_nameless(Path(self._path).parent) if self._is_local else None
+        if nameless is None:
+            return self._write_hidden(lambda hidden: self._folder.write(hidden, pieces).size)
+        try:
+            with nameless:
+                return self._write_nameless(nameless, pieces)
+        except OSError as error:
+            raise self._unavailable(error) from None
+
+    def _write_nameless(self, file: BinaryIO, pieces: Iterable[bytes]) -> int:
+        """Write a file of which a killed export leaves no part. Raises OSError too."""
+        file.writelines(pieces)
+        file.flush()
+        system_calls.sync(file.fileno())
+        path, size = Path(self._path), file.tell()
+
+        def create(hidden: str) -> int:
+            try:
+                give_name(file, path.with_name(hidden))
+            except OSError:  # the file system has no hard links
+                file.seek(0)
+                self._folder.write(hidden, iter(partial(file.read, ROW_GROUP_BYTES), b""))
+            return size
+
+        try:
+            give_name(file, path)
+        except OSError:  # it exists, and only a rename replaces it
+            return self._write_hidden(create)
+        sync_folder(path.parent)
+        return size
+
+    def _write_hidden(self, create: Callable[[str], int]) -> int:
+        """Have the file created under another name, and rename it. Return the size that `create` returns."""
         hidden = f".timetier-export-{secrets.token_hex(8)}"  # `load` and Spark skip such names in a folder
-        size = self._folder.write(hidden, pieces).size
+        size = create(hidden)
         try:
             self._rename(hidden)
         except (OSError, pa.ArrowException) as error:

@@ -22,10 +22,11 @@ from ..keys import bucket_of, is_parts_table, main_table, split_timeline
 from ..replica.state.rows import ROW_HEAD_BYTES
 from ..scripting.shares import ProgressSum, Runner, Share, Site, divided
 from ..timelines.heads import MARKER, head_of
-from .cold_files import check_cold_file, spool_file
+from .cold_files import check_cold_file
 from .format import MANIFEST, REFERENCED, BackupPart, ColdFile, Manifest
 from .reader import ColdSource, links_of, read_group_rows, read_part
 from .salvage import describe_losses
+from .spool import spool_file
 from .table_items import TableItems
 from .target import Target
 
@@ -247,9 +248,7 @@ async def _read_files(source: ColdSource, blocks: _Blocks, site: Site) -> CheckR
 def _read_file(source: ColdSource, file: ColdFile, blocks: Sequence[npt.NDArray[np.int64]]) -> None:
     named = {(offset, crc) for array in blocks for offset, crc in array.tolist()}
     with spool_file() as spool:
-        with spool.open("wb") as opened:
-            for piece in source.pieces(file):
-                opened.write(piece)
+        spool.append(source.pieces(file))
         missing = named - check_cold_file(spool, file.name).blocks
     if missing:
         raise Corrupt(f"cold file {file.name} lacks the block at {min(missing)[0]} that a link names")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NamedTuple
 
 from ..blocks.link import Link
@@ -26,11 +25,10 @@ from .cold_files import (
     RateLimiter,
     check_cold_file,
     copy_each,
-    pieces_of,
-    spool_file,
 )
 from .format import COLD_FOLDER, ColdFile
 from .order import BackupOrder
+from .spool import Spool, spool_file
 from .target import BackupFile
 
 _BUCKETS_AT_ONCE = 256
@@ -153,13 +151,13 @@ class ColdCopier:
             if found is None or not self.settings.copy_cold:
                 return found
             await asyncio.to_thread(self.order.check_lease, self.site)
-            stored = await asyncio.to_thread(self.target.write, place, pieces_of(spool), is_shared=True)
+            stored = await asyncio.to_thread(self.target.write, place, spool.pieces(), is_shared=True)
         if (stored.size, stored.crc) != (found.size, found.crc):
             raise Corrupt(f"{file} was changed in transit to {self.target.uri}")
         self.copies.copied.add(file)
         return found
 
-    async def _fetch(self, file: str, group: int, spool: Path) -> ColdFile | None:
+    async def _fetch(self, file: str, group: int, spool: Spool) -> ColdFile | None:
         """Do `ColdTier.fetch`. A backup from survivors notes a file that no disk gives, and goes on."""
         reason = "no cold node that responds has it"
         try:
@@ -186,9 +184,7 @@ class ColdCopier:
 
         def check() -> CheckedFile:
             with spool_file() as spool:
-                with spool.open("wb") as opened:
-                    for piece in self.target.raw_pieces(place):
-                        opened.write(piece)
+                spool.append(self.target.raw_pieces(place))
                 return check_cold_file(spool, file)
 
         try:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
-import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 import google_crc32c
@@ -39,6 +36,7 @@ from ..sink.cold_calls import choose_disk
 from ..sink.settings import SinkSettings
 from ..support.backoff import pause_before_s
 from .format import ColdFile
+from .spool import Spool
 
 _PIECE_BYTES = 2 << 20
 _OBJECT_PIECE_BYTES = 8 << 20  # each is a request that costs money
@@ -93,32 +91,6 @@ async def copy_each(files: Sequence[F], copy: Callable[[F], Awaitable[None]], is
         raise errors[0]
 
 
-@contextmanager
-def spool_file() -> Iterator[Path]:
-    """Provide a file on the local disk, removed afterwards: cold files are too large to be held in memory.
-
-    Raises Unavailable for errors of the disk while the file is used.
-    """
-    try:
-        descriptor, name = tempfile.mkstemp(prefix="timetier-backup-")
-        os.close(descriptor)
-        try:
-            yield Path(name)
-        finally:
-            Path(name).unlink(missing_ok=True)
-    except OSError as error:
-        folder = tempfile.gettempdir()
-        reason = f"can't buffer a cold file in {folder}: {error.strerror} (set TMPDIR to use another folder)"
-        raise Unavailable(reason) from error
-
-
-def pieces_of(path: Path) -> Iterator[bytes]:
-    """Yield a local file in pieces."""
-    with path.open("rb") as opened:
-        while piece := opened.read(_PIECE_BYTES):
-            yield piece
-
-
 class CheckedFile(NamedTuple):
     """Size and checksum of an intact cold file. `blocks`: offset and CRC32C of each."""
 
@@ -127,19 +99,17 @@ class CheckedFile(NamedTuple):
     blocks: set[tuple[int, int]]
 
 
-def check_cold_file(path: Path, name: str) -> CheckedFile:
+def check_cold_file(spool: Spool, name: str) -> CheckedFile:
     """Check every block of a cold file against the file's own index. Raises Corrupt."""
     try:
-        entries = read_index(str(path)).blocks
+        entries = read_index(spool.reader()).blocks
     except (Corrupt, OSError) as error:
         raise Corrupt(f"{name} is damaged: {error}") from None
     crc = size = 0
-    with path.open("rb") as opened:
-        for entry in entries:
-            opened.seek(entry.offset)
-            if checksum(opened.read(entry.length)) != entry.crc:
-                raise Corrupt(f"{name} is damaged: its block at {entry.offset} has a wrong checksum")
-    for piece in pieces_of(path):
+    for entry in entries:
+        if checksum(spool.read(entry.offset, entry.length)) != entry.crc:
+            raise Corrupt(f"{name} is damaged: its block at {entry.offset} has a wrong checksum")
+    for piece in spool.pieces():
         crc = int(google_crc32c.extend(crc, piece))
         size += len(piece)
     return CheckedFile(size, crc, {(entry.offset, entry.crc) for entry in entries})
@@ -177,7 +147,7 @@ class ColdTier:
 
     # ------------------------------------------------------------ out
 
-    async def fetch(self, file: str, group: int, spool: Path) -> ColdFile | None:
+    async def fetch(self, file: str, group: int, spool: Spool) -> ColdFile | None:
         """Copy a file from any node that has it intact to a local file. Return None if all report it missing.
 
         Raises Unavailable, Corrupt.
@@ -215,19 +185,19 @@ class ColdTier:
             raise Unavailable(f"{name} does not give {file}: {reason.message}", **{**reason.fields, "group": name})
         raise reason
 
-    async def _fetch_from(self, node: str, group: int, file: str, spool: Path, piece_bytes: int) -> None:
+    async def _fetch_from(self, node: str, group: int, file: str, spool: Spool, piece_bytes: int) -> None:
         offset, size = 0, 1
-        with spool.open("wb") as opened:
-            while offset < size:
-                self._silent_since.setdefault(group, self._view.now())
-                piece = await self._call(node, FileRead(file, offset, piece_bytes))
-                self._silent_since.pop(group, None)
-                if not isinstance(piece, FilePiece) or checksum(piece.data) != piece.crc or not piece.data:
-                    raise Unavailable(f"{node}: malformed response to FileRead")
-                await asyncio.to_thread(opened.write, piece.data)
-                size = piece.size
-                offset += len(piece.data)
-                await self._limiter(len(piece.data))
+        await asyncio.to_thread(spool.clear)
+        while offset < size:
+            self._silent_since.setdefault(group, self._view.now())
+            piece = await self._call(node, FileRead(file, offset, piece_bytes))
+            self._silent_since.pop(group, None)
+            if not isinstance(piece, FilePiece) or checksum(piece.data) != piece.crc or not piece.data:
+                raise Unavailable(f"{node}: malformed response to FileRead")
+            await asyncio.to_thread(spool.append, [piece.data])
+            size = piece.size
+            offset += len(piece.data)
+            await self._limiter(len(piece.data))
 
     async def sizes(self, group: int, files: Iterable[str]) -> dict[str, int]:
         """Return the sizes of those files that any responding node of a group has. Raises Unavailable if none does."""

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
 
 from ..blocks.block import IndexEntry, PartialWindow, decode_block, read_index, read_partial_windows
 from ..blocks.rows import Rows
+from .spool import Spool
 
 Window = tuple[int, int]
 """Timestamps from the first to before the second."""
@@ -21,16 +21,17 @@ Window = tuple[int, int]
 
 @dataclass
 class FileWindow:
-    """The blocks of one window in the local copy of a cold file. `about`: their generation, and what they replace."""
+    """The blocks of one window in the local copy of a cold file. `about`: their generation, and what they replace.
 
-    path: Path
+    The copy begins at `offset` in the `spool`.
+    """
+
+    file: str
+    spool: Spool
+    offset: int
     table: bytes
     about: PartialWindow
     entries: list[IndexEntry]
-
-    @property
-    def file(self) -> str:
-        return self.path.name
 
     @property
     def window(self) -> Window:
@@ -38,10 +39,8 @@ class FileWindow:
 
     def blocks(self) -> Iterator[Rows]:
         """Yield the rows of each block. Raises Corrupt, OSError."""
-        with self.path.open("rb") as opened:
-            for entry in self.entries:
-                opened.seek(entry.offset)
-                yield decode_block(opened.read(entry.length)).all_rows()
+        for entry in self.entries:
+            yield decode_block(self.spool.read(self.offset + entry.offset, entry.length)).all_rows()
 
     @cached_property
     def written_us(self) -> tuple[int, int]:
@@ -50,17 +49,17 @@ class FileWindow:
         return min(first for first, _ in ranges), max(last for _, last in ranges)
 
 
-def windows_in(path: Path) -> list[FileWindow]:
+def windows_in(spool: Spool, file: str) -> list[FileWindow]:
     """Return the windows of a cold file. Raises Corrupt, OSError."""
-    index = read_index(str(path))
-    partial = {(one.bucket, one.window_start, one.window_end): one for one in read_partial_windows(str(path))}
+    index = read_index(spool.reader())
+    partial = {(one.bucket, one.window_start, one.window_end): one for one in read_partial_windows(spool.reader())}
     found: dict[PartialWindow, list[IndexEntry]] = {}
     for entry in index.blocks:
         place = entry.bucket, entry.window_start, entry.window_end
         earlier = entry.window_start, entry.window_end, entry.generation - 1
-        whole = PartialWindow(*place, entry.generation, files=(path.name,), replaces=(earlier,))
+        whole = PartialWindow(*place, entry.generation, files=(file,), replaces=(earlier,))
         found.setdefault(partial.get(place, whole), []).append(entry)
-    return [FileWindow(path, index.table, about, entries) for about, entries in found.items()]
+    return [FileWindow(file, spool, 0, index.table, about, entries) for about, entries in found.items()]
 
 
 def replaced_parts(old: FileWindow, others: Sequence[FileWindow], intact: Set[str]) -> list[Window]:

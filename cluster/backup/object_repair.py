@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 
 from ..admin.stored_files import ReadLinks, check_stored_files, known_damage, tell_nodes
 from ..carriers.base import Carrier
@@ -22,8 +21,9 @@ from ..scripting.view import View
 from ..sink.ownership import claim_prefix
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import strong_links
-from .cold_files import CheckedFile, ColdTier, check_cold_file, pieces_of, rate_limiter, spool_file
+from .cold_files import CheckedFile, ColdTier, check_cold_file, rate_limiter
 from .format import COLD_FOLDER, ColdFile
+from .spool import Spool, spool_file
 from .target import Target
 
 _BUCKETS_AT_ONCE = 256
@@ -65,7 +65,7 @@ async def repair_objects(view: View, carrier: Carrier, backups: Target, *, dry_r
                     copy = await asyncio.to_thread(_fetch, backups, name, blocks, spool)
                     if not dry_run:
                         file = ColdFile(name, copy.size, copy.crc, group)
-                        await cold.replace_object(witnesses[name], file, pieces_of(spool))
+                        await cold.replace_object(witnesses[name], file, spool.pieces())
                 repaired.append(name)
             except TimeTierError as error:
                 report.failed[name] = error.message
@@ -89,10 +89,9 @@ def _linked_blocks(view: View, read_links: ReadLinks, files: Collection[str]) ->
     return found
 
 
-def _fetch(backups: Target, name: str, blocks: _Blocks, spool: Path) -> CheckedFile:
+def _fetch(backups: Target, name: str, blocks: _Blocks, spool: Spool) -> CheckedFile:
     """Copy a file of the backups to `spool`, and check it. Blocks. Raises Corrupt, Unavailable."""
-    with spool.open("wb") as opened:
-        opened.writelines(backups.raw_pieces(f"{COLD_FOLDER}/{name}"))
+    spool.append(backups.raw_pieces(f"{COLD_FOLDER}/{name}"))
     copy = check_cold_file(spool, f"the backup's copy of {name}")
     if not blocks <= copy.blocks:
         raise Corrupt(f"the backup's copy of {name} has other blocks than the links name")

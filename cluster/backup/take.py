@@ -12,13 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -62,6 +60,7 @@ from .order import BackupOrder, BackupSettings
 from .part_index import PartIndex, index_parts
 from .reader import complete_backups, read_cold_files
 from .salvage import Salvage, describe_losses
+from .spool import spool_file
 from .survivors import Survey, survey, with_survivors_hint
 from .target import BackupFile, Target
 from .unlinked_files import UnlinkedFiles
@@ -273,8 +272,8 @@ class _BackupRun:
 
     async def _salvage(self, draft: Manifest) -> Manifest:
         lone, report, gone = self.survey.lone, self.report, self.copies.gone
-        with tempfile.TemporaryDirectory(prefix="timetier-backup-") as folder:
-            unlinked = UnlinkedFiles(Path(folder), draft.buckets, self._links_in_doubt())
+        with spool_file() as copies:
+            unlinked = UnlinkedFiles(copies, draft.buckets, self._links_in_doubt())
             if lone:
                 groups = self.view.routing.topology.all_cold_groups
                 await unlinked.fetch(

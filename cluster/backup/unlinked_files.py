@@ -24,7 +24,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import chain, groupby
-from pathlib import Path
 
 import numpy as np
 from msgspec.structs import replace
@@ -39,6 +38,7 @@ from .cold_files import ColdTier
 from .current_blocks import FileWindow, Window, overlap, replaced_parts, windows_in
 from .format import UnlinkedFile
 from .reader import links_of
+from .spool import Spool
 from .survivors import LoneReplica
 
 _PIECE_BYTES = 4 << 20
@@ -56,13 +56,13 @@ _ADD = (
 
 @dataclass(slots=True)
 class UnlinkedFiles:
-    """Copies of such files in a temporary `folder`.
+    """The `copies` of such files, one after the other: they may be more than a process can keep open.
 
     `in_doubt`: the buckets whose links may have been in a damaged block. `windows`: by bucket. `problems`: why a file
     is not used.
     """
 
-    folder: Path
+    copies: Spool
     buckets: int
     in_doubt: Set[int]
     windows: dict[int, list[FileWindow]] = field(default_factory=dict)
@@ -86,7 +86,7 @@ class UnlinkedFiles:
         `linked`, `gone`: files that links name, and that are in the backup, or not. `incomplete`: the buckets with
         links to the latter. Buckets share files, so one that is linked may have what another bucket lacks.
         """
-        is_lone = np.logical_or.reduce([replica.buckets for replica in lone])
+        lone_buckets = {bucket for replica in lone for bucket in np.flatnonzero(replica.buckets).tolist()}
         lacking = self.in_doubt | incomplete
         self._intact |= linked
         for group in groups:
@@ -95,22 +95,23 @@ class UnlinkedFiles:
                     wanted = lacking if file in linked else self.in_doubt
                     if not wanted or not await _may_have(cold, file, group, wanted):
                         continue
-                windows = [one for one in await self._copy(cold, file, group) if is_lone[one.about.bucket]]
-                if file in linked:
-                    windows = [one for one in windows if one.about.bucket in lacking]
-                for window in windows:
+                for window in await self._copy(
+                    cold, file, group, lone_buckets & lacking if file in linked else lone_buckets
+                ):
                     self.windows.setdefault(window.about.bucket, []).append(window)
-                if not windows:
-                    (self.folder / file).unlink(missing_ok=True)
 
-    async def _copy(self, cold: ColdTier, file: str, group: int) -> list[FileWindow]:
-        """Copy a file, and return its windows; none if it can't be read."""
+    async def _copy(self, cold: ColdTier, file: str, group: int, buckets: Set[int]) -> list[FileWindow]:
+        """Return a file's windows of these buckets, and keep a copy if it has any; none if it can't be read."""
         try:
-            if await cold.fetch(file, group, self.folder / file) is not None:
-                windows = await asyncio.to_thread(windows_in, self.folder / file)
-                self._intact.add(file)
-                self._tables.update((file, window.table) for window in windows)
-                return windows
+            with closing(Spool()) as spool:
+                if await cold.fetch(file, group, spool) is None:
+                    return []
+                windows = await asyncio.to_thread(windows_in, spool, file)
+                wanted = [window for window in windows if window.about.bucket in buckets]
+                offset = await asyncio.to_thread(self.copies.append, spool.pieces()) if wanted else 0
+            self._intact.add(file)
+            self._tables.update((file, window.table) for window in windows)
+            return [FileWindow(file, self.copies, offset, one.table, one.about, one.entries) for one in wanted]
         except TimeTierError as error:
             self.problems[file] = error.message
         except OSError as error:

@@ -123,9 +123,24 @@ def test_a_failure_leaves_the_old_file_and_nothing_else(tmp_path: Path, error: B
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"old.csv": b"old"}
 
 
+@pytest.mark.parametrize("name", ["old.csv", "new.csv", "folder/new.csv"])
+def test_an_unfinished_export_has_no_name_that_a_kill_could_leave(tmp_path: Path, name: str) -> None:
+    def files() -> dict[str, bytes]:
+        return {str(path.relative_to(tmp_path)): path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    def pieces() -> Iterator[bytes]:
+        yield b"half"
+        assert files() == {"old.csv": b"old"}
+        yield b", and the rest"
+
+    (tmp_path / "old.csv").write_bytes(b"old")
+    assert ExportFile(str(tmp_path / name), overwrite=True).write(pieces()) == 18
+    assert files() == {"old.csv": b"old", name: b"half, and the rest"}
+
+
 @pytest.mark.parametrize("has_links", [True, False])
 def test_a_file_that_appears_meanwhile_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool) -> None:
-    def no_link(*_: str) -> None:
+    def no_link(*_: str, **__: int) -> None:
         raise PermissionError("no hard links")
 
     def pieces() -> Iterator[bytes]:

@@ -23,11 +23,11 @@ from support import fast_forward
 from support.backup_checks import check_backup
 from support.client_settings import client_settings
 from support.waiting import wait_for
-from timetier.cluster.backup.cold_files import spool_file
 from timetier.cluster.backup.dump import DumpPage, DumpPosition, GroupDump
 from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.spool import spool_file
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
