@@ -1,6 +1,6 @@
 """Keeps a restore from bringing back owners who were erased after the backup.
 
-`timetier erase` leaves a record (`client/consumers/erased_owners.py`), and each backup has all records of its cluster.
+`timetier erase` leaves a record (`client/erasure_records.py`), and each backup has all records of its cluster.
 So an erasure is later than a backup if the backup lacks its record, whatever was written since, and in whichever
 cluster. The records come from the running cluster, and from the later backups of the same history: a lost cluster has
 left no other. An erasure is of all tables, so a record counts for each.
@@ -15,9 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..client.consumers.erased_owners import decode_record, digest_in, erased_timeline, record_id
 from ..client.consumers.group_erasure import await_recalls, recall_work
-from ..client.group_calls import digest_of
+from ..client.erasure_records import decode_record, digest_in, digest_of, erased_timeline, record_id
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import read_pages
 from ..client.transport.single_calls import write_one

@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from ..carriers.base import Carrier
-from ..client.consumers.erased_owners import erased_timeline
 from ..client.consumers.groups import Group, list_timeline
 from ..client.consumers.membership import Membership
 from ..client.consumers.positions import POSITION, RECORD, PartitionRecord
 from ..client.consumers.work_keys import RESTORED
+from ..client.erasure_records import erased_timeline
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import read_pages
 from ..keys import bucket_of, item_key, split_item_key

@@ -15,11 +15,11 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
-from ..client.consumers.erased_owners import erased_timeline
 from ..client.consumers.groups import Group, list_groups
 from ..client.consumers.positions import POSITION, OtherGeneration
 from ..client.consumers.work_keys import RESTORED
-from ..client.group_calls import Progress, digest_of
+from ..client.erasure_records import digest_of, erased_timeline
+from ..client.group_calls import Progress
 from ..client.transport.single_calls import write_one
 from ..client.transport.write_requests import WriteRequest
 from ..errors import VersionConflict

@@ -9,5 +9,6 @@ Idempotency keys: `keyed_writes.py`, `idempotency/`. `catalog/` lists owners and
 encodes values, `large/` stores those over 1 MiB, `watches/` follows changes, and `consumers/` has the groups of
 workers. `http/client/` has a second store for the same tables, over HTTP; `store_interface.py` and `group_calls.py` say
 what both do.
+`owner_erasure.py` erases an owner, and `erasure_records.py` remembers that.
 `chunk_*.py` migrate the large values of earlier releases.
 """

@@ -8,7 +8,6 @@ rebalance notification the *bell*.
 from __future__ import annotations
 
 import re
-from hashlib import blake2b
 from typing import Annotated, Literal, NamedTuple, Protocol
 
 from msgspec import Meta, Struct, field
@@ -215,7 +214,7 @@ class GroupCalls(Protocol):
         """Return the next `Lease.rebalance` when partitions or workers have changed; the same one after `wait_s`."""
 
     async def changes(self, partitions: list[int], cursor: str | None, wait_s: float) -> ChangesPage:
-        """Return the next page of `Table.changes` for some partitions, with owners as bytes."""
+        """Return the next page of `Table.changes` for some partitions, with owners as bytes, erased ones too."""
 
     async def pending(self, generation: str, places: list[NotesPlace]) -> NotesPage:
         """Return a page of the pending entries of some partitions."""
@@ -243,11 +242,6 @@ def checked_group(name: object) -> str:
     if not isinstance(name, str) or not _GROUP_NAME.fullmatch(name):
         raise InvalidRequest(f"group={name!r:.80}: use 1 to 64 of A-Z a-z 0-9 _ . - and begin with a letter or digit")
     return name
-
-
-def digest_of(owner: bytes) -> bytes:
-    """Return what stands for an owner in the state of a group."""
-    return blake2b(owner, digest_size=16).digest()
 
 
 def retry_pause_s(failures: int) -> float:

@@ -43,5 +43,13 @@ class Horizons(Session):
         return [owner for owner, key in zip(owners, keys, strict=True) if found.horizons[key] > LEAST]
 
     def _note_lowering(self, table: str, owners: list[bytes], horizon: int) -> None:
-        """Record that a horizon was lowered, which has given the timelines of these owners a version."""
-        self.model.lower_horizon(table, owners, horizon)
+        """Record that a horizon was lowered, which has given the timelines of these owners a version.
+
+        An erased one gets none, once its replicas have removed its rows.
+        """
+
+        def is_spared(owner: bytes) -> bool:
+            one = self.model.timeline(table, owner)
+            return one.erased_at == one.version == self.store.table(table).timeline(owner).version
+
+        self.model.lower_horizon(table, [owner for owner in owners if not is_spared(owner)], horizon)

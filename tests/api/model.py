@@ -66,6 +66,7 @@ class Timeline:
     unswept: int = 0
     spans: int = 0
     unread: int = 0
+    erased_at: int = -1  # the version of its last erasure
     deleted_at: int = 0  # the last version that has deleted anything, or tried to
     popped: tuple[tuple[int, int], ...] = ()  # day and parts of each value that a `pop` with a key may have to repeat
 

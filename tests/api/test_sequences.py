@@ -73,6 +73,21 @@ def test_changes_tell_of_written_rows_and_of_a_timeline_that_is_emptied_after_it
         api.changes("plain", cursor, ["a", "c"])
 
 
+@pytest.mark.long
+def test_an_erased_owner_can_be_written_after_a_horizon_was_lowered() -> None:
+    with checked() as api:
+        api.set_retention("plain", 30)
+        api.write("plain", [("a", NOW_US, b"erased"), ("b", NOW_US, b"other")])
+        api.sink("plain", GREATEST)
+        api.erase_owner("a")
+        api.set_retention("plain", 0)
+        api.sink("plain", GREATEST)
+        api.write("plain", [("a", 0, b"old")])
+        api.changes("plain", None, ["a", "b"])
+        api.erase_owner("a")
+        api.drop_table("plain")
+
+
 @both_ways
 def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
     with checked(over_http=over_http) as api:

@@ -159,7 +159,8 @@ class Writes(BadValues, Horizons):
         found = self.store.erase_owner(owner)
         assert found == {table: len(self.model.items(table, owner)) for table in tables}
         for table in tables:
-            self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
+            timeline = self.model.timeline(table, owner)
+            timeline.erased_at = self.model.write(table, owner, span=timeline.states[-1])
 
     def drop_table(self, table: str) -> None:
         timelines = {owner: one for (name, owner), one in self.model.timelines.items() if name == table and one.version}

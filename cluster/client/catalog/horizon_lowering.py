@@ -32,6 +32,7 @@ from ...keys import (
     bucket_of,
     bucket_prefix,
     is_parts_table,
+    owner_in,
     split_timeline,
     system_timeline,
     timestamp_floor,
@@ -44,10 +45,11 @@ from ...scripting.effects import Script, Sleep, reason_of
 from ...scripting.view import View
 from ...timelines.fences import LOWERED_HORIZONS, new_expiry_id
 from ..arguments import erase_request
+from ..erasure_records import ErasedOwner, find_records
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
-from .timeline_listing import list_timelines, patient_call
+from .timeline_listing import ListedTimeline, list_timelines, patient_call
 
 _BUCKETS_AT_ONCE = 256
 _TIMELINES_A_PAGE = 500
@@ -202,6 +204,7 @@ class _Lowering:
             found, cursor = yield from list_timelines(
                 view, self._table, b"", cursor, _TIMELINES_A_PAGE, brief=True, end_bucket=max(horizons) + 1, only=only
             )
+            found = yield from self._without_erased(found)
             timelines = [one.timeline for one in found]
             view.remember_all(timelines, [one.version for one in found])
             requests = [erase_request(key, b"", timestamp_floor(horizons[bucket_of(key)]), -1) for key in timelines]
@@ -210,6 +213,17 @@ class _Lowering:
             written = yield from self._send(requests)
             overtaken.update(bucket_of(key) for key in timelines if key not in written)
         return overtaken
+
+    def _without_erased(self, found: list[ListedTimeline]) -> Script[list[ListedTimeline]]:
+        """Leave out timelines that end with an erasure: they have nothing, and another version would list the owner."""
+        empty = {owner_in(one.timeline): one for one in found if not one.may_hold_rows}
+        records = yield from find_records(self._view, self._table.decode(), list(empty))
+        erased = {
+            empty[owner].timeline
+            for owner, record in records.items()
+            if isinstance(record, ErasedOwner) and record.version == empty[owner].version
+        }
+        return [one for one in found if one.timeline not in erased]
 
     def _release(self, left: Mapping[bytes, _Records]) -> Script[None]:
         """Take step 4, and wait until it holds for every writer."""

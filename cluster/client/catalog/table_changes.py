@@ -31,6 +31,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ...errors import InvalidRequest, Unavailable
+from ...gates import Gate
 from ...identity.incarnations import current
 from ...keys import bucket_of, bucket_prefix, split_timeline, timeline_key
 from ...messages import (
@@ -54,6 +55,7 @@ from ...scripting.view import View
 from ...timelines.partitions import ALL_PARTITIONS, has_timeline
 from .timeline_listing import patient_call
 
+ERASURES_IN_CURSORS = Gate(7)
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
 _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
@@ -78,7 +80,8 @@ class ChangesPage(NamedTuple):
 
     `more`: False if the page brings you up to date; a page may be empty although there is more. `restart`: it is not
     known what has changed, so this page and the next ones, until `more` is False, name every owner that was ever
-    written. Versions may be lower than those listed before, if the cluster was restored from a backup.
+    written, except those erased before your first call. Versions may be lower than those listed before, if the cluster
+    was restored from a backup.
     """
 
     changed: list[ChangedOwner]
@@ -91,6 +94,7 @@ class FoundChanges(NamedTuple):
     """A page, with `versions` by owner. `seen`: what each replica has reported.
 
     `is_moving`: buckets are being handed over, and their changes may come later, even without `more`.
+    `erasures`: see `_Cursor`.
     """
 
     versions: dict[bytes, int]
@@ -99,6 +103,10 @@ class FoundChanges(NamedTuple):
     restart: bool
     seen: dict[str, list[_Seen]]
     is_moving: bool
+    erasures: int = 0
+
+    def page(self) -> ChangesPage:
+        return ChangesPage(list(map(ChangedOwner._make, self.versions.items())), self.cursor, self.more, self.restart)
 
     def named_by(self, replicas: int) -> list[bytes]:
         """Return the timelines that so many replicas have reported, or more."""
@@ -135,6 +143,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     """`placed`: the version of the last rebalancing that had ended. `places`: by storage node.
 
     `move`: `version` and `moved` of the state of a rebalancing up to which the scans cover the moved buckets.
+    `erasures`: the version of the records of erasures before the first page, see `consumers/erased_names.py`.
     """
 
     table: bytes
@@ -142,6 +151,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     placed: int
     places: dict[str, _Place]
     move: tuple[_Number, _Number] = (0, 0)
+    erasures: Annotated[_Number, ERASURES_IN_CURSORS] = 0
 
 
 @dataclass
@@ -155,27 +165,27 @@ class _Round:
     is_moving: bool = False
 
 
-def changes_page(
-    view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS, *, awaits_moves: bool = False
-) -> Script[ChangesPage]:
-    """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable.
+def changes_page(view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS) -> Script[ChangesPage]:
+    """Return a worker's page after a cursor, with owners as bytes, erased ones too. Raises InvalidRequest, Unavailable.
 
     `partitions`: only owners of these. The cursor must be from a page of the same partitions, or of more.
-    `awaits_moves`: there is `more` while buckets are being handed over, so that a worker does not count as drained.
+    There is `more` while buckets are being handed over, so that a worker does not count as drained.
     """
     found = yield from read_changes(view, table, text, partitions)
-    if awaits_moves and found.is_moving and not found.more:
+    if found.is_moving and not found.more:
         found = found._replace(more=True)
         if not found.versions:
             yield from await_move(view, 3)
-    return ChangesPage(list(map(ChangedOwner._make, found.versions.items())), found.cursor, found.more, found.restart)
+    return found.page()
 
 
 def read_changes(
-    view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS, *, pages: int = 1
+    view: View, table: bytes, text: str | None, partitions: int = ALL_PARTITIONS, *, pages: int = 1, erasures: int = 0
 ) -> Script[FoundChanges]:
-    """Do what `changes_page` does, for about so many `pages` at once."""
+    """Return about so many `pages` of changes at once. `erasures`: for a new cursor. Raises as `changes_page`."""
     cursor = _Cursor(table, "", 0, {}) if text is None else _decoded(text, table, view)
+    # A restored cluster has other versions of the records, and may have erasures that the caller has yet to learn of.
+    erasures_in = {view.routing.topology.cluster_id: erasures} if text is None else {cursor.cluster: cursor.erasures}
     restart, failures = False, 0
     while True:
         topology = view.routing.topology
@@ -183,6 +193,7 @@ def read_changes(
         ended = 0 if growth is None else None if growth.is_under_way else growth.version
         if cursor.cluster != topology.cluster_id or ended not in (None, cursor.placed):
             cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
+            cursor.erasures = erasures_in.get(topology.cluster_id, 0)
         placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
         is_first = not cursor.places
         is_behind_move = growth is not None and growth.is_under_way and not _scan_moved(view, cursor, growth)
@@ -205,7 +216,7 @@ def read_changes(
             owner_at = len(timeline_key(table, b"", topology.buckets))
             versions = {key[owner_at:]: version for key, version in told.items() if version}
             more = found.more or is_behind_move or bool(found.problem)
-            return FoundChanges(versions, _encoded(cursor), more, restart, found.seen, found.is_moving)
+            return FoundChanges(versions, _encoded(cursor), more, restart, found.seen, found.is_moving, cursor.erasures)
 
 
 def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:

@@ -22,4 +22,5 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 | `mending.py` | makes the stored state usable again after a loss was accepted |
 | `work_keys.py` | the idempotency keys of a group's work |
 | `group_erasure.py`, `erased_owners.py`, `former_leases.py` | keep an erased owner out of groups and workers |
+| `erased_names.py` | keeps it out of `Table.changes` |
 """

@@ -24,7 +24,8 @@ from typing import Any, NamedTuple
 from ...keys import timeline_key
 from ...support.backoff import doubled_s
 from ...timelines.partitions import partition_of
-from ..group_calls import Lease, Noted, OwnerChanges, Progress, digest_of
+from ..erasure_records import digest_of
+from ..group_calls import Lease, Noted, OwnerChanges, Progress
 from .portions import PORTION_BYTES
 from .sweeps import Sweep
 

@@ -1,4 +1,4 @@
-"""Gives the records of erased owners their copies in the owners' buckets (`erased_owners.py`). *Pure* (scripts).
+"""Gives the records of erased owners their copies in the owners' buckets (`../erasure_records.py`). *Pure* (scripts).
 
 Backups, and data from before release 0.8, have only the records. These name an owner by a digest, so its bucket is
 found by listing the timelines of its table. A bucket is marked once it has all its copies, and from then on each
@@ -19,11 +19,11 @@ from ...messages import DELETE, PUT
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ..catalog.timeline_listing import list_timelines
+from ..erasure_records import HAS_ALL_KEY, copies_timeline, erased_timeline, record_key
 from ..spans import TimelineSpan, read_span
 from ..transport.reads_and_writes import write
 from ..transport.single_calls import read_stored
 from ..transport.write_requests import WriteRequest
-from .erased_owners import HAS_ALL_KEY, copies_timeline, erased_timeline, record_key
 
 _PAGE = 1_000  # timelines in one call
 _BUCKETS_AT_ONCE = 16  # whose work an interruption loses

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ...errors import VersionConflict
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
-from .erased_owners import ErasedOwner, record_erasure
+from ..erasure_records import ErasedOwner, record_erasure
 from .former_leases import read_leases, remove_leases
 from .groups import Group, list_groups
 from .positions import OtherGeneration

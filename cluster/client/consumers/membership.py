@@ -18,7 +18,8 @@ import msgspec
 
 from ...errors import TooLarge
 from ...timelines.partitions import numbers_in, set_of
-from ..group_calls import MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start, digest_of
+from ..erasure_records import digest_of
+from ..group_calls import MOST_AT_ONCE, Heartbeat, Lease, Load, Renewal, Start
 
 SILENCE = 1 / 2  # of its `takeover_s` without a renewal, after which a worker is dead
 OVERTAKES = 4  # deliveries for each worker, by which the group may overtake one that makes none

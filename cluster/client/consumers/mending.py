@@ -25,11 +25,11 @@ from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.packed_items import Item
 from ..catalog.timeline_listing import list_timelines
+from ..erasure_records import decode_record, erased_timeline, record_id
 from ..group_calls import Progress
 from ..spans import TimelineSpan, read_span
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest, wipe_of
-from .erased_owners import decode_record, erased_timeline, record_id
 from .former_leases import LeaseRecorder
 from .group_erasure import await_recalls, recall_work
 from .groups import Group

@@ -30,7 +30,8 @@ from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
 from ...timelines.partitions import PARTITIONS, partition_of
 from ..catalog.table_changes import FoundChanges
-from ..group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, digest_of, retry_pause_s
+from ..erasure_records import digest_of
+from ..group_calls import MOST_AT_ONCE, Noted, NotesPage, NotesPlace, Progress, retry_pause_s
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
 from ..transport.single_calls import read_stored

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..erasure_records import digest_of
 from ..group_calls import (
     MOST_AT_ONCE,
     Heartbeat,
@@ -31,7 +32,6 @@ from ..group_calls import (
     Renewal,
     Start,
     Wanted,
-    digest_of,
     retry_pause_s,
 )
 from .behind import Owner, OwnersBehind

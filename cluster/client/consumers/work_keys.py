@@ -23,7 +23,8 @@ from ...timelines.holds import Hold
 from ...timelines.partitions import partition_of
 from ..arguments import table_bytes
 from ..changes import Change
-from ..group_calls import checked_group, digest_of
+from ..erasure_records import digest_of
+from ..group_calls import checked_group
 from ..keyed_writes import IdempotencyKey, OnceKey
 from .positions import POSITION, RECORD, position_timelines
 

@@ -16,7 +16,7 @@ from ...client.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChang
 from ...client.large.whole_values import memory_from
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
 from ...messages import ITEM_BYTES
-from ...timelines.partitions import ALL_PARTITIONS, set_of
+from ...timelines.partitions import set_of
 from ..schema import consumers, types
 from ..schema.names import split
 from .counted_reads import scan_slot
@@ -33,17 +33,15 @@ async def list_changes(request: Request) -> types.ChangesPage:
     """
     _require_all_owners(request)
     query = request.query
-    return await _changes(request, ALL_PARTITIONS, None if query.cursor is UNSET else query.cursor, query.wait_s)
+    return await _changes(request, None, None if query.cursor is UNSET else query.cursor, query.wait_s)
 
 
-async def _changes(
-    request: Request, partitions: int, cursor: str | None, wait_s: float, *, awaits_moves: bool = False
-) -> types.ChangesPage:
+async def _changes(request: Request, partitions: int | None, cursor: str | None, wait_s: float) -> types.ChangesPage:
     store, table = request.store, request.table_name.encode()
 
     async def read(cursor: str | None) -> ChangesPage:
         async with scan_slot(request.call, _PAGE_BYTES):
-            return await store.list_changes(table, cursor, 0.0, partitions, awaits_moves=awaits_moves)
+            return await store.list_changes(table, cursor, 0.0, partitions)
 
     async def wait(cursor: str, wait_s: float) -> None:
         await request.call.park(partial(store.await_changes, table, partitions, cursor, wait_s))
@@ -74,9 +72,7 @@ async def await_bell(request: Request) -> consumers.Bell:
 async def list_share_changes(request: Request) -> types.ChangesPage:
     """List the owners of some partitions whose timelines have changed."""
     _calls(request)
-    return await _changes(
-        request, set_of(request.body.shares), request.body.cursor, request.body.wait_s, awaits_moves=True
-    )
+    return await _changes(request, set_of(request.body.shares), request.body.cursor, request.body.wait_s)
 
 
 async def list_notes(request: Request) -> NotesPage:

@@ -23,10 +23,10 @@ from timetier.cluster.backup.destinations import LastBackup, last_backup_in, rec
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.client.catalog.drop_links import notes_timeline
-from timetier.cluster.client.consumers.erased_owners import erased_timeline
 from timetier.cluster.client.consumers.group_erasure import recall_work
 from timetier.cluster.client.consumers.groups import Group, list_groups, list_timeline
 from timetier.cluster.client.consumers.positions import POSITION, RECORD
+from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.client.large.manifests import Stage, decode_manifest
 from timetier.cluster.client.large.upload import Upload
 from timetier.cluster.client.spans import TimelineSpan, read_span

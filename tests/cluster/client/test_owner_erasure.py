@@ -9,7 +9,7 @@ import pytest
 import timetier
 from clusters.many_groups import play
 from timetier import OutcomeUnknown, Unavailable
-from timetier.cluster.client.consumers.erased_owners import erased_timeline
+from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.placement.rebalancing import moving_buckets
 from timetier.cluster.scaling.mover import Mover

@@ -17,6 +17,7 @@ import pytest
 from timetier.cluster.client import change_waits, group_calls
 from timetier.cluster.client.catalog import table_changes
 from timetier.cluster.client.consumers import backlogs, behind, portions, positions, sweeps, worker
+from timetier.cluster.client.erasure_records import digest_of
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
@@ -162,7 +163,7 @@ class SimConsumers:
     def _stored_positions(self, owner: str) -> list[int]:
         """Return the position of an owner at each version of its partition's timeline, since that was last lost."""
         partition = self._partition(owner)
-        key = item_key(1, group_calls.digest_of(owner.encode()))
+        key = item_key(1, digest_of(owner.encode()))
         states = (state for version, state in partition.states.items() if version >= partition.jump_to)
         return [int.from_bytes(state[key].value) if key in state else 0 for state in states]
 

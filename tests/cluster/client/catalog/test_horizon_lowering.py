@@ -53,6 +53,21 @@ async def check_recovery(cluster: ClockedCluster, *others: bytes) -> None:
     assert not cluster.alarms()
 
 
+def test_lowering_does_not_bring_the_name_of_an_erased_owner_back(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        await expire_by_a_wrong_time(cluster)
+        await cluster.table.put_many([(f"erased{number}", FAR_US, b"x") for number in range(20)])
+        for number in range(20):
+            await cluster.store.erase_owner(f"erased{number}")
+        await asyncio.sleep(5)
+        await cluster.run(lower_horizon(cluster.store.view, "t"))
+        page = await cluster.table.changes()
+        assert ([one.owner for one in page.changed], page.more) == (["a"], False)
+        await check_recovery(cluster)
+
+    play(tmp_path, steps)
+
+
 class PausedReset:
     """A reset that is run up to one of its writes, and perhaps to its end later."""
 

@@ -15,6 +15,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from support.waiting import wait_for
 from timetier.cluster.client.catalog import table_changes
 from timetier.cluster.client.catalog.table_changes import changes_page
+from timetier.cluster.client.consumers.erased_names import changes_without_erased
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import PUT, Value
@@ -37,7 +38,7 @@ class Follower:
     async def page(self) -> tuple[dict[str | bytes, int], bool]:
         for node in self.cluster.storage:
             self.cluster.view.trust(node)
-        page = await drive(changes_page(self.cluster.view, b"t", self.cursor), self.cluster.client)
+        page = await drive(changes_without_erased(self.cluster.view, b"t", self.cursor), self.cluster.client)
         self.cursor, self.restarts = page.cursor, self.restarts + page.restart
         assert len(page.cursor) < 300
         return dict(page.changed), page.more
@@ -234,7 +235,7 @@ def test_a_worker_is_never_up_to_date_while_buckets_are_handed_over(tmp_path: Pa
     async def body(cluster: RebalancingCluster, follower: Follower) -> None:
         async def has_more() -> bool:
             await follower.news()
-            script = changes_page(cluster.view, b"t", follower.cursor, awaits_moves=True)
+            script = changes_page(cluster.view, b"t", follower.cursor)
             return (await drive(script, cluster.client)).more
 
         await put(cluster, *owners(10))

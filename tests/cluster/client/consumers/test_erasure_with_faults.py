@@ -6,9 +6,10 @@ from random import Random
 import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.client.consumers.erased_owners import ErasedOwner, erased_timeline, record_erasure, without_erased
+from timetier.cluster.client.consumers.erased_owners import without_erased
 from timetier.cluster.client.consumers.group_erasure import await_recalls, recall_work
 from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.client.erasure_records import ErasedOwner, erased_timeline, record_erasure
 from timetier.cluster.client.group_calls import OwnerChanges, Renewal
 from timetier.cluster.client.spans import TimelineSpan, count_span
 from timetier.cluster.client.store import AsyncStore

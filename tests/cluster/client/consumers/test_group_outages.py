@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 from clusters.many_groups import ManyGroups, play
-from timetier.cluster.client.consumers import erased_owners, erasure_copies
-from timetier.cluster.client.consumers.erased_owners import ErasedOwner, erased_timeline, record_key
+from timetier.cluster.client import erasure_records
+from timetier.cluster.client.consumers import erasure_copies
 from timetier.cluster.client.consumers.group_erasure import recall_work
 from timetier.cluster.client.consumers.groups import Group, list_timeline
+from timetier.cluster.client.erasure_records import ErasedOwner, erased_timeline, record_key
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.messages import PUT, AskOwners, Message
 
@@ -156,7 +157,7 @@ def test_workers_of_the_earlier_release_find_each_record(tmp_path: Path) -> None
         await cluster.table.append("ann", b"x")
         await create(cluster, "earlier")
         await erase(cluster, ["ann"], as_release_0_7=False)
-        records = await cluster.run(erased_owners._read_records(cluster.store.view, "t", [b"ann"]))
+        records = await cluster.run(erasure_records._read_records(cluster.store.view, "t", [b"ann"]))
         assert records == {b"ann": ErasedOwner(2, ["earlier"])}
 
     play(tmp_path, steps, storage_groups=2)
@@ -190,7 +191,7 @@ def test_copying_goes_on_where_it_was_interrupted_and_begins_anew_when_distruste
         (down,) = cluster.groups_of(erased_timeline(view)) & set(GROUPS)
         with cluster.down(down, "gone"):
             healthy = [owner.encode() for owner in cluster.split(OWNERS, down)[0]]
-            found = await cluster.run(erased_owners._find_records(view, "t", healthy))
+            found = await cluster.run(erasure_records.find_records(view, "t", healthy))
         assert found == dict.fromkeys(healthy, ErasedOwner(2, []))
 
     play(tmp_path, steps, storage_groups=2)

@@ -7,7 +7,8 @@ from timetier import Change
 from timetier.cluster.client.consumers.membership import Assignment, Membership
 from timetier.cluster.client.consumers.positions import Positions, Standing
 from timetier.cluster.client.consumers.state import Options, Outcome, WorkerState
-from timetier.cluster.client.group_calls import Heartbeat, Lease, Noted, OwnerChanges, Progress, Renewal, digest_of
+from timetier.cluster.client.erasure_records import digest_of
+from timetier.cluster.client.group_calls import Heartbeat, Lease, Noted, OwnerChanges, Progress, Renewal
 
 # ------------------------------------------------------------ a worker
 
