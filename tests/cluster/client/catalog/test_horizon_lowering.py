@@ -65,7 +65,7 @@ def test_lowering_does_not_bring_the_name_of_an_erased_owner_back(tmp_path: Path
         assert ([one.owner for one in page.changed], page.more) == (["a"], False)
         await check_recovery(cluster)
 
-    play(tmp_path, steps)
+    play(tmp_path, steps, retention=YEAR_US)
 
 
 class PausedReset:
