@@ -16,7 +16,7 @@ from ...client.item_conditions import pop_once
 from ...client.keyed_writes import IdempotencyKey
 from ...client.large.whole_values import PAGE_BYTES, memory_from
 from ...client.spans import TimelineSpan
-from ...client.table import AsyncTable, with_unit
+from ...client.table import AsyncTable, unit_of, with_unit
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page
 from ...keys import MAX_VALUE_BYTES
@@ -69,7 +69,7 @@ async def scan_slot(call: Call, size: int = 0) -> AsyncIterator[None]:
 def counted_table(request: Request) -> AsyncTable:
     """Return the request's table with memory accounting. Use it for a single call of `timeline`, `feed` or `pop`."""
     store: Any = _CountedStore(request)
-    table = with_unit(request.table, request.table._unit)
+    table = with_unit(request.table, unit_of(request.table))
     table.store = store
     return table
 

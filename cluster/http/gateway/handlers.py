@@ -19,7 +19,7 @@ from ...client.columns import has_head
 from ...client.idempotency.call_digests import with_digest
 from ...client.large.whole_values import joined_bytes
 from ...client.spans import TimelineSpan, version_if_short
-from ...client.table import unless_refused
+from ...client.table import unit_of, unless_refused
 from ...client.transport.read_requests import ReadQueries
 from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page, to_pages
@@ -233,7 +233,7 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
     if request.if_version is not None:
         raise InvalidRequest("If-Match with unchanged_since: pass one of them")
     table, item_id = request.table, request.query.id or b""
-    unit, address = table._unit, (request.owner, request.timestamp, item_id)
+    unit, address = unit_of(table), (request.owner, request.timestamp, item_id)
     timeline, key = item_address(table.name.encode(), request.store.buckets, address, unit.per_second)
     version = checked_if_version(request.query.unchanged_since)
     write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True, unit=unit)
@@ -267,7 +267,7 @@ async def _dry_run(request: Request, bounds: dict[str, Any], keep: int) -> types
     request.rights.require(request.table_name, "read")
     store = request.store
     timeline = timeline_of(request.table_name.encode(), request.owner, store.buckets)
-    span = TimelineSpan(timeline, *span_to_delete(request.table._unit, **bounds))
+    span = TimelineSpan(timeline, *span_to_delete(unit_of(request.table), **bounds))
     async with scan_slot(request.call):
         version = await drive(version_if_short(store.view, span, keep, store.view.settings.timeout_s), store.carrier)
     if version is None or request.if_version not in (None, version):
@@ -397,7 +397,7 @@ async def get_pages(request: Request) -> types.Pages:
     store, table, owners = request.store, request.table, _owners(request, request.body.owners)
     limit = checked_limit(request.body.limit)
     pages = page_queries(table.name.encode(), store.buckets, owners, limit)
-    pages.keys = [upper_key(table._unit, _time(one.before)) for one in request.body.owners]
+    pages.keys = [upper_key(unit_of(table), _time(one.before)) for one in request.body.owners]
 
     async def read(queries: ReadQueries) -> list[Page]:
         return to_pages(await store.read_all_pages(queries, heads=True))

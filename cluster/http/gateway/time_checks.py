@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from ...client.table import unless_refused, with_unit
+from ...client.table import unit_of, unless_refused, with_unit
 from ...client.table_unit import changed_unit
 from ...client.times import checked_timestamp
 from ...client.types import Appended
@@ -27,7 +27,7 @@ def take_stated_unit(request: Request) -> None:
     stated = request.call.request.headers.get(types.UNIT_HEADER)
     if stated is None and not getattr(request.query, "any_unit", False):
         return
-    unit = request.table._unit
+    unit = unit_of(request.table)
     if stated not in (None, str(unit.per_second)):
         request.key = unless_refused(request.key, changed_unit(unit.table, unit.per_second))
     request.table = with_unit(request.table, unit.unchecked)

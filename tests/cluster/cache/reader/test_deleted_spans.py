@@ -123,7 +123,9 @@ def test_expired_blocks_of_a_window_are_not_read(tmp_path: Path, monkeypatch: py
 
     async def body(tiers: ThreeTiers) -> None:
         await sunk(tiers, range(OLD, OLD + ITEMS))
-        await tiers.sink(NOW_US, "later", now_us=OLD + ITEMS - 10 + POLICY.retention)
+        without_leap_days = OLD + ITEMS - 10 + POLICY.retention
+        leap_days_us = OLD + ITEMS - 10 - POLICY.expired_before(without_leap_days)
+        await tiers.sink(NOW_US, "later", now_us=without_leap_days + leap_days_us)
         costs.clear()
         assert await tiers.table.get("alice", OLD + 500) is None
         await check_all_reads(tiers, list(range(OLD + ITEMS - 10, OLD + ITEMS)))
