@@ -118,11 +118,12 @@ def export(
 def _selection(table: Table, owners: tuple[str, ...], *bounds: int | str | None) -> Selection:
     """Return what the options select. The `bounds` since, after and before mean what they do in a read."""
     from ...cluster.client.bounds import lies_outside, span_to_read
+    from ...cluster.client.table import unit_of
     from ...cluster.datasets.whole_table import Selection
     from ...cluster.keys import owner_bytes
     from ...cluster.timelines.deleted_spans import DeletedSpan
 
-    low, high = span_to_read(table.asynchronous._unit, *bounds)
+    low, high = span_to_read(unit_of(table.asynchronous), *bounds)
     if lies_outside(low, high) or b"" < high <= low:
         raise click.UsageError("no time lies within these bounds, of which only --since is included")
     oldest, newest = DeletedSpan(low, high, 0).instants

@@ -153,7 +153,7 @@ def test_a_longer_retention_takes_old_items_after_the_next_sink(days: int, over_
             api.timeline("expiring", "a")
             api.follow()
             api.consume("expiring")
-        assert api.store.table("expiring").get("a", EXPIRING_MS + 1).value == b"put"
+        assert (item := api.store.table("expiring").get("a", EXPIRING_MS + 1)) and item.value == b"put"
 
 
 @pytest.mark.parametrize("keep", ["follow", "mark"])
