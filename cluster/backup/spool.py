@@ -36,7 +36,8 @@ class Spool:
         """Add pieces at the end, and return the offset of the first."""
         with self._lock:
             offset = self._file.seek(0, os.SEEK_END)
-            for rest in map(memoryview, pieces):
+            for piece in pieces:
+                rest = memoryview(piece)
                 while rest:
                     rest = rest[self._file.write(rest) :]
             return offset

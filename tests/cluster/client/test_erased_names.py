@@ -97,8 +97,8 @@ def test_a_cursor_goes_on_without_the_group_of_the_records_but_none_begins(tmp_p
 def test_a_record_that_is_ahead_of_its_timeline_hides_no_write_and_is_replaced(tmp_path):
     async def steps(cluster):
         view = cluster.store.view
-        for owner in (b"ann", b"bob"):
-            await cluster.run(record_erasure(view, "t", owner, ErasedOwner(3, [])))  # as from a survivor
+        for owner in ("ann", "bob"):
+            await cluster.run(record_erasure(view, "t", owner.encode(), ErasedOwner(3, [])))  # as from a survivor
         for owner in ("ann", "ann", "ann", "bob"):
             await cluster.table.append(owner, b"x")
         assert (await follow(cluster.table))[0] == {"ann", "bob"}
