@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from clusters.cold_node import start_cold_node
-from clusters.storage_cluster import POLICY, StorageCluster
+from clusters.storage_cluster import NUMBERS, POLICY, StorageCluster, topology
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import read_index
@@ -198,7 +198,9 @@ class Tiers:
 
 @asynccontextmanager
 async def tiers_in(folder: Path) -> AsyncIterator[Tiers]:
-    async with StorageCluster(folder) as storage:
+    storage = StorageCluster(folder)
+    storage.topology = topology(tables={"t": NUMBERS})
+    async with storage:
         tiers = Tiers(storage, folder)
         await tiers.start()
         for window in range(WINDOWS):

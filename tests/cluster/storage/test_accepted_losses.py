@@ -10,7 +10,8 @@ import pytest
 from clusters.bad_blocks import alarm_of, key_of, lose, lose_rows, losses, rows_of
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import DAY_US
-from timetier import OutcomeUnknown, VersionConflict
+from support.copies import apply_change
+from timetier import Change, OutcomeUnknown, VersionConflict
 from timetier.cluster.admin.losses import find_losses, mark_mended
 from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.keys import bucket_of, item_key, system_timeline
@@ -94,14 +95,18 @@ async def accept(cluster: ClockedCluster) -> None:
     assert not any(alarm_of(cluster, node) for node in cluster.storage)
 
 
-async def consumed(cluster: ClockedCluster) -> list[bytes]:
-    """Return the values that a consumer group has yet to get."""
-    found = []
+async def changes_for_group(cluster: ClockedCluster) -> list[Change]:
+    """Return the changes that a consumer group has yet to get."""
+    found: list[Change] = []
     async with cluster.table.consume("group", drain=True, timeout_s=120) as consumer:
         async for work in consumer:
-            found += [change.value for change in work.changes]
+            found += work.changes
             await work.done()
     return found
+
+
+async def consumed(cluster: ClockedCluster) -> list[bytes]:
+    return [change.value for change in await changes_for_group(cluster)]
 
 
 def test_no_version_is_given_twice_although_the_only_good_copy_lags(tmp_path: Path) -> None:
@@ -124,7 +129,12 @@ def test_no_version_is_given_twice_although_the_only_good_copy_lags(tmp_path: Pa
             await table.put("o", 4, b"stale", if_version=table.mark(before))
         async with table.watch("o", after=table.mark(before)) as changes:
             assert (await anext(changes)).kind == "restart"
-        assert await consumed(cluster) == [b"new"]
+        changes = await changes_for_group(cluster)
+        assert [change.value for change in changes if change.kind == "put"] == [b"new"]
+        copy = {(1, b""): b"1", (2, b""): b"lost"}
+        for change in changes:
+            apply_change(copy, change)
+        assert list(copy.values()) == [b"1", b"new"]
 
     play(tmp_path, steps)
 

@@ -221,9 +221,10 @@ class InProcessCluster:
 
     def _topology_of(self, name: str) -> Topology:
         """Storage nodes would hold the items of a made-up time against a retention by the real one."""
-        if not (self.has_made_up_time and name.startswith("storage")):
-            return self.topology
         replace, default = msgspec.structs.replace, self.topology.default_table
+        has_retention = any(policy and policy.retention for policy in (default, *self.topology.tables.values()))
+        if not (self.has_made_up_time and has_retention and name.startswith("storage")):
+            return self.topology
         tables = {table: replace(policy, retention=0) for table, policy in self.topology.tables.items()}
         return replace(self.topology, tables=tables, default_table=default and replace(default, retention=0))
 

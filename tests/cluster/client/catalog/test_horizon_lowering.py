@@ -207,7 +207,7 @@ def test_a_horizon_is_not_lowered_while_a_replica_lacks_the_hold(tmp_path: Path)
         await cluster.stop_nodes("storage-0-2")
         with pytest.raises(Unavailable, match="storage-0-2"):
             await cluster.run(reset.until(lambda _: False))
-        assert (await cluster.table.explain("a")).horizon > cluster.now_us()
+        assert ((await cluster.table.explain("a")).horizon or 0) > cluster.now_us()
 
     play(tmp_path, steps, retention=YEAR_US)
 
@@ -261,7 +261,7 @@ def test_the_sink_lowers_a_horizon_and_nothing_returns(tmp_path: Path, retention
 def test_an_archive_survives_expiry_and_the_lowering(tmp_path: Path, is_away: bool) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         async def consumed() -> list[tuple[str, bytes]]:
-            found = []
+            found: list[tuple[str, bytes]] = []
             async for work in cluster.table.consume("archive", drain=True):
                 async with work:
                     assert not work.missed_deletions
@@ -315,7 +315,7 @@ def test_neither_busy_nor_full_timelines_hold_up_a_lowering(tmp_path: Path, monk
 
         await expire_by_a_mistake(cluster)
         cluster.change_policy(retention=0)
-        appended, writer = [], asyncio.ensure_future(append())
+        appended, writer = list[Any](), asyncio.ensure_future(append())
         assert (await cluster.run(lower_horizon(cluster.store.view, "t"))).buckets == 2
         writer.cancel()
         values = await cluster.values("a")
@@ -333,7 +333,7 @@ def test_what_a_drop_leaves_while_a_replica_is_down_the_sink_finishes(tmp_path: 
         assert dropped.expired_before == pytest.approx(NOW_US - 10 * DAY_US, abs=DAY_US)
         cluster.change_policy(retention=0)
         assert any("may still refuse old items" in error for error in (await cluster.sink()).errors)
-        assert not any(node._life.replica.core.summaries.held_tables() for node in cluster.storage.values())
+        assert not any(cluster.replica(name).core.summaries.held_tables() for name in cluster.storage)
         await cluster.start()
         assert (await cluster.sink()).errors == []
         await cluster.table.put("a", OLD_US, b"again")

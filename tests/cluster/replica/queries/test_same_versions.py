@@ -8,7 +8,9 @@ import os
 import shutil
 import struct
 from pathlib import Path
+from unittest import mock
 
+import numpy as np
 import pytest
 from clusters.storage_cluster import StorageCluster
 from groups.replica_group import DIGEST_SEED, key_of
@@ -401,10 +403,10 @@ def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_life_wi
             row = cache._row_of(struct.unpack_from("<Q", broken.core.versions.digest(ALICE))[0])
 
             def fail(_: bytes, __: bytes) -> list[int]:
-                cache._sequence_of[row] += 1
+                cache._sequence[row] += np.uint64(1)
                 raise MemoryError
 
-            cache.differing = fail  # type: ignore[assignment, method-assign]
+            broken.core.versions.cache = mock.Mock(wraps=cache, differing=fail)  # a compiled one can't be patched
             message = question(1, seed=digest_seed(cluster.topology.secret))
             assert isinstance(await cluster.client.call(service.name, message, 5.0), Failure)
             await wait_for(lambda: service._life.replica not in (None, broken), "the next life")
