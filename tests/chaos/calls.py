@@ -66,5 +66,8 @@ class _Proxy:
         member = getattr(self.target, name)
         return partial(self._calls.make, f"{self._kind}.{name}", member) if inspect.ismethod(member) else member
 
+    def __iter__(self) -> _Proxy:
+        return self
+
     def __next__(self) -> Any:
         return next(self.target)

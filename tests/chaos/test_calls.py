@@ -89,7 +89,8 @@ def test_a_scenario_notices_a_wrong_result(
 def test_a_scenario_notices_a_lost_deletion(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Context, "wait_for_sink", lambda self: None)
     with Store.open(system.connect) as store:
-        context = Context(store, Calls(), {}, Notices(system.folder), "copies", Random(1), ballast=0)
+        calls = Calls()
+        context = Context(calls.counted(store), calls, {}, Notices(system.folder), "copies", Random(1), ballast=0)
         consumers.copying_worker(context)
         monkeypatch.setattr(
             consumers, "apply_change", lambda copy, one: apply_change(copy, one) if one.kind == "put" else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 from timetier import Consumer, OnceKey, Table, Unavailable
@@ -83,7 +83,7 @@ def copying_worker(context: Context) -> None:
 def _copy_until_equal(context: Context, table: Table[str], copies: dict[str, Copy]) -> set[str]:
     """Apply all work, and compare the copies with the table. Return the owners that have missed deletions."""
     flagged = set()
-    with _join(context, table, drain=True) as worker:
+    with closing(_join(context, table, drain=True)) as worker:
         while True:
             context.pause(0.0)
             with suppress(TimeoutError, Unavailable):
