@@ -64,13 +64,13 @@ from timetier.cluster.replica.queries import (
     watchers,
 )
 from timetier.cluster.replica.queries.reads import Reads
+from timetier.cluster.replica.state import timeline as timeline_module
 from timetier.cluster.replica.state.engine import EngineFailed
 from timetier.cluster.replica.state.expiry import Expiry
 from timetier.cluster.replica.state.journal import Journal
 from timetier.cluster.replica.state.link_index import LinkIndex
 from timetier.cluster.replica.state.oldest_rows import OldRows
 from timetier.cluster.replica.state.replica_state import ReplicaState
-from timetier.cluster.replica.state.timeline import Timeline
 from timetier.cluster.replica.state.wipes import Wipes
 from timetier.cluster.replica.upkeep import restores
 from timetier.cluster.replica.upkeep.handover import Handover
@@ -417,9 +417,9 @@ def test_memory_that_is_half_changed_is_neither_served_nor_marked(
 
     async def body(tiers: OpenTiers) -> None:
         table = tiers.client.table("t")
-        assert len((await table.timeline("bad")).items) == 1
-        plant(monkeypatch, Timeline, "delete_older")
-        await asyncio.gather(table.delete_timeline("bad"), return_exceptions=True)
+        (item,) = (await table.timeline("bad")).items
+        plant(monkeypatch, timeline_module, "with_span", key=None)  # of `Timeline.delete_older`, which is compiled
+        await asyncio.gather(table.delete_range("bad", before=item.timestamp + 1), return_exceptions=True)
         await expect_quarantine(tiers, THE_TIMELINE, [0, 1, 2])
         await expect_service(tiers, [NEIGHBOUR, STRANGER])
         monkeypatch.undo()
