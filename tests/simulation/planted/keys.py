@@ -60,7 +60,10 @@ BUGS = [
     Bug(
         "no receipt for an attempt that finds nothing",
         "an attempt that changes nothing stops the other attempts",
-        [Edit("nothing_instead_of", "request.request_id", "request.request_id[:2] + request.request_id[:1:-1]")],
+        [
+            Edit("nothing_instead_of", "request.request_id", "request.request_id[:2] + request.request_id[:1:-1]"),
+            Edit("nothing_instead_of", "alias=request.alias", "alias=b''"),
+        ],
         plans="keys",
     ),
     Bug(
