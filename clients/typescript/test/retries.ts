@@ -32,11 +32,11 @@ test("a refusal after a lost answer does not claim that nothing was written", as
 
 test("after a lost answer only a version that the timeline has passed is a conflict", async (context) => {
   const { table, faults } = await proxy(context, [loseAnswer]);
-  await assert.rejects(table.put("ahead", 1n, "a", { ifVersion: 1 }), { code: "outcome_unknown" });
-  await assert.rejects(table.put("ahead", 1n, "a", { ifVersion: 1 }), { code: "version_conflict" });
-  await table.put("ahead", 1n, "a");
+  await assert.rejects(table.put("not yet", 1n, "a", { ifVersion: 1 }), { code: "outcome_unknown" });
+  await assert.rejects(table.put("not yet", 1n, "a", { ifVersion: 1 }), { code: "version_conflict" });
+  await table.put("not yet", 1n, "a");
   faults.push(loseAnswer);
-  await assert.rejects(table.put("ahead", 1n, "b", { ifVersion: 0 }), { code: "version_conflict", version: 1 });
+  await assert.rejects(table.put("not yet", 1n, "b", { ifVersion: 0 }), { code: "version_conflict", version: 1 });
 });
 
 test("after a lost answer no part of a batch counts as refused", async (context) => {
