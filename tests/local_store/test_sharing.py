@@ -27,7 +27,7 @@ from timetier.cluster.version import CLUSTER_VERSION
 pytestmark = pytest.mark.long
 
 SMALL = {"buckets": 64, "client": {"timeout_s": 120}}
-OTHER = SMALL | {"tables": {"t": {"keep_last": 5}}}
+OTHER = SMALL | {"tables": {"t": {"cold_after": "5s"}}}
 OPEN = f"store = timetier.local(os.environ.get('FOLDER'), config={SMALL}); table = store.table('t')"
 AS_GUEST = "timetier.LocalStore.open(lambda: timetier.AsyncLocalStore.open(os.environ['FOLDER'], None, is_guest=True))"
 APPEND = "store.table('t').append('a', b'x').version"
@@ -68,7 +68,7 @@ def test_dropped_handles_leave_the_store_running_but_keep_neither_threads_nor_th
     until(lambda: clients() <= before, "their threads have ended")
     assert is_hosted_here(tmp_path)
     with timetier.local(tmp_path, config=OTHER) as store:
-        assert (store.table("t").policy.keep_last, append(store)) == (5, 11)
+        assert (store.table("t").policy.cold_after, append(store)) == (5_000_000, 11)
     assert not host_of(tmp_path)
 
 
@@ -135,7 +135,7 @@ def test_a_command_makes_way_for_another_configuration_and_takes_over_again(tmp_
         assert "is closed: open it by timetier.local" in command("timetier.connect()")
         command.run(f"store = {AS_GUEST}")
         with timetier.local(tmp_path, config=OTHER) as store:
-            assert (store.table("t").policy.keep_last, command(APPEND)) == (5, 1)
+            assert (store.table("t").policy.cold_after, command(APPEND)) == (5_000_000, 1)
         assert command("timetier.connect().table('t').count('a')") == 1
 
 
