@@ -129,10 +129,10 @@ def test_no_version_is_given_twice_although_the_only_good_copy_lags(tmp_path: Pa
             await table.put("o", 4, b"stale", if_version=table.mark(before))
         async with table.watch("o", after=table.mark(before)) as changes:
             assert (await anext(changes)).kind == "restart"
-        changes = await changes_for_group(cluster)
-        assert [change.value for change in changes if change.kind == "put"] == [b"new"]
+        later = await changes_for_group(cluster)
+        assert [change.value for change in later if change.kind == "put"] == [b"new"]
         copy = {(1, b""): b"1", (2, b""): b"lost"}
-        for change in changes:
+        for change in later:
             apply_change(copy, change)
         assert list(copy.values()) == [b"1", b"new"]
 

@@ -16,8 +16,6 @@ from timetier.cluster.router.state.router_state import RouterState
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
-pytestmark = pytest.mark.full  # its tests share a cluster
-
 NAMESPACE = "timetier"  # the only one that a local store has
 CONFIG = {
     "buckets": 64,
@@ -108,6 +106,7 @@ def test_every_command_refuses_two_stores(run, place, local_ray, command):
     assert running_actors(NAMESPACE) == actors and is_untouched(run)
 
 
+@pytest.mark.full
 def test_settings_that_agree_or_name_one_store_pass(run, place):
     (place / "link").symlink_to("real")
     RouterState.open(place / "trial", "trial", None).store.folder.close()
@@ -117,6 +116,7 @@ def test_settings_that_agree_or_name_one_store_pass(run, place):
         assert run("tables", TIMETIER_DATA=place / folder)[0] == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["up", "restart"])
 def test_the_file_of_another_store_is_refused(run, place, command):
     (place / "other.yaml").write_text(json.dumps(CONFIG | {"data_dir": str(place / "stopped")}))
@@ -125,6 +125,7 @@ def test_the_file_of_another_store_is_refused(run, place, command):
     assert status == 1 and str(place / "stopped") in said
 
 
+@pytest.mark.full
 def test_restart_and_up_count_and_ask_before_a_table_expires_sooner(run, place):
     def retention():
         found = json.loads(run("tables --json")[1])["tables"]
