@@ -93,6 +93,10 @@ def _translated(value: Any, package: str) -> Any:
     other = twin(kind, package)
     if isinstance(value, Exception):  # in place of a value, with bad_values="return"
         return other(value.message, **value.fields)  # type: ignore[attr-defined]
+    if isinstance(value, str):  # a key
+        key = other(str(value))
+        vars(key).update(vars(value))
+        return key
     if kind.__name__ == "Batch" and not isinstance(value, tuple):
         return other(_translated(value.operations, package))
     fields = getattr(kind, "_fields", None) or kind.__struct_fields__
@@ -115,4 +119,4 @@ def _our_errors() -> Iterator[None]:
     try:
         yield
     except sys.modules[_THEIRS].TimeTierError as error:
-        raise twin(type(error), _OURS)(error.message, **error.fields) from error
+        raise twin(type(error), _OURS)(error.message, **_translated(error.fields, _OURS)) from error
