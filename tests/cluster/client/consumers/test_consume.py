@@ -584,7 +584,7 @@ def test_a_token_needs_the_right_and_all_owners_and_its_revocation_ends_the_work
     def token(name: str, *verbs: Any, **more: Any) -> str:
         return local.run(create_token(local._store, Rights(name=name, tables=("t",), verbs=verbs, **more)))  # type: ignore[arg-type]
 
-    for verbs, more in ((("consume",), {}), (("read", "consume"), {"prefix": b"a"})):
+    for verbs, more in ((("consume",), {}), (("read", "consume"), {"prefix": b"a/"})):
         with pytest.raises(InvalidRequest, match="must be for all owners, and may read"):
             token("refused", *verbs, **more)
     reader, worker, url = token("reader", "read", "list"), token("worker", "read", "consume"), local.gateway().url
