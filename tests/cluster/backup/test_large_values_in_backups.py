@@ -246,7 +246,7 @@ def test_a_head_without_parts_is_damage_and_earlier_releases_refuse_the_format(
         with pytest.raises(Corrupt, match="large value"):
             await restore_table(view, cluster.client, target, manifest, TableChoice("t", overwrite=True))
         assert await cluster.values("a") == [b"stays"]
-        monkeypatch.setattr(backup_format, "GROUPS_FORMAT", 2)
+        monkeypatch.setattr(backup_format, "NEWEST_FORMAT", 2)
         with pytest.raises(InvalidRequest, match="use a later version"):
             find_backup(target, "one")
 
