@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from timetier.cluster.errors import Corrupt
+from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.identity.folder_identity import _FIELDS, Identity, Refused, first_fields
 from timetier.cluster.replica.state.engine import EngineFailed, RowsUnreadable
 from timetier.cluster.replica.state.lost_timelines import LOST_KEY
@@ -398,6 +398,11 @@ class SimEngine(BatchingEngine):
                     rows[name] = value
         return rows
 
+    def freeze(self) -> FrozenSimEngine:
+        """Return the present rows, for a cut."""
+        self.commit()
+        return FrozenSimEngine(self)
+
     def size_bytes(self) -> int:
         return sum(len(key) + len(value) for key, value in self._rows.items())
 
@@ -432,6 +437,26 @@ class SimEngine(BatchingEngine):
         if self._folder.damaged_rows and not self._folder.damaged_rows.isdisjoint(keys):
             first = min(self._folder.damaged_rows.intersection(keys))
             raise RowsUnreadable("simulated damage: a row's checksum is wrong", rows=(first, first + b"\0"))
+
+
+class FrozenSimEngine(SimEngine):
+    """The rows of an engine at one instant. It ignores writes, and shares the damage and the end of that engine."""
+
+    def __init__(self, live: SimEngine) -> None:
+        vars(self).update(vars(live), _pending=[], _rows=dict(live._rows), _names=list(live._names))
+        self._live = live
+
+    def commit(self) -> int:
+        self._pending = []
+        return 0
+
+    def close(self) -> None:
+        self._open = False
+
+    def _may_read(self, keys: Sequence[bytes]) -> None:
+        if not self._open:
+            raise Unavailable("the cut has ended")
+        self._live._may_read(keys)
 
 
 class SimIdentity(Identity):
