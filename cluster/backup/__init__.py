@@ -7,6 +7,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `target.py` | the folder of backups: writes and reads whole files, by name |
 | `listing.py` | lists a folder in the same way on every file system |
 | `leases.py` | keeps pruning apart from backups and restores |
+| `own_folder.py` | keeps apart the commands that take a backup under one name |
 | `redacted_uri.py` | the backup URI without its credentials (pure) |
 | `format.py` | content of a backup: manifest, parts with timelines and items, list of cold files |
 | `columns.py` | converts between a replica's rows and the columns of a part (pure) |

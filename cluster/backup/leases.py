@@ -8,7 +8,7 @@ and one with UNTIL 0 at its end. Nothing is replaced or removed, so a backup nee
 and restores lie in the folder of their backup, and go with it. A holder trusts its lease for half of its time only: the
 other half is for clocks that differ, and for a request in flight.
 
-The tasks of a backup work under its lease, and stop when they find it ended (`JobLease`).
+The shares of a backup work under its lease, and stop when they find it ended (`JobLease`).
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ..errors import InvalidRequest, Unavailable
+from .format import MANIFEST
 from .target import Target
 
-BACKUP, RESTORE, PRUNE = "backup", "restore", "prune"
-LASTS_S = {BACKUP: 3_600, RESTORE: 86_400, PRUNE: 600}  # after its holder was killed; a restore is resumed by hand
+BACKUP, FINISH, RESTORE, PRUNE = "backup", "finish", "restore", "prune"  # FINISH: see `own_folder.py`
+# After its holder was killed. A restore is resumed by hand.
+LASTS_S = {BACKUP: 3_600, FINISH: 3_600, RESTORE: 86_400, PRUNE: 600}
 _RENEWALS = 6  # within that time
 _POLL_S = 1.0
 _LOOK_EVERY_S = 2.0
@@ -70,25 +72,30 @@ def leases_in(files: Iterable[str]) -> list[SeenLease]:
 
 @dataclass(slots=True)
 class JobLease:
-    """The lease of a backup, as one of its tasks sees it. `file`: one of its files, valid until `until_s`."""
+    """The lease of a backup, as one of its shares sees it. `file`: one of its files, valid until `until_s`."""
 
     target: Target
     file: str
     until_s: int
     _looked_at: float = -math.inf
 
-    def check(self) -> None:
-        """Raise Unavailable if the backup has ended, was given up, or is pruned."""
-        if abs(time.time() - self._looked_at) < _LOOK_EVERY_S:
+    def check(self, *, is_task: bool) -> None:
+        """Raise Unavailable if the backup is complete; in a task also if it was given up, or is pruned."""
+        now_s = time.time()
+        if abs(now_s - self._looked_at) < _LOOK_EVERY_S:
             return
-        now_s, stem = time.time(), self.file.rpartition(".")[0]
+        folder = self.file.rpartition("/")[0]
+        if (is_task and self._has_ended(now_s)) or self.target.size(f"{folder}/{MANIFEST}") is not None:
+            raise Unavailable(f"this share has stopped, since its backup in {self.target.uri} has ended")
+        self._looked_at = now_s
+
+    def _has_ended(self, now_s: float) -> bool:
+        stem = self.file.rpartition(".")[0]
         if now_s > self.until_s:  # not sooner, since the folder may have a million files
             folder, _, name = stem.rpartition("/")
             series = leases_in(file for file in self.target.entries(folder)[1] if file.startswith(f"{name}."))
             self.until_s = max((seen.until_s for seen in series), default=0)
-        if now_s > self.until_s or self.target.size(f"{stem}.0") is not None or self.target.size(self.file) is None:
-            raise Unavailable(f"this task has stopped, since its backup in {self.target.uri} has ended")
-        self._looked_at = now_s
+        return now_s > self.until_s or self.target.size(f"{stem}.0") is not None or self.target.size(self.file) is None
 
 
 class Lease:
@@ -112,6 +119,10 @@ class Lease:
         """Raise Unavailable if others may count the lease as expired."""
         if time.time() > self._trusted_until_s:
             raise Unavailable(f"the {self._kind} could not renew its lease in {self._target.uri} in time: run it again")
+
+    def has(self, file: str) -> bool:
+        """Return whether a file of its folder belongs to this lease."""
+        return file.rpartition(".")[0] == self._stem.rpartition("/")[2]
 
     def for_tasks(self) -> JobLease:
         """Return the lease in a form that can be pickled."""

@@ -43,6 +43,5 @@ class BackupOrder:
         return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
 
     def check_lease(self, site: Site) -> None:
-        """Before each write: raise Unavailable in a task that has outlived the backup. Blocks."""
-        if site.is_task:
-            self.lease.check()
+        """Before each write: raise Unavailable if the backup has ended, or was overtaken. Blocks."""
+        self.lease.check(is_task=site.is_task)

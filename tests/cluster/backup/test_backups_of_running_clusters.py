@@ -456,16 +456,17 @@ def test_a_backup_for_which_there_was_no_room_can_be_taken_again_under_its_name(
             for owner in OWNERS:
                 await old.put(old.key("t", owner), {item_key(10 * number): b"value" for number in range(60)})
             await old.sink("t", 300, "first")
-            for full_at in (".arrow", "items-00001.arrow", "cold-files.arrow", "manifest.json"):
-                files.full_at = full_at
+            for number, full_at in enumerate((".arrow", "items-00001.arrow", "cold-files.arrow", "manifest.json")):
+                files.full_at, name, before = full_at, f"backup-{number}", set(files.files)
                 with pytest.raises(Unavailable, match="No space left"):
-                    await take(old, target, "one")
-                assert not [name for name in files.files if name.endswith(full_at)], "half a file only takes room"
+                    await take(old, target, name)
+                halves = [file for file in files.files.keys() - before if file.endswith(full_at)]
+                assert not halves, "half a file only takes room"
                 with pytest.raises(Corrupt, match=r"manifest\.json is missing"):
-                    find_backup(target, "one")
-            files.full_at = None
-            await take(old, target, "one")
-            assert check_backup(target, find_backup(target, None)).ok
+                    find_backup(target, name)
+                files.full_at = None
+                await take(old, target, name)
+                assert check_backup(target, find_backup(target, name)).ok
 
     asyncio.run(asyncio.wait_for(body(), 600))
 
