@@ -281,13 +281,13 @@ class Salvage:
             state.version, state.request_ids = state.version + 1, []
             rows = {name[:-VERSION_BYTES]: (name, row) for name, row in zip(state.row_keys, state.rows, strict=True)}
             tombstone = encode_row(self._manifest.ended_us, DELETE, b"")
-            while keys and (not state.more or keys[-1] <= state.row_keys[-1]):
+            while keys and (not state.more or keys[-1] <= max(state.row_keys[-1:], default=b"")):
                 key = keys.pop()
                 rows[key] = key + state.version.to_bytes(VERSION_BYTES, "big"), tombstone
             ordered = sorted(rows.values())
             state.row_keys, state.rows = [name for name, _ in ordered], [row for _, row in ordered]
             state.before = self._rows_before if state.before else 0
-            self._rows_before = state.before + len(rows)
+            self._rows_before = state.after
         yield state
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from ..messages import TimelineState
 
 _OBJECT_BYTES = 100  # memory of a row, an entry's ids or a state, beside their content
+_RECEIPT_WEIGHT = 8  # a replica takes so many times as long for a byte of receipts, and serves nobody meanwhile
 _BYTES_A_TURN = 1 << 17  # after so many, the messages under way get a turn of the event loop
 
 
@@ -44,10 +45,11 @@ class StateSender:
     async def add(self, group: int, state: TimelineState, nbytes: int) -> None:
         """Queue a state of that size. Raises the errors of `send`, for earlier states."""
         messages = self._waiting.setdefault(group, [])
-        if not messages or messages[-1].nbytes + nbytes > self._message_bytes:
+        weight = nbytes + _RECEIPT_WEIGHT * len(state.receipts or b"")
+        if not messages or messages[-1].nbytes + weight > self._message_bytes:
             messages.append(_Message())
         messages[-1].states.append(state)
-        messages[-1].nbytes += nbytes
+        messages[-1].nbytes += weight
         self._waiting_bytes += nbytes + _OBJECT_BYTES * (1 + len(state.rows) + len(state.request_ids))
         if self._waiting_bytes >= self._round_bytes:
             await self._begin_round()

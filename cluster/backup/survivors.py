@@ -25,6 +25,7 @@ from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import ask_first
 from .dump import DumpPage, DumpPosition, page_of
+from .format import FORMAT_5
 
 _ATTEMPTS = 3
 _DUMP_ATTEMPTS = 7  # their pauses outlast the seconds for which a replica doubts the first damage that it meets
@@ -134,6 +135,7 @@ class LoneDump:
     def page(self, position: DumpPosition, known: bytes | None = None) -> Script[DumpPage]:
         """Return the states from `position` on. Raises Unavailable, ProtocolError."""
         dump = Dump(position.cursor, self._settings.scan_bytes, position.version, position.row_cursor, known)
+        dump.with_receipts = FORMAT_5.is_open(self._view.routing.topology.cluster_version)
         view, nodes = self._view, [self._replica.node]
         query = DumpSurvivor(dump, skips_damage=True)
         _, answer = yield from ask_first(view, nodes, query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)

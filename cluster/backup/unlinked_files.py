@@ -46,6 +46,7 @@ _SCHEMA = """
 PRAGMA journal_mode = OFF;
 CREATE TABLE found (timeline BLOB, key BLOB, version INTEGER, row BLOB, file TEXT, is_lost INTEGER,
                     UNIQUE (timeline, key));
+CREATE TABLE receipts (saved BLOB);
 """
 _ADD = (
     "INSERT INTO found VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (timeline, key) DO UPDATE SET version = excluded.version, "
@@ -216,22 +217,28 @@ class UnlinkedFiles:
         timeline = first.timeline
         known = "DELETE FROM found WHERE timeline = ? AND version <= ? AND NOT is_lost"
         rows.execute(known, (timeline, first.version))
+        rows.execute("DELETE FROM receipts")
         for piece in chain([first], pieces):
+            if piece.receipts:
+                rows.execute("INSERT INTO receipts VALUES (?)", (piece.receipts,))
             own = zip(piece.row_keys, piece.rows, strict=True)
             rows.executemany(
                 _ADD, [(timeline, name[:-VERSION_BYTES], version_of(name), row, "", 0) for name, row in own]
             )
         (highest,) = rows.execute("SELECT max(version) FROM found WHERE timeline = ?", (timeline,)).fetchone()
-        state = replace(first, row_keys=[], rows=[], more=False, fingerprint=b"")
+        state = replace(first, row_keys=[], rows=[], more=False, fingerprint=b"", receipts=first.receipts and b"")
         if (highest or 0) > first.version:
             state.version, state.request_ids = highest, []  # a log has no gaps
+        for (saved,) in rows.execute("SELECT saved FROM receipts ORDER BY rowid"):
+            yield (piece := replace(state, more=True, receipts=saved))
+            state = replace(state, request_ids=[], before=piece.after, row_keys=[], rows=[])
         size, select = 0, "SELECT key, version, row, file FROM found WHERE timeline = ? ORDER BY key"
         for key, version, row, file in rows.execute(select, (timeline,)):
             if file and is_deleted(first.wiped, first.deleted_spans, key, version):
                 continue
             if size >= _PIECE_BYTES:
                 yield replace(state, more=True)
-                state = replace(state, request_ids=[], before=state.before + len(state.rows), row_keys=[], rows=[])
+                state = replace(state, request_ids=[], before=state.after, row_keys=[], rows=[])
                 size = 0
             state.row_keys.append(key + version.to_bytes(VERSION_BYTES, "big"))
             state.rows.append(row)

@@ -17,7 +17,8 @@ from ...keys import bucket_of
 from ...timelines.deleted_spans import is_deleted, last_version
 from ..state.core import Core
 from ..state.engine import NAME, VALUE, RowsUnreadable
-from ..state.row_kinds import ITEM, LOG
+from ..state.receipts import receipt_key
+from ..state.row_kinds import ITEM, LOG, POPPED, RECEIPT
 from ..state.rows import VERSION_BYTES, Record, decode_record, log_entry, log_key, prefix_end, version_of
 from ..state.timeline import Timeline
 from .slices import PinnedTimeline, Slices
@@ -105,13 +106,13 @@ class _Scan:
 
 
 class _Neighbours:
-    """Timelines that share a scan of their items, and one of their logs."""
+    """Timelines that share one scan of each kind of rows."""
 
     __slots__ = ("keys", "scans")
 
     def __init__(self, keys: list[bytes]) -> None:
         self.keys = keys
-        self.scans = {kind: _Scan(prefix_end(kind + max(keys))) for kind in (ITEM, LOG)}
+        self.scans = {kind: _Scan(prefix_end(kind + max(keys))) for kind in (ITEM, LOG, RECEIPT, POPPED)}
 
 
 class VisibleRows:
@@ -238,6 +239,16 @@ class VisibleRows:
             found += zip(numbers, [decode_record(row) for _, row in rows], strict=True)
             entries = range(numbers[-1] + 1 if has_more else entries.stop, entries.stop)
         return found
+
+    def receipts(self, key: bytes, versions: range) -> tuple[list[Row], bool]:
+        """Return the first receipts of some versions, and whether more may follow."""
+        low, high = receipt_key(key, versions.start), receipt_key(key, versions.stop)
+        return self._read(RECEIPT, key, low, high, self._core.settings.slice_rows)
+
+    def has_popped(self, key: bytes) -> bool:
+        """Return whether any receipt of a timeline may have a popped item."""
+        rows, _ = self._read(POPPED, key, POPPED + key, prefix_end(POPPED + key), 1)
+        return bool(rows)
 
     def _read(self, kind: bytes, key: bytes, low: bytes, high: bytes, most: int) -> tuple[list[Row], bool]:
         """Return a timeline's first rows with low <= name < high, and whether they fill `most` or `slice_bytes`."""

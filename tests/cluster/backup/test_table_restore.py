@@ -161,7 +161,7 @@ def as_format_1(target: Target) -> None:
     manifest = find_backup(target, None)
     parts = []
     for part in manifest.parts:
-        table = pa.ipc.open_file(target.read(part.timelines)).read_all().drop_columns(["deleted_spans"])
+        table = pa.ipc.open_file(target.read(part.timelines)).read_all().drop_columns(["deleted_spans", "receipts"])
         sink = pa.BufferOutputStream()
         with pa.ipc.new_file(sink, table.schema) as writer:
             writer.write_table(table)
