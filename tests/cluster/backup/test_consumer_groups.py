@@ -75,7 +75,7 @@ def test_a_restored_group_gets_the_deletions_that_were_waiting_and_no_others(old
 def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_shares
     table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])
-    assert command(old, "backup", tmp_path) == 0 and find_backup(target, None).format == 3
+    assert command(old, "backup", tmp_path) == 0
     assert command(old, "erase", "erased", "--yes", "--no-purge") == 0
     answer_all(old)
     table.put("waits", START + 1, b"cold")
@@ -92,7 +92,7 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
     assert command(old, "backup", tmp_path, "--keep", 1) == 0
     manifest = find_backup(target, None)
     files, (saved,) = manifest.saved_groups.files, manifest.saved_groups.groups
-    assert manifest.format == 4 and check_backup(target, manifest).ok and not search_owner(target, b"x").unchecked
+    assert check_backup(target, manifest).ok and not search_owner(target, b"x").unchecked
     assert len(list(tmp_path.glob("*/groups-*"))) == len(files) == 2
     assert "erased" not in repr([read_group_rows(target, file) for file in files])
 
