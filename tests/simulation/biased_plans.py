@@ -220,6 +220,31 @@ def backups(seed: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, large_values_meet="backups"))
 
 
+def cuts(seed: int) -> Plan:
+    """Backups while the owners of two groups are written without a pause, and replicas lag. One of them is restored.
+
+    In turn: nothing else, consumers, rival proposals, and moves of buckets.
+    """
+    random, kind = stream(seed, "cuts"), ("plain", "consumers", "rivals", "moves")[seed % 4]
+    owners = (*_movers(random), *(f"room{number}" for number in random.sample(range(100), 2)))
+    shape = replace(_plain(seed, random), owners=owners, clients=6, duration_s=0.6, disk_high_s=0.0005, restores=True)
+    shape = replace(shape, has_consumers=kind == "consumers", grows=kind == "moves")
+    shape = replace(shape, groups=2 if kind in ("plain", "consumers") else 1)
+    planned = _operations(random, shape, 120, {"put": 10, "put_if": 1, "delete": 2, "get": 1, "page": 2})
+    operations = [replace(one, owners=(random.choice(owners),)) for one in planned]
+    clients = [f"client-{number}" for number in range(shape.clients)]
+    if kind == "rivals":
+        faults = _split_views(random, shape, [0.0, 0.005, 0.03], clients)
+    else:
+        kinds = ["slow link", "slow link", "one-way cut", "crash"]
+        faults = [_fault(random, 0, random.choice(kinds), shape, clients) for _ in range(6)]
+    if shape.grows:
+        faults.append(Fault(0, random.uniform(0.0, 0.3), "scale", amount=2.0))
+    last_s = 2.0 if shape.has_consumers else shape.duration_s - 0.1
+    faults += [Fault(0, random.uniform(0.05, last_s), "backup") for _ in range(3)]
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
 def horizon_resets(seed: int) -> Plan:
     """Resets of a horizon beside large values and their collectors, among few faults: a reset needs all replicas."""
     planners: list[Planner] = [duels, transfers, restarts]
@@ -260,7 +285,7 @@ def merges(seed: int) -> Plan:
     first = plan.shape.owners[0]
     names = (f"mate-{number}" for number in range(100 * BUCKETS))
     mates = tuple(islice((name for name in names if _bucket_of(name) == _bucket_of(first)), 2))
-    shape = replace(plan.shape, merges=True, owners=plan.shape.owners + mates, cold_after_us=100_000)
+    shape = replace(plan.shape, merges=True, restores=True, owners=plan.shape.owners + mates, cold_after_us=100_000)
     shape = replace(shape, window_us=random.choice([250_000, 500_000]), block_rows=random.choice([1, 2, 5]))
     if planners[seed % len(planners)] is retention:
         shape = replace(shape, retention_us=random.choice([3_000_000, 4_000_000]))
@@ -1305,6 +1330,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "copies": copies,
     "large values": large_values,
     "backups": backups,
+    "cuts": cuts,
     "horizon resets": horizon_resets,
     "time bounds": time_bounds,
     "former units": former_units,

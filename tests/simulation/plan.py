@@ -83,6 +83,7 @@ class Shape:
     time_bound_us: int = 0  # the table's `max_ahead` and `max_behind`
     exact_clocks: bool = False  # all clocks are right but for the faults "set clock", so that times can be checked
     merges: bool = False  # the sink merges old windows, and cuts them into several files
+    restores: bool = False  # one of the backups is restored at the end; see `restored_world.py`
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
     group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
     in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
@@ -163,6 +164,11 @@ class Plan:
     shape: Shape
     operations: list[PlannedOperation] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
+
+    @property
+    def has_backups(self) -> bool:
+        """Whether the run takes any."""
+        return self.shape.large_values_meet == "backups" or any(fault.kind == "backup" for fault in self.faults)
 
     def without(self, *, operations: set[int] = frozenset(), faults: set[int] = frozenset()) -> Plan:  # type: ignore[assignment]
         """Return the plan without some of its operations and faults, by number."""
@@ -556,7 +562,18 @@ def _faults(seed: int, shape: Shape) -> list[Fault]:
     faults += _datasets(stream(seed, "cold datasets"), shape, faults)
     faults += _moves(stream(seed, "moves"), shape, len(faults))
     faults += stand_ins(seed, shape, len(faults))
-    return faults + _cold_moves(stream(seed, "cold moves"), shape, faults)
+    faults += _cold_moves(stream(seed, "cold moves"), shape, faults)
+    return faults + _backups(seed, shape, faults)
+
+
+def _backups(seed: int, shape: Shape, faults: list[Fault]) -> list[Fault]:
+    """Return backups for every third seed. Each begins close to a fault, a run of the sink or a move."""
+    random = stream(seed, "backups")
+    moments = [fault.at_s for fault in faults] or [random.uniform(0, shape.duration_s)]
+    return [
+        Fault(len(faults) + at, max(0.0, random.choice(moments) + random.uniform(-0.1, 0.1)), "backup")
+        for at in range(2 if seed % 3 == 1 else 0)
+    ]
 
 
 def _cold_disks(random: Random, shape: Shape, node: str, number: int) -> list[Fault]:

@@ -87,7 +87,7 @@ class RestoredWorld(World):
         """Take over a timeline's history. Links are taken from the message, since they may name other files now."""
         timelines = self.checks.truth.timelines
         if not self.checks.truth.of(state.timeline).version:
-            timelines[state.timeline] = self._original.checks.truth.of(state.timeline).up_to(state.version)
+            timelines[state.timeline] = self._backup.histories[state.timeline].up_to(state.version)
         if is_system(state.timeline):
             items = timelines[state.timeline].items(state.version)
             for name, row in zip(state.row_keys, state.rows, strict=True):
@@ -116,9 +116,9 @@ class RestoredWorld(World):
         for timeline, history in sorted(self.checks.truth.timelines.items()):
             if is_system(timeline):
                 self.checks.new_links(timeline, history.version)
-        for timeline, version in self._backup.least_versions.items():
-            if (found := self.checks.truth.of(timeline).version) < version:
-                self.report(AS_IT_WAS, f"{timeline!r} has version {found}, but had {version} before the backup")
+        for timeline, history in self._backup.histories.items():
+            if (found := self.checks.truth.of(timeline).version) < history.version and not is_system(timeline):
+                self.report(AS_IT_WAS, f"{timeline!r} has version {found}, but {history.version} in the backup")
         self._do("first-reader", self._read)
         self._original.counters["restores"] += 1
 
@@ -203,7 +203,8 @@ class RestoredWorld(World):
                     await table.delete_range(owner, before=(timestamp, item_id))
                 else:
                     await table.delete_timeline(owner)
-            await table.put(owner, BASE_US - random.randrange(12 * window_us), b"after the restore")
+            horizon = self.checks.expiry.accepted_horizon(timeline_key(TABLE.encode(), owner.encode(), BUCKETS))
+            await table.put(owner, max(horizon, BASE_US - random.randrange(12 * window_us)), b"after the restore")
         await asyncio.sleep(self.plan.shape.cold_after_us / 1e6)
 
     def _live_items(self, owner: str) -> dict[bytes, Row]:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from timetier.cluster.backup.leases import Lease
 from timetier.cluster.carriers import base as carriers
 from timetier.cluster.client.catalog import table_changes
 from timetier.cluster.client.watches import subscriptions
@@ -145,6 +146,7 @@ def run_plan(
             patches.setattr(life_cycle, "DAMAGED_FOR_S", 0.05)
         if plan.shape.has_large_values:
             shrink_parts(patches)
+        patches.setattr(Lease, "_renew", lambda _lease: None)  # the thread of a killed backup would outlive the run
         if plan.shape.has_consumers:
             tighten_consumers(patches)
         elif plan.shape.has_indexer:
@@ -255,7 +257,7 @@ class _Run:
                 self.report("everything completes", "two clusters that contest a prefix do not end")
             elif error := done.exception():
                 raise error
-        if self.plan.shape.merges and not self.outcome.violations and (taken := self.faults.backups.taken):
+        if self.plan.shape.restores and not self.outcome.violations and (taken := self.faults.backups.taken):
             RestoredWorld(world, stream(self.plan.seed, "restore").choice(taken)).run()
 
     def _given_up(self) -> bool:

@@ -6,6 +6,7 @@ They have no side effects: no row is read through the engine's own methods, whic
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -61,6 +62,7 @@ from ..plan import BUCKETS
 from ..trace import show_key, show_timeline
 from .accepted_losses import AcceptedLossChecks
 from .answers import watch_answers
+from .cuts import CutChecks
 from .datasets import DatasetChecks
 from .expiry import ExpiryChecks
 from .large_values import PARTS, RESET_TIMELINE, TIMELINE, check_heads
@@ -92,6 +94,7 @@ class RunChecks:
         self.expiry = ExpiryChecks(world, self.truth, report)
         self.datasets = DatasetChecks(self.truth, self.expiry, self.links, self._rows_written, report)
         self.accepted_losses = AcceptedLossChecks(world, report)
+        self.cuts = CutChecks(world, self.truth, report)
         self._runs = run_timeline(BUCKETS)
         self._world = world
         self._report = report
@@ -120,6 +123,7 @@ class RunChecks:
                 return
             known = self.truth.of(timeline.key).version
             self.truth.chosen(name, timeline.key, number, _entry(engine, timeline.key, number, request_ids))
+            self.cuts.chosen(timeline.key, number)
             if self.truth.of(timeline.key).version > known:
                 self._on_version(timeline.key, number)
                 if is_system(timeline.key):
@@ -130,7 +134,7 @@ class RunChecks:
 
         replica.core.on_chosen = on_chosen
         watch_answers(name, replica.reads, self._report)
-        engine.on_commit = lambda batch: self._on_commit(name, batch)
+        engine.on_commit = lambda batch: self._on_commit(name, engine, batch)
         self.versions.replica(name, replica.core.versions, engine, self._world.nodes[name].disk)
 
     def _on_version(self, timeline: bytes, number: int) -> None:
@@ -259,8 +263,9 @@ class RunChecks:
 
     # ------------------------------------------------------------ G8: hot, or behind a link
 
-    def _on_commit(self, name: str, batch: Batch) -> None:
+    def _on_commit(self, name: str, engine: SimEngine, batch: Batch) -> None:
         self.expiry.committed(batch)
+        self.cuts.committed(batch, partial(_entry, engine))
         for key, value in batch:
             if value is None and key[:1] == b"R":
                 timeline = _timeline_of_row(key)

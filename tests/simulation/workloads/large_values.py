@@ -13,7 +13,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.backup.leases import Lease
 from timetier.cluster.blocks.link import FENCE_KEY, horizon_key
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.batches import Batch
@@ -60,7 +59,6 @@ def shrink_parts(patches: pytest.MonkeyPatch) -> None:
     patches.setattr(upload, "ENTRY_BYTES", 600)
     patches.setattr(reading, "READ_BYTES", 1_200)
     patches.setattr(large_values, "PURGE_PATIENCE_S", 0.2)
-    patches.setattr(Lease, "_renew", lambda _lease: None)  # the thread of a killed backup would outlive the run
 
 
 class LargeValueUsers:
