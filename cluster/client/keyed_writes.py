@@ -20,9 +20,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from copy import copy
 from hashlib import sha256
 from itertools import repeat
+from operator import add
 from typing import Any, Self
 from uuid import UUID
 
@@ -40,7 +40,7 @@ from ..timelines.holds import Hold
 from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, TAGS_AND_HOLDS, without_tag
 from .times import MICROSECONDS
 from .transport.batch import version_conflict
-from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, mutations_in, timelines_in
+from .transport.write_requests import PlainPuts, UnsureConflict, WriteRequest, are_versions, mutations_in, timelines_in
 
 Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
@@ -80,8 +80,8 @@ class IdempotencyKey(str):
 
     def with_(self, **changes: Any) -> Self:
         """Return a copy with other attributes."""
-        changed = copy(self)
-        vars(changed).update(changes)
+        changed = str.__new__(type(self), self)  # `copy` takes ten times as long
+        vars(changed).update(vars(self), **changes)
         return changed
 
     def to_bytes(self) -> bytes:
@@ -113,8 +113,8 @@ class IdempotencyKey(str):
         """Return for each request what follows its alias; [] for nothing."""
         start = (TAG + sha256(_encode((self.scope, self.to_bytes()))).digest())[:TAG_KEY_BYTES]
         if type(requests) is PlainPuts:
-            pairs = zip(requests.keys, _shortened_all(requests.values), strict=True)
-            return [start + xxh32_digest(key + value) for key, value in pairs]
+            contents = map(add, requests.keys, _shortened_all(requests.values))
+            return list(map(start.__add__, map(xxh32_digest, contents)))
         return [start + xxh32_digest(_content_for_timeline(request)) for request in requests]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
@@ -239,6 +239,8 @@ def _in_usual_unit(keys: list[bytes]) -> list[bytes]:
 
 
 def _shortened_all(values: list[bytes]) -> list[bytes]:
+    if HEAD_BYTES not in (sizes := set(map(len, values))) and max(sizes, default=0) <= MAX_VALUE_BYTES:
+        return values
     return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
 
 
@@ -315,6 +317,8 @@ async def write_all_once(
     except TimeTierError as error:
         raise key.error_for(error) from None
     key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))
+    if are_versions(outcomes):
+        return outcomes
     outcomes = [one if isinstance(one, int) else key.error_for(one) for one in outcomes]
     if key.refusal is not None and all(one is key.refusal for one in outcomes):
         raise key.refusal

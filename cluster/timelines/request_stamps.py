@@ -33,6 +33,7 @@ HOLD: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x06"
 ID_BYTES = 16
 TAG_KEY_BYTES: Annotated[int, TAGS_AND_HOLDS] = 12  # the start of a tag that does not depend on the content
 _NO_CONTENT: Annotated[bytes, TAGS_AND_HOLDS] = bytes(ID_BYTES - TAG_KEY_BYTES)
+_PLAIN = {(ID_BYTES, TAG, b""), (ID_BYTES, KEYED, b""), (2 * ID_BYTES, KEYED, TAG)}
 _MOST_ALIAS_BYTES = 32 * ID_BYTES
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time
 
@@ -81,6 +82,11 @@ def is_alias(alias: bytes) -> bool:
     return has_hold or kinds in ([TAG], [KEYED], [KEYED, TAG], [KEYED, KEYED])
 
 
+def is_plain_alias(alias: bytes) -> bool:
+    """Return whether the further ids of a request are those that the fast paths take: an alias, a tag, or both."""
+    return (len(alias), alias[:2], alias[ID_BYTES : ID_BYTES + 2]) in _PLAIN
+
+
 def kinds_in(alias: bytes) -> list[bytes]:
     """Return how each of the further ids of a request begins."""
     return [alias[at : at + 2] for at in range(0, len(alias), ID_BYTES)]
@@ -90,6 +96,11 @@ def listed_aliases(aliases: Iterable[bytes]) -> list[bytes]:
     """Return the further ids of an entry's requests as it lists them."""
     columns = zip(*map(ids_in, aliases), strict=True)
     return [ALIAS + one[2:] if one[:2] == KEYED else one for column in columns for one in column]
+
+
+def listed_alias(alias: bytes) -> bytes:
+    """Return plain further ids, still in one string, as an entry lists them that has no other request."""
+    return ALIAS + alias[2:] if alias[:2] == KEYED else alias
 
 
 def has_holds(listed: list[bytes]) -> bool:

@@ -32,6 +32,7 @@ from ...timelines.fences import NO_ITEM_KEY, is_expiry, is_fence
 from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keyed, kinds_in, listed_aliases, sought_ids
 from ..state.core import Core
 from ..state.link_index import LinkIndex
+from ..state.receipts import index_key
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from .acceptor import Acceptor
@@ -231,7 +232,7 @@ class EntryValues:
             if is_keyed(request_id)
             for one in sought_ids(request_id, waiter.alias)
         ]
-        found = self.core.receipts.find([(timeline.key, one) for _, one in sought])
+        found = self.core.receipts.find([index_key(timeline.key, one) for _, one in sought])
         versions: dict[bytes, int] = {}
         for (request_id, _), version in zip(sought, found, strict=True):
             versions[request_id] = versions.get(request_id) or version

@@ -31,12 +31,15 @@ from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import (
     ALIAS,
     HOLD,
+    ID_BYTES,
+    KEYED,
+    TAG,
     TAGS_AND_HOLDS,
     has_holds,
-    is_keyed,
     keyed_id_of,
     without_holds,
 )
+from . import loops
 from .engine import Engine
 from .row_kinds import FACT, POPPED, RECEIPT, RECEIPT_INDEX
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, kind_of, version_of
@@ -48,6 +51,7 @@ WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
 
 KEYED_KEY = FACT + b"keyed"
 
+_KEPT = {KEYED, ALIAS, TAG, HOLD}  # kinds of ids
 _TIME = struct.Struct("<q")
 _APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `paxos/appends.py` has made
 
@@ -76,6 +80,10 @@ decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
 
 def receipt_key(timeline: bytes, version: int) -> bytes:
     return RECEIPT + timeline + version.to_bytes(VERSION_BYTES)
+
+
+def index_key(timeline: bytes, sought_id: bytes) -> bytes:
+    return RECEIPT_INDEX + timeline + sought_id
 
 
 def popped_key(timeline: bytes, request_id: bytes, version: int) -> bytes:
@@ -127,29 +135,15 @@ class Receipts:
         effect = WROTE
         if record.kinds == bytes((DELETE,)):
             effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
-        ids = [one if keyed_id_of(one) or one[:2] == HOLD else b"" for one in record.request_ids]
+        ids = [one if one[:2] in _KEPT else b"" for one in record.request_ids]
         appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
         # The later of two times, so that a proposer whose clock is behind shortens nothing.
         return Receipt(max(record.written, self._wall_us()), effect, ids, appended)
 
-    def write_all(self, entries: Iterable[tuple[Timeline, PlainEntry]]) -> None:
+    def write_all(self, timelines: list[Timeline], entries: list[PlainEntry]) -> None:
         """Do the same as `write` for the last entries of many timelines, each of one item and without a popped one."""
-        now_us, copied, is_appended = self._wall_us(), self.copied, _APPENDED.search
-        indexes, versions, names, rows = [], [], [], []
-        for timeline, (written, request_id, _, item, tag) in entries:
-            key = timeline.key
-            if is_keyed(request_id) and not (copied and timeline.chosen <= copied.get(key, 0)):
-                version = timeline.chosen.to_bytes(VERSION_BYTES)
-                appended = (item,) if is_appended(item, TIMESTAMP_BYTES) else ()
-                indexes.append(RECEIPT_INDEX + key + request_id)
-                versions.append(version)
-                if tag:
-                    indexes.append(RECEIPT_INDEX + key + keyed_id_of(tag))
-                    versions.append(version)
-                names.append(RECEIPT + key + version)
-                ids = (request_id, tag) if tag else (request_id,)
-                rows.append(encode_receipt((max(written, now_us), WROTE, ids, appended)))
-        self._engine.put_all(indexes + names, versions + rows)
+        form = WROTE, _APPENDED.search, encode_receipt
+        self._engine.put_all(*loops.receipt_rows(timelines, entries, self.copied, self._wall_us(), *form))
         self._note_use()
 
     def put_copy(self, name: bytes, row: bytes) -> None:
@@ -186,8 +180,8 @@ class Receipts:
 
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
         prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
-        for request_id in filter(None, without_holds(request_ids)):
-            self._engine.put(prefix + keyed_id_of(request_id), version)
+        names = [prefix + sought for sought in map(keyed_id_of, request_ids) if sought]
+        self._engine.put_all(names, [version] * len(names))
         self._note_use()
 
     def keep_popped(self, name: bytes, written_us: int, item: bytes) -> None:
@@ -197,12 +191,12 @@ class Receipts:
 
     # ---- reading
 
-    def find(self, requests: Sequence[tuple[bytes, bytes]]) -> list[int]:
-        """Return the version that has applied each (timeline, request id); 0 for none, or if its key has expired."""
-        rows = self._engine.get_many([RECEIPT_INDEX + timeline + request_id for timeline, request_id in requests])
+    def find(self, names: Sequence[bytes]) -> list[int]:
+        """Return the version in each of these index rows; 0 if there is none, or if its key has expired."""
+        rows = self._engine.get_many(names)
         found = [0] * len(rows)
         for index, row in enumerate(rows if any(rows) else ()):
-            receipt = self.get(requests[index][0], int.from_bytes(row)) if row else None
+            receipt = self.get(names[index][1:-ID_BYTES], int.from_bytes(row)) if row else None
             if row and receipt and receipt.lasts_beyond(self.expired_until_us()):
                 found[index] = int.from_bytes(row)
         return found

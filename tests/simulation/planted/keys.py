@@ -14,7 +14,7 @@ BUGS = [
     Bug(
         "receipt not looked up on the fast path",
         "a keyed request is proposed only if it has no receipt",
-        [Edit("Intake._check_receipts", "if version or timeline.chosen >= limit", "if timeline.chosen >= limit")],
+        [Edit("Intake._check_receipts", "compress(asking, applied)", "()")],
         plans="keys",
     ),
     Bug(
@@ -100,7 +100,7 @@ BUGS = [
     Bug(
         "tag not looked up on the fast path",
         "a tag is looked up by its key alone",
-        [Edit("Intake._check_receipts", "keyed_id_of(tags[index] or ids[index])", "ids[index]")],
+        [Edit("sought_rows", "sought_ids(request_id, alias)", "sought_ids(request_id, alias)[:1]")],
         plans="reused keys",
     ),
     Bug(
