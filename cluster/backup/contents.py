@@ -69,7 +69,7 @@ def tables_in(target: Target, manifest: Manifest) -> dict[str, bool]:
         found = read_timelines(target.read(part.timelines), part.timelines.name)
         version, wiped, items = (found[name].to_numpy() for name in ("version", "wiped", "items"))
         with_items = set(found["table"].filter(_may_have_items(version, wiped, items)).unique().to_pylist())
-        for table in filter(_is_of_users, found["table"].unique().to_pylist()):
+        for table in filter(is_of_users, found["table"].unique().to_pylist()):
             tables[table] = table in with_items or tables.get(table, False)
     return tables
 
@@ -103,11 +103,12 @@ def _timelines(target: Target, manifest: Manifest) -> Iterator[tuple[str, bytes,
     """Yield table and owner of the users' timelines, and whether each may have items. Reads no items."""
     for part in manifest.parts:
         for one in timelines_in(target.read(part.timelines), part.timelines.name):
-            if _is_of_users(one["table"]):
+            if is_of_users(one["table"]):
                 yield one["table"], one["owner"], _may_have_items(one["version"], one["wiped"], one["items"])
 
 
-def _is_of_users(table: str) -> bool:
+def is_of_users(table: str) -> bool:
+    """Return whether the `table` of a timeline in a backup is one that applications can name."""
     return bool(table) and not is_internal(table.encode()) and not is_parts_table(table.encode())
 
 

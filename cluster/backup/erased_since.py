@@ -22,10 +22,11 @@ from ..client.transport.reads_and_writes import read_pages
 from ..client.transport.single_calls import write_one
 from ..client.transport.write_requests import wipe_of
 from ..errors import Corrupt, VersionConflict
-from ..keys import is_parts_table, item_key, owner_text, timeline_key
+from ..keys import item_key, owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import count, first_of
+from .contents import is_of_users
 from .format import Manifest, read_timelines
 from .lineage import by_cluster, origin_among
 from .reader import complete_backups, read_group_rows
@@ -127,7 +128,7 @@ class ErasedSince:
         for part in self._manifest.parts:
             timelines = read_timelines(self._target.read(part.timelines), part.timelines.name)
             for row in timelines.select([*SavedTimeline._fields, "before"]).to_pylist():
-                if not row.pop("before") and row["table"] and not is_parts_table(row["table"].encode()):
+                if not row.pop("before") and is_of_users(row["table"]):
                     yield SavedTimeline(**row)
 
 

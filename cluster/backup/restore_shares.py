@@ -19,6 +19,7 @@ from ..keys import bucket_of, is_system
 from ..messages import AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
 from ..placement.bucket_set import BucketSet
 from ..replica.queries.chunk_search import has_chunks
+from ..replica.state.saved_receipts import without_popped
 from ..replica.upkeep.restores import DIGEST_BYTES, BucketDigest
 from ..scripting.shares import Site
 from .cold_files import SMALL_FILE_BYTES, ColdTier, RateLimiter, copy_each, rate_limiter
@@ -38,7 +39,8 @@ BucketContents = tuple[int, int, bytes]
 class RestoreOrder(NamedTuple):
     """What all shares are told.
 
-    `manifest`: without its parts. `restore`: its `restore_name`. `tokens`: see `ColdTier`.
+    `manifest`: without its parts. `restore`: its `restore_name`. `tokens`: see `ColdTier`. `erased`: the timelines of
+    owners who were erased since the backup.
     """
 
     target: Target
@@ -46,6 +48,7 @@ class RestoreOrder(NamedTuple):
     restore: str
     settings: RestoreSettings
     tokens: dict[int, list[str]]
+    erased: frozenset[bytes] = frozenset()
 
     def limiter(self, site: Site) -> RateLimiter:
         return rate_limiter(self.settings.bytes_per_s, site.view.now, site.rate_portion)
@@ -190,6 +193,8 @@ class _GroupRestore:
         for state in states:
             if state.request_ids:
                 state.request_ids = self._recent_request_ids(state)
+            if state.receipts and state.timeline in self.order.erased:  # no deletion reaches a popped item
+                state.receipts = without_popped(state.receipts)
         return states
 
     def _ids_since_us(self) -> int:

@@ -7,11 +7,13 @@ from typing import Any, NamedTuple
 
 import pytest
 from timetier.cluster.client.keyed_writes import OnceKey
-from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown
+from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown, VersionConflict
 
 from .cluster import Shape
 from .model import parts_of
 from .writes import Writes
+
+_NEVER_REACHED = 10**9  # a version
 
 
 class _Keyed(NamedTuple):
@@ -21,11 +23,17 @@ class _Keyed(NamedTuple):
     answer: Any
 
 
+def _has_tag(make: partial[Any]) -> bool:
+    """Return whether other content under the key of a call is refused."""
+    return make.args[1] != "write" and not isinstance(make.keywords["idempotency_key"], OnceKey)
+
+
 class Keys(Writes):
     """`keyed`: the calls whose keys the cluster must still know."""
 
     def __init__(self, shape: Shape) -> None:
         self.keyed: list[_Keyed] = []
+        self._keyed_at_backup: list[_Keyed] = []
         super().__init__(shape)
 
     def with_key(self, key: str, method: str, /, *arguments: Any, **options: Any) -> None:
@@ -50,14 +58,18 @@ class Keys(Writes):
     def reuse(self, number: int, if_version: int) -> None:
         """Use the key of one of the `keyed` calls with other content, and with another version. Neither writes."""
         make, answer = self.keyed[number]
-        table, method, first = make.args[:3]
-        if method == "write" or isinstance(key := make.keywords["idempotency_key"], OnceKey):
+        method = make.args[1]
+        if not _has_tag(make):
             return
-        is_many = method.endswith("_many")
         with pytest.raises(KeyReused):
-            super()._call(table, "delete", first[0][0] if is_many else first, 0, id="never", idempotency_key=key)
-        if not (is_many or method == "pop" or make.keywords.get("if_absent")):
+            self._with_other_content(make)
+        if not (method.endswith("_many") or method == "pop" or make.keywords.get("if_absent")):
             assert make(if_version=if_version) == answer
+
+    def _with_other_content(self, make: partial[Any], **options: Any) -> None:
+        table, method, first = make.args[:3]
+        owner, key = first[0][0] if method.endswith("_many") else first, make.keywords["idempotency_key"]
+        super()._call(table, "delete", owner, 0, id="never", idempotency_key=key, **options)
 
     def drop_table(self, table: str) -> None:
         """A drop also takes the parts that were kept for the answers of `pop`."""
@@ -71,10 +83,32 @@ class Keys(Writes):
     def pass_days(self, days: int) -> None:
         super().pass_days(days)
         self.keyed.clear()
+        self._keyed_at_backup.clear()
+
+    def backup(self) -> None:
+        super().backup()
+        self._keyed_at_backup = list(self.keyed)
 
     def restore(self, **changes: Any) -> None:
+        """The keys of the backup's writes hold, and later ones are free. A backup lacks items popped before a wipe."""
+        saved = {id(one) for one in self._keyed_at_backup}
+        lost = [one.make for one in self.keyed if id(one) not in saved and _has_tag(one.make)]
         super().restore(**changes)
-        self.keyed.clear()
+        self.keyed = [one for one in self._keyed_at_backup if not self._has_lost_its_item(one)]
+        for make in lost:
+            with pytest.raises(VersionConflict):
+                self._with_other_content(make, if_version=_NEVER_REACHED)
+
+    def _has_lost_its_item(self, call: _Keyed) -> bool:
+        table, method, owner = call.make.args[:3]
+        if method != "pop" or call.answer is None:
+            return False
+        try:
+            assert call.make() == call.answer
+        except OutcomeUnknown:
+            assert self.model.timeline(table, owner).spans, "only the deletion of more than one item takes it"
+            return True
+        return False
 
     def _versions(self) -> int:
         return sum(timeline.version for timeline in self.model.timelines.values())

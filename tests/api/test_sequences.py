@@ -268,3 +268,22 @@ def test_a_key_writes_once_and_that_of_unfinished_work_outlasts_a_weekend(over_h
         api.with_key("k", "append", "plain", "a", b"payment", if_version=0)
         api.reuse(0, if_version=1)
         api.work_after_days("plain", "charge")
+
+
+@both_ways
+@pytest.mark.medium
+def test_a_restore_keeps_the_keys_of_its_writes_and_frees_the_others(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        api.put_many("plain", [(owner, 1, b"job") for owner in "ab"])
+        for owner in "ab":
+            api.with_key("pop", "pop", "plain", owner, 1)
+        api.with_key("saved", "append", "plain", "a", b"payment", if_version=2)
+        api.delete_timeline("plain", "b")
+        api.backup()
+        api.with_key("lost", "append", "plain", "a", b"later")
+        api.restore()
+        assert len(api.keyed) == 2
+        api.append("plain", "a", b"other")
+        for number in range(2):
+            api.repeat(number)
+            api.reuse(number, if_version=0)

@@ -24,7 +24,7 @@ def encode_saved(receipts: list[SavedReceipt]) -> bytes:
 
 def without_popped(saved: bytes) -> bytes:
     """Return the same receipts as if their popped items had been erased."""
-    return saved and _encode([(version, row, b"") for version, row, _ in _decode(saved)])
+    return _encode([(version, row, b"") for version, row, _ in _decode(saved)])
 
 
 def put_saved(core: Core, timeline: bytes, saved: bytes) -> None:
