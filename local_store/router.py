@@ -49,10 +49,11 @@ class LocalRouter(BaseRouter):
 
     def methods(self) -> dict[str, Callable[..., Awaitable[Any]]]:
         """Return what clients may call, by name."""
-        of_the_store = self.hello, self.status, self.config, self.topology, self.set_restoring
+        of_the_store = self.hello, self.status, self.config, self.topology
+        of_restores = self.set_restoring, self.raise_version_base
         of_tables = self.set_table, self.unset_table, self.plan_table, self.set_tables
         of_the_sink = self.start_sink, self.report_run, self.runs
-        listed: list[Callable[..., Awaitable[Any]]] = [*of_the_store, *of_tables, *of_the_sink]
+        listed: list[Callable[..., Awaitable[Any]]] = [*of_the_store, *of_restores, *of_tables, *of_the_sink]
         return {method.__name__: method for method in listed} | {"sink_state": self.sinks.state}
 
     async def stop(self) -> None:

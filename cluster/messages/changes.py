@@ -6,6 +6,7 @@ from typing import Annotated
 
 from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
+from ..timelines.version_bases import VERSION_JUMPS
 from .base import Message, Part
 
 DELETION_SUMMARIES = Gate(7)  # see `messages/deletion_summary.py`
@@ -19,6 +20,7 @@ class WatchChanges(Message):
     `watcher` (16 bytes) watches, and the last version sent of each. So the request names only the `timelines` that are
     added, or must be sent again, with the version (int64) that the watcher has of each, or `NOT_WATCHED`. With `begins`
     the node first drops its state of this watcher. A later request of the same watcher ends the wait of an earlier one.
+    Without `follows_jumps`, as from release 0.8, the log does not reach back across a jump of versions.
     """
 
     watcher: bytes
@@ -26,16 +28,18 @@ class WatchChanges(Message):
     timelines: list[bytes]
     versions: bytes
     timeout_ms: int
+    follows_jumps: Annotated[bool, VERSION_JUMPS] = False
 
 
 class WatchedEntry(Part, gc=False):
-    """A chosen entry. `written`: microseconds since 1970."""
+    """A chosen entry. `written`: microseconds since 1970. `jumped_from`: the version before it, if it jumps."""
 
     version: int
     written: int
     kinds: bytes
     keys: list[bytes]
     values: list[bytes]
+    jumped_from: Annotated[int | None, VERSION_JUMPS] = None
 
 
 class SinglePuts(Part, gc=False):

@@ -22,6 +22,7 @@ SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are
 FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
 
 CHECKED_UNITS = Gate(7)  # tables can declare that they have no times, and the others refuse numbers in another unit
+VERSION_BASES = Gate(7)
 
 BEGINNING, COPYING = "beginning", "copying"
 
@@ -97,6 +98,7 @@ class Topology(msgspec.Struct, frozen=True):
       that ships with the package, which is too large to send around.
     - `cluster_version`: determines which format gates are open. See `version.py`.
     - `began_without_chunks`: the release that created the cluster is known to have stored no chunks unannounced.
+    - `version_bases`: by table, the version above which writes go on since a restore. See `version_bases.py`.
     """
 
     cluster_id: str
@@ -125,6 +127,7 @@ class Topology(msgspec.Struct, frozen=True):
     cold_placements: tuple[ColdPlacement, ...] = ()
     cluster_version: int = FIRST_CLUSTER_VERSION
     began_without_chunks: bool = False
+    version_bases: Annotated[dict[str, int], VERSION_BASES] = {}
 
     @property
     def digest_seed(self) -> int:

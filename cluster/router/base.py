@@ -39,6 +39,10 @@ class BaseRouter:
         """Close the cluster for a restore, or reopen it; see `RouterState.set_restoring`. Return the epoch."""
         return await self._commit_for_epoch(lambda state: state.set_restoring(restore, phase))
 
+    async def raise_version_base(self, table: str, base: int) -> int:
+        """See `RouterState.raise_version_base`. Return the first epoch that includes it."""
+        return await self._commit_for_epoch(lambda state: state.raise_version_base(table, base))
+
     # ------------------------------------------------------------ tables
 
     async def set_table(self, name: str, changes: dict[str, Any] | None, is_empty: bool) -> int:

@@ -2,5 +2,6 @@
 
 - Items: `packed_items.py`; large values: `heads.py`, and their earlier form in `chunks.py`.
 - Deleted spans: `deleted_spans.py`. Protection against late and repeated writes: `fences.py`, `request_stamps.py`.
+- Versions after a restore: `version_bases.py`.
 - Summaries: `digest_parts.py` for comparing replicas, `ages.py` for counting data by age.
 """

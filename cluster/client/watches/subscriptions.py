@@ -94,11 +94,11 @@ class WatchCursor:
     def take(self, entries: Iterable[WatchedEntry]) -> None:
         """Accept the entries that directly follow `position`."""
         for entry in entries:
-            if not self.wants_more or entry.version > self.position + 1:
+            if not self.wants_more or (entry.version > self.position + 1 and entry.jumped_from != self.position):
                 return
-            if entry.version == self.position + 1:
+            if entry.version > self.position:
                 if self.buffer.add(self, entry):
-                    self.position += 1
+                    self.position = entry.version
                 else:
                     self.is_full = True
 
@@ -451,7 +451,8 @@ class _LongPoll:
             self._changes.clear()
         wait_s = 0.0 if self._changes or not self.timelines else POLL_S
         self._has_begun = bool(self.timelines)
-        message = WatchChanges(self._subscriptions.name, begins, keys, pack_i64(versions), int(wait_s * 1_000))
+        name, wait_ms = self._subscriptions.name, int(wait_s * 1_000)
+        message = WatchChanges(name, begins, keys, pack_i64(versions), wait_ms, follows_jumps=True)
         running = ScriptRun(self._call(message, wait_s), self._subscriptions.carrier, self._answered)
         self._calls.append(running)
         running.start()

@@ -145,7 +145,7 @@ class Appends:
 
         Raises StillSearching or ItemInTheWay, as do `key_for` and `keys_for`.
         """
-        entry = timeline.chosen + 1
+        entry = self._core.bases.version_after(timeline.key, timeline.chosen)
         kinds = waiters[0].kinds if waiters[0].is_mixed else b""
         columns, newest = self.keys_for(timeline, [waiter.times or [] for waiter in waiters], kinds)
         timeline.newest = None if kinds else (entry, ballot, newest)  # a mixed request may delete that item
@@ -159,7 +159,7 @@ class Appends:
         if timestamp < horizon or timestamp <= sunk or timestamp <= self._newest(timeline, timestamp)[0]:
             ((key,),), newest = self.keys_for(timeline, [[time]])
             return key, newest
-        own = append_id(timeline.chosen + 1)
+        own = append_id(timeline.chosen + 1)  # `Intake` leaves entries that jump to the proposer
         return item_key(timestamp, own), (timestamp, own)
 
     def keys_for(
@@ -170,7 +170,7 @@ class Appends:
         Return also the place of the timeline's newest item once this entry is chosen. `kinds`: of the only request, if
         it is mixed; what is no time among its keys stays as it is.
         """
-        entry, now_us = timeline.chosen + 1, self._core.wall_us()
+        entry, now_us = self._core.bases.version_after(timeline.key, timeline.chosen), self._core.wall_us()
         times = [[_timestamp_of(t, now_us) if is_time(t) else MAX_TIMESTAMP for t in request] for request in requests]
         horizon, sunk = self._horizon_and_newest_sunk(timeline)
         random_bits = cache(lambda: self._core.rng.getrandbits(64))  # the same for all items, so that they compress

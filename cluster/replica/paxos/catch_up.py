@@ -18,6 +18,7 @@ from ...messages import NO_BALLOT, Accept, Entries, Fetch, Prepare, State
 from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.held_tails import TRANSFER_TAILS
+from ..state.jumps import place_in_log
 from ..state.past_deletions import has_summary, summary_to
 from ..state.replica_state import MAX_ENTRY
 from ..state.rows import (
@@ -56,11 +57,12 @@ class CatchUp:
 
     def on_fetch(self, timeline: Timeline, sender: int, message: Fetch) -> None:
         """Answer with entries, or with a piece of state if the log does not reach back far enough (never to 0)."""
-        if message.first <= timeline.floor and message.first <= timeline.chosen:
+        first = place_in_log(self.core, timeline, message.first - 1) + 1
+        if first <= timeline.floor and first <= timeline.chosen:
             self._send_state(timeline, sender, message)
         else:
-            last = self.acceptor.send_entries(timeline, sender, max(message.first, timeline.floor + 1))
-            self.core.tails.advance(timeline, sender, message.first - 1, is_done=last >= timeline.chosen)
+            last = self.acceptor.send_entries(timeline, sender, max(first, timeline.floor + 1))
+            self.core.tails.advance(timeline, sender, first - 1, is_done=last >= timeline.chosen)
 
     def keeps_tail(self, timeline: Timeline) -> bool:
         """Return whether a long log tail is needed as it is."""
@@ -169,7 +171,7 @@ class CatchUp:
         timeline.asked_until = 0.0
         for offset, value in enumerate(message.values):
             entry = message.first + offset
-            if entry == timeline.chosen + 1:
+            if value.jump == (timeline.chosen, entry) if value.jump else entry == timeline.chosen + 1:
                 last = offset == len(message.values) - 1
                 self.acceptor.install(timeline, message.ballot if last else NO_BALLOT, value)
                 self.core.counters.add("entries_fetched")

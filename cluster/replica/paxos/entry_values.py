@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import cache, partial
 from itertools import repeat
 
 from ...keys import bucket_of, table_in, timestamp_floor
@@ -30,7 +31,9 @@ from ...messages import (
 from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_of, with_span
 from ...timelines.fences import NO_ITEM_KEY, is_expiry, is_fence
 from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keyed, kinds_in, listed_aliases, sought_ids
+from ...timelines.version_bases import LEAST_BASE
 from ..state.core import Core
+from ..state.jumps import place_in_log
 from ..state.link_index import LinkIndex
 from ..state.receipts import index_key
 from ..state.rows import ITEM_KEY_END, keys_with_rows
@@ -112,7 +115,8 @@ class EntryValues:
         ids = [waiter.request_id for waiter in taken]
         if taken[0].alias:
             ids += listed_aliases(waiter.alias for waiter in taken)
-        return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped)
+        jump = self.core.bases.jump_of(timeline.key, timeline.chosen)
+        return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped, jump)
 
     def _placed(self, timeline: Timeline, ballot: Ballot, taken: list[Waiter]) -> list[Waiter]:
         """Give appends their keys, and return those that enter the entry. Refuse those with an item in their way."""
@@ -137,6 +141,8 @@ class EntryValues:
 
         A request with a condition on a version that this replica lacks stays eligible until a majority lacks it too.
         """
+        if timeline.floor >= LEAST_BASE:
+            self._follow_jump(timeline)
         ids = self.core.ids.of_waiting(timeline)
         retries = [
             waiter for waiter in timeline.waiting.values() if waiter.is_retry and not is_keyed(waiter.request_id)
@@ -187,6 +193,16 @@ class EntryValues:
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
         return doubtful + (self.shortening.admit(timeline, eligible, now) if shortens else eligible)
+
+    def _follow_jump(self, timeline: Timeline) -> None:
+        """Let requests that name the version before a jump be checked against the log from that jump on."""
+        place = cache(partial(place_in_log, self.core, timeline))
+        for waiter in timeline.waiting.values():
+            waiter.seen = place(waiter.seen)
+            if waiter.guard >= 0:
+                waiter.guard = place(waiter.guard)
+            if waiter.by_item and waiter.if_version >= 0:
+                waiter.if_version = place(waiter.if_version)
 
     def _assert_eligible(
         self, timeline: Timeline, waiter: Waiter, ids: dict[bytes, int], receipts: dict[bytes, int]

@@ -24,6 +24,7 @@ from ...messages.changes import SinglePuts
 from ...timelines.fences import NO_ITEM_KEY
 from ..state.core import Core
 from ..state.engine import Seek
+from ..state.jumps import place_in_log
 from ..state.past_deletions import summary_to
 from ..state.row_kinds import ITEM, LOG, end_of
 from ..state.rows import ROW_HEAD_BYTES, VERSION_BYTES, decode_record, log_key, prefix_end, rows_prefix, version_of
@@ -92,6 +93,7 @@ def _unless_wiped(core: Core, found: TimelineChanges, version: int) -> TimelineC
 def _first_time(core: Core, step: LogStep, key: bytes, version: int) -> TimelineChanges | None:
     """Return the next entry without its items, which its record may outlast. None if there is no such record."""
     timeline = core.read_only(key)
+    version = place_in_log(core, timeline, version)
     row = core.engine.get(log_key(key, version + 1)) if timeline.log_low <= version + 1 <= timeline.chosen else None
     if row is None or not (record := decode_record(row)).keys:  # one with only ids may have the time of its copying
         return None

@@ -36,6 +36,7 @@ from ...messages import (
 from ...timelines.fences import NO_ITEM_KEY, is_expiry
 from ..state.bucket_summaries import NO_SUMMARY
 from ..state.core import Core
+from ..state.jumps import place_in_log
 from ..state.rows import content_of, decode_record, keys_with_rows, log_key, row_key
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import Timeline
@@ -58,10 +59,11 @@ class _Watcher:
     `reply_id`: of its waiting request, 0 for none. `due`: when that is answered in any case, else when it is forgotten.
     """
 
-    __slots__ = ("due", "name", "news", "reply_id", "sent")
+    __slots__ = ("due", "follows_jumps", "name", "news", "reply_id", "sent")
 
-    def __init__(self, name: bytes) -> None:
+    def __init__(self, name: bytes, follows_jumps: bool) -> None:
         self.name = name
+        self.follows_jumps = follows_jumps
         self.sent: dict[bytes, int] = {}
         self.news: dict[bytes, None] = {}
         self.reply_id = 0
@@ -117,7 +119,7 @@ class Watchers:
             self._core.reply(reply_id, WatchedChanges([]))
             return
         if watcher is None:
-            watcher = self._watchers[message.watcher] = _Watcher(message.watcher)
+            watcher = self._watchers[message.watcher] = _Watcher(message.watcher, message.follows_jumps)
         self._answer(watcher, now)  # the request before
         for key, chosen, version in zip(message.timelines, found, versions, strict=True):
             self._set(watcher, key, chosen, version)
@@ -215,7 +217,7 @@ class Watchers:
                 if not step.has_time:
                     break
                 try:
-                    changes = step.read(key, watcher.sent[key])
+                    changes = step.read(key, watcher.sent[key], follows_jumps=watcher.follows_jumps)
                 except Exception as error:
                     self._core.isolate(key, error)
                     changes = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
@@ -279,7 +281,7 @@ class LogStep:
         """Whether the step may continue."""
         return self.entries < ENTRIES_PER_STEP and self.size < BYTES_PER_STEP
 
-    def read(self, key: bytes, version: int) -> TimelineChanges | None:
+    def read(self, key: bytes, version: int, *, follows_jumps: bool = True) -> TimelineChanges | None:
         """Return what follows a version of a timeline: some entries at least, None if there are none."""
         core = self._core
         self.entries += 1
@@ -288,6 +290,8 @@ class LogStep:
         timeline = core.timeline(key)
         if version >= timeline.chosen:
             return None
+        if version < timeline.floor and follows_jumps:
+            version = place_in_log(core, timeline, version)
         if version < timeline.floor:
             return TimelineChanges(key, STALE, timeline.floor, [])
         horizon = horizon_of(core, key)
@@ -325,8 +329,9 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
     if encoded is None:
         return None
     record = decode_record(encoded)
-    if any(map(is_expiry, record.request_ids)):
-        return WatchedEntry(number, record.written, bytes((DELETE,)), [NO_ITEM_KEY], [b""])  # it changes nothing
+    jumped_from = record.jump and record.jump[0]
+    if any(map(is_expiry, record.request_ids)):  # it changes nothing
+        return WatchedEntry(number, record.written, bytes((DELETE,)), [NO_ITEM_KEY], [b""], jumped_from)
     rows = core.engine.get_many([row_key(key, item, number) for item in keys_with_rows(record.kinds, record.keys)])
     if None in rows:
         return None
@@ -337,7 +342,7 @@ def _read_entry(core: Core, key: bytes, number: int) -> WatchedEntry | None:
         keys = [
             NO_ITEM_KEY if kind == PUT and item < floor else item for kind, item in zip(record.kinds, keys, strict=True)
         ]
-    return WatchedEntry(number, record.written, record.kinds, keys, values)
+    return WatchedEntry(number, record.written, record.kinds, keys, values, jumped_from)
 
 
 def expired_since(core: Core, key: bytes, number: int) -> bytes:

@@ -15,6 +15,7 @@ from itertools import islice
 
 from ...messages import Unmended
 from ...support.key_ranges import KeyRange
+from ...timelines.version_bases import LEAST_BASE
 from .core import Core
 from .engine import NAME, Engine
 from .row_kinds import ACCEPTED_LOSS, FACT, META, end_of
@@ -22,7 +23,7 @@ from .rows import VERSION_BYTES, chosen_in
 
 UNMENDED_KEY = FACT + b"unmended"
 UNSAVED_KEY = FACT + b"unsaved"
-LEAST_FENCE = 10**15  # writes alone take no timeline that far, so a version shows whether it has jumped
+LEAST_FENCE = LEAST_BASE  # so a version shows whether it has jumped, after a loss or after a restore
 NO_FENCE = b""
 TIMELINES_PER_LIST = 1_000
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ...timelines.version_bases import VersionBases
 from .bucket_summaries import BucketSummaries
 from .expiry import Expiry
 from .held_tails import HeldTails
@@ -30,6 +31,7 @@ class Core(ReplicaState):
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
         self.summarizes_deletions = False  # whether `DELETION_SUMMARIES` is open
+        self.bases = VersionBases({})  # as in the topology
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)
         self.expiry = Expiry(self, self.sink_bounds)

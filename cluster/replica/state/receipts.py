@@ -216,16 +216,21 @@ class Receipts:
 
     # ---- the bound
 
+    def may_be_full(self, timeline: Timeline) -> bool:
+        """Return False if a timeline surely has room for a receipt. Reads nothing."""
+        counted_to, count = self._counts.get(timeline.key, (0, 0))
+        return count + timeline.chosen - counted_to >= self._settings.max_keyed_versions
+
     def is_full(self, timeline: Timeline) -> bool:
         """Return whether a timeline has as many receipts as it may have.
 
         They are counted only near the limit, and a slice in each call. So after a start a full timeline takes one more
         entry for each slice of its receipts.
         """
+        if not self.may_be_full(timeline):
+            return False
         key, settings = timeline.key, self._settings
         counted_to, count = self._counts.get(key, (0, 0))
-        if count + timeline.chosen - counted_to < settings.max_keyed_versions:
-            return False
         rows = self._engine.scan(receipt_key(key, counted_to + 1), receipt_key(key, timeline.chosen + 1))
         names = [name for name, _ in islice(rows, settings.slice_rows)]
         counted_to = version_of(names[-1]) if len(names) == settings.slice_rows else timeline.chosen

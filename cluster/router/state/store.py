@@ -74,6 +74,7 @@ class StateStore:
             format=state.format,
             cluster_version=state.cluster_version,
             began_without_chunks=state.began_without_chunks,
+            version_bases=state.version_bases,
             cache_nodes=state.cache_nodes or shape.cache_nodes,
             restoring=state.restoring,
             map_checksum=state.map_checksum,
