@@ -28,7 +28,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
@@ -44,7 +44,7 @@ from .chaos.report import missing_writes
 from .chaos.workload import WRITE, Timing, has_gaps
 from .helpers.on_ray.worker_starts import with_forked_workers
 from .helpers.support.ray_savings import LEAN_RAY
-from .simulation.histories.history import load_history
+from .simulation.histories.history import Operation, load_history
 from .simulation.histories.linearizability import check_history
 
 T = TypeVar("T")
@@ -604,13 +604,14 @@ class Trial:
         policies, status = self._router("set_tables"), self._router("status")
         return [status["cluster_id"], status["places"], policies]
 
-    def _check_history(self) -> None:
+    def _check_history(self, backups: Sequence[Operation] = ()) -> None:
+        """`backups`: their items, as reads."""
         paths, stopped_at = [client.history for client in self._clients], time.monotonic()
         history = load_history(paths)
         self._client.ask("read_all", sorted({operation.timeline for operation in history}))
         self._client.close()
         final = [operation for operation in load_history(paths) if operation.called_at > stopped_at]
-        checked = check_history([*history, *final], effort=_EFFORT, has_gaps=has_gaps)
+        checked = check_history([*history, *backups, *final], effort=_EFFORT, has_gaps=has_gaps)
         wrong = [f"{one.timeline} is not linearizable:\n{one.witness}" for one in checked.violations]
         wrong += [f"the history of {timeline} is undecided" for timeline in checked.undecided]
         wrong += missing_writes(history, final)

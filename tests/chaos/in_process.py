@@ -12,6 +12,8 @@ from clusters.in_process import InProcessCluster
 from fakes.client_model import PATIENT, FixedSource
 from support.topologies import small_topology
 from timetier import AsyncStore
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import CallError, Carrier, Then, begin_task
 from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.config.model import StorageConfig
@@ -60,7 +62,11 @@ class InProcessSystem:
         return {"state": "succeeded"}
 
     def backup(self, folder: Path, name: str) -> None:
-        raise AssertionError("no test of this cluster takes a backup")
+        async def take() -> None:
+            async with await self.connect() as store:
+                await take_backup(store.view, store.carrier, Target.of(str(folder)), name)
+
+        asyncio.run(take())
 
 
 class _FromOtherLoop:

@@ -9,26 +9,24 @@ import itertools
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
 from timetier import Store, Unavailable
-from timetier.cluster.backup.reader import ColdSource, find_backup
-from timetier.cluster.backup.table_items import TableItems
-from timetier.cluster.backup.target import Target
-from timetier.cluster.keys import MAX_VALUE_BYTES, split_item_key, split_timeline
-from timetier.cluster.timelines.heads import head_of
+from timetier.cluster.keys import MAX_VALUE_BYTES
 
 from ..helpers.support.markers import files_with, marker
-from ..simulation.histories.history import Operation, Page, ReadPage, Seen, key_of, text_of
+from ..simulation.histories.history import Operation
+from .backed_up import ReadBackup, read_backup
+from .chain import Chain
 from .notices import Notices
 from .outcomes import describe, is_transient
-from .settings import PRIVATE, SINK_BEFORE, TABLE
-from .workload import ALL
+from .settings import PRIVATE, SINK_BEFORE
 
 KINDS = ("sink", "backup", "purge")
+_CHAIN_S = 10.0  # how long a backup waits for the chain to begin
 
 
 class Cluster(Protocol):
@@ -58,7 +56,8 @@ class Jobs:
         self._notices = Notices(cluster.folder)
         self._numbers = itertools.count()
         self._secrets: list[int] = []  # the numbers of markers that are stored, for the next purge to erase
-        self._backups: list[tuple[float, float, dict[str, tuple[Seen, ...]]]] = []
+        self._backups: list[ReadBackup] = []
+        self._chain = Chain(store)
 
     def repeat(self, ended: threading.Event, pause_s: float) -> None:
         """Run one job after the other until the run has `ended`."""
@@ -85,13 +84,14 @@ class Jobs:
         self.outcomes[kind].append(f"{outcome[:200]}, {time.monotonic() - began:.1f} s")
         self._tell(f"{kind}: {self.outcomes[kind][-1]}")
 
-    def backups_as_reads(self, owners: Iterable[str]) -> list[Operation]:
-        """Return operations for the history: a backup must have each timeline as of one instant while it was taken."""
-        return [
-            Operation("backup", owner, "backup", ReadPage(None, ALL), Page(items.get(owner, ()), False), began, ended)
-            for owner in owners
-            for began, ended, items in self._backups
-        ]
+    def check_backups(self, history: Sequence[Operation]) -> list[Operation]:
+        """Note the backups that are no cut as `wrong`. Return the others as reads, which must fit into the history."""
+        all_reads = []
+        for backup in self._backups:
+            wrong, reads = backup.check(history, self._chain.links)
+            self.wrong += wrong
+            all_reads += reads
+        return all_reads
 
     def _sink(self) -> str:
         self._store_secret(0)
@@ -125,25 +125,18 @@ class Jobs:
         return f"{report.get('rows', 0)} rows"
 
     def _backup(self) -> str:
-        """Take a backup, and read the shared table from it as a restore of that table does."""
+        """Take a backup while the chain grows, and read it."""
         folder, name = self._cluster.folder / "backups", f"backup-{next(self._numbers)}"
-        began = time.monotonic()
-        self._cluster.backup(folder, name)
-        ended = time.monotonic()
-        target = Target.of(str(folder))
-        manifest = find_backup(target, name)
-        found: dict[str, tuple[Seen, ...]] = {}
-        with (
-            closing(ColdSource(target, manifest, None)) as source,
-            closing(TableItems(target, manifest, source, [TABLE.encode()], None)) as table,
-        ):
-            while timelines := table.next_timelines():
-                found |= {split_timeline(one)[2].decode(): tuple(_items_of(table, one)) for one in timelines}
-        self._backups.append((began, ended, found))
-        return f"{len(found)} shared timelines"
-
-
-def _items_of(table: TableItems, timeline: bytes) -> Iterator[Seen]:
-    for key, stored in table.items(timeline):
-        head = head_of(stored)
-        yield Seen(key_of(*split_item_key(key)), text_of(stored if head is None else table.large_value(timeline, head)))
+        has_begun, has_ended = threading.Event(), threading.Event()
+        with ThreadPoolExecutor(1) as thread:
+            chain = thread.submit(self._chain.write, has_begun, has_ended)
+            try:
+                has_begun.wait(_CHAIN_S)
+                began = time.monotonic()
+                self._cluster.backup(folder, name)
+                ended = time.monotonic()
+            finally:
+                has_ended.set()
+        self._backups.append(backup := read_backup(folder, name, began, ended))
+        chain.result()
+        return f"{len(backup.shared)} shared timelines, {len(backup.links)} of {len(self._chain.links)} links"

@@ -217,14 +217,14 @@ class _Run:
                 late.append(f"{event.name} has not ended {_FINISH_S:.0f} s after the run")
         self._given_up.set()
         summaries = {task.client: msgspec.json.decode(task.summary.read_bytes(), type=Summary) for task in tasks}
+        history = load_history([task.history for task in tasks])
+        owners = sorted({operation.timeline for operation in history})
+        history += self._jobs.check_backups(history)
         wrong = [*self._jobs.wrong, *(line for summary in summaries.values() for line in summary.wrong)]
         ways = {"http" if task.gateways else "ray": summaries[task.client] for task in with_scenarios}
         for way, summary in ways.items():
             if missing := sorted(public_calls() - set(summary.calls)):
                 (late if trouble else wrong).append(f"never called over {way}: {', '.join(missing)}")
-        history = load_history([task.history for task in tasks])
-        owners = sorted({operation.timeline for operation in history})
-        history += self._jobs.backups_as_reads(owners)
         final = self._read_back(owners, started_at)
         facts = {
             "seconds": round(seconds, 1),

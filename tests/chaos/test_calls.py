@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from random import Random
 from typing import Any
 from uuid import uuid4
@@ -14,6 +15,7 @@ from timetier import Change, OnceKey, Store, Table, Work
 
 from ..helpers.support.copies import apply_change
 from .calls import Calls, public_calls
+from .chain import links_in
 from .follower import Follower
 from .in_process import InProcessSystem
 from .jobs import Jobs
@@ -112,3 +114,17 @@ def test_a_purge_that_erases_nothing_is_noticed(system: InProcessSystem) -> None
         jobs.run("purge")
     (told,) = jobs.wrong
     assert "a deleted value is still in" in told
+
+
+@pytest.mark.medium
+def test_a_backup_that_lacks_an_earlier_link_of_the_chain_is_noticed(system: InProcessSystem) -> None:
+    with Store.open(system.connect) as store:
+        jobs = Jobs(system, store, print)
+        jobs.run("backup")
+        assert (jobs.check_backups([]), jobs.wrong) == ([], [])
+        (backup,), first = jobs._backups, jobs._chain.links[:3]
+        assert [link.name for link in first] == ["owner-0 in questions", "owner-0 in answers", "owner-0 in chain"]
+        assert backup.links <= set(links_in(store))
+    for link in first:
+        (told,), _ = replace(backup, links=backup.links - {link.name}).check([], first)
+        assert f"is no cut: it lacks {link.name}" in told
