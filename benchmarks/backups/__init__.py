@@ -1,0 +1,1 @@
+"""What a backup costs: the pause of writers, and CPU. Start with `run.py`."""

@@ -1,0 +1,5 @@
+"""`python -m benchmarks.backups`."""
+
+from .run import main
+
+main()
