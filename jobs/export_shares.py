@@ -16,6 +16,7 @@ from ..cluster.datasets.whole_table import Selection, TableScan
 from ..cluster.placement.bucket_set import BucketSet
 from ..cluster.placement.topology import TablePolicy
 from ..cluster.scripting.shares import ProgressSum, Runner, Share, Site
+from ..cluster.support.headway import note_headway
 from .export import FORMATS, Tally
 
 
@@ -129,6 +130,7 @@ class _CallsFromThread:
         self._current: Future[Any] | None = None
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        note_headway()
         with self._lock:
             if self._is_closed:
                 coroutine.close()

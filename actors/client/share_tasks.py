@@ -1,8 +1,8 @@
 """Does the shares of a job as Ray tasks, each on the machine of one of its nodes (`cluster/scripting/shares.py`).
 
 A machine has room for a few tasks of a job at a time, and the others wait here. They reserve no processors: the nodes
-may have taken them all, and Ray's autoscaler must not add a machine without data for them. A share that no task can do
-is done by the job itself, which says so.
+may have taken them all, and Ray's autoscaler must not add a machine without data for them. A share that no task can do,
+or whose task hangs, is done by the job itself, which says so.
 """
 
 from __future__ import annotations
@@ -27,14 +27,29 @@ from ..runtime.blocking_calls import in_thread
 from ..runtime.environments import pin_options
 from ..runtime.ray_internals import named_actors, with_backpressure
 from ..runtime.ray_nodes import preferring
-from .share_worker import BEGAN, ENDED, FAILED, OUTPUT, PROGRESS, REFUSED, Connect, Order, TaskMessage, do_share
+from .share_worker import (
+    BEGAN,
+    ENDED,
+    FAILED,
+    OUTPUT,
+    PROGRESS,
+    REFUSED,
+    STUCK,
+    WARNING,
+    Connect,
+    Order,
+    TaskMessage,
+    do_share,
+)
 
 T = TypeVar("T")
 
 ATTEMPTS = 3  # of a share whose task is killed; more would only feed a lack of memory
 TASK_BYTES = 1 << 30  # of a machine's memory for each task: about what the sink takes at most
-START_S = 120.0  # until a task that Ray does not start is given up
-SILENCE_S = 300.0  # likewise for one that has stopped
+START_S = 120.0  # until a task that Ray does not start, or that hangs before it begins, is given up
+SILENCE_S = 300.0  # likewise for one that has stopped, or hangs
+NAMED_AFTER_S = 60.0  # the operator hears of one that hangs
+_MOST_NOTES = 100
 _LEAST_TASKS = 4  # on a machine with enough memory: they mostly wait for nodes and disks
 _LONGEST_REPORT_INTERVAL_S = 60.0
 _MESSAGES_AHEAD = 2
@@ -46,7 +61,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _Machine:
-    """A machine with nodes. `shares`: those placed there that have not ended. `is_unfit`: it has refused one."""
+    """A machine with nodes. `shares`: those placed there that have not ended. `is_unfit`: it has refused or hung."""
 
     id: str
     address: str
@@ -66,6 +81,10 @@ class _Lost(Exception):
     def __init__(self, reason: str, *, has_output: bool) -> None:
         super().__init__(reason)
         self.has_output = has_output
+
+
+class _Stuck(_Lost):
+    """A task lives, but its share makes no headway. Another task on that machine would fare no better."""
 
 
 def tasks_on(cpus: float, memory_bytes: float) -> int:
@@ -141,8 +160,8 @@ class TaskRunner(Runner):
             machine.shares += 1
         return machine
 
-    def _note_once(self, subject: str, text: str) -> None:
-        if subject not in self._noted:
+    def _note_once(self, subject: str, text: str, *, is_needed: bool = True) -> None:
+        if subject not in self._noted and (is_needed or len(self._noted) < _MOST_NOTES):
             self._noted.add(subject)
             self._note(text)
 
@@ -165,8 +184,13 @@ class TaskRunner(Runner):
             except _Lost as lost:
                 attempt += 1
                 text = f"the task `{share.name}` on {machine.address} was lost ({lost})"
-                if attempt == ATTEMPTS or lost.has_output:
+                is_stuck = isinstance(lost, _Stuck)
+                machine.is_unfit |= is_stuck
+                if lost.has_output or (attempt == ATTEMPTS and not is_stuck):
                     raise TaskLost(text) from None
+                if is_stuck:
+                    self._note(f"{text}, so this command does the shares of that machine")
+                    break
                 self._note(f"{text}, and is repeated")
             finally:
                 machine.shares -= 1
@@ -180,7 +204,12 @@ class TaskRunner(Runner):
         cluster_id = self._topology.cluster_id
         order = Order(self._connect, cluster_id, pickled, attempt, portion, self._delay_s(), every_s, __version__)
         options = {"name": f"timetier {share.name}", "runtime_env": self._environment, **preferring(machine.id, {})}
-        task = _Task(options, order)
+
+        def note(text: str) -> None:  # the tasks of a machine mostly have the same to say
+            line = f"the task `{share.name}` on {machine.address}: {text}"
+            self._note_once(f"{machine.id} {text}", line, is_needed=False)
+
+        task = _Task(options, order, note)
         self._portions += portion
         try:
             return await task.result_for(share)
@@ -190,9 +219,10 @@ class TaskRunner(Runner):
 
 
 class _Task:
-    """One attempt at a share."""
+    """One attempt at a share. `note`: gets its warnings."""
 
-    def __init__(self, options: dict[str, Any], order: Order) -> None:
+    def __init__(self, options: dict[str, Any], order: Order, note: Callable[[str], None]) -> None:
+        self._note = note
         self._name = options["name"]
         self._messages = _remote_share.options(**options).remote(order)
         self._has_ended = self._is_silent = False
@@ -220,6 +250,10 @@ class _Task:
                 share.on_progress(message.value)
             elif message.kind == OUTPUT:
                 await share.on_output(message.value)
+            elif message.kind == WARNING:
+                self._note(message.value)
+            elif message.kind == STUCK:
+                self._judge(message.value, seen)
             elif message.kind == REFUSED:
                 raise _Refused(message.value)
             elif message.kind == FAILED:
@@ -229,6 +263,15 @@ class _Task:
                 logger.info("the task `%s` has taken %.3f s of CPU, %.3f of them in Ray's threads", self._name, *taken)
                 result: T = message.value
                 return result
+
+    def _judge(self, still_s: float, seen: Counter[str]) -> None:
+        """Name a task that has made no headway for so long, and later raise _Stuck."""
+        text = "it has made no progress for {:.0f} s, as on a drive that hangs"
+        if still_s > (limit_s := SILENCE_S if seen[BEGAN] else START_S):
+            self._is_silent = True
+            raise _Stuck(text.format(limit_s), has_output=bool(seen[OUTPUT]))
+        if still_s > NAMED_AFTER_S:
+            self._note(text.format(NAMED_AFTER_S))
 
     async def end(self) -> None:
         """Cancel the task, unless it has ended, and give it time to remove its temporary files."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import pickle
 import queue
@@ -21,6 +22,7 @@ from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.errors import TimeTierError
 from ...cluster.scripting.shares import Connection, Site
 from ...cluster.support.error_reasons import root_cause
+from ...cluster.support.headway import watch_headway, without_headway_s
 from ...cluster.support.interruption import interruptible
 from ...cluster.version import __version__
 from ..runtime.process_facts import ray_threads_cpu_s
@@ -28,9 +30,11 @@ from ..runtime.process_facts import ray_threads_cpu_s
 _WAKE_S = 1.0  # `ray.cancel` does not interrupt a wait
 _NICENESS = 10  # jobs must not take processor time from the nodes beside them
 _CLEAN_UP_S = 5.0
+_MOST_WARNINGS = 20  # of one task; Ray's log of the worker has all
 
 # The kinds of a task's messages. The last one is `REFUSED`, `FAILED` or `ENDED`.
 BEGAN, PROGRESS, OUTPUT, REFUSED, FAILED, ENDED = "began", "progress", "output", "refused", "failed", "ended"
+WARNING, STUCK = "warning", "stuck"  # a line of its log; for how many seconds it has made no headway
 
 Connect = Callable[[], Awaitable[ClusterStore]]
 """Connects a task to the cluster. It is pickled."""
@@ -68,6 +72,8 @@ def do_share(order: Order) -> Iterator[TaskMessage]:
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
     use_reserved_places()
     worker = _Worker(order)
+    warnings, log = _Warnings(worker.warn), logging.getLogger("timetier")
+    log.addHandler(warnings)
     try:
         worker.start()
         while True:
@@ -76,7 +82,24 @@ def do_share(order: Order) -> Iterator[TaskMessage]:
             if message.kind in (REFUSED, FAILED, ENDED):
                 return
     finally:
+        log.removeHandler(warnings)
         worker.stop()
+
+
+class _Warnings(logging.Handler):
+    """Passes on what the command would have shown, had it done the share: each line once."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        super().__init__(logging.WARNING)
+        self._warn = warn
+        self._seen: set[str] = set()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if logging.lastResort is not None and not logging.root.handlers:  # this handler has taken its place
+            logging.lastResort.handle(record)
+        if (text := record.getMessage()) not in self._seen and len(self._seen) < _MOST_WARNINGS:
+            self._seen.add(text)
+            self._warn(text)
 
 
 class _Worker(threading.Thread):
@@ -91,6 +114,8 @@ class _Worker(threading.Thread):
         self._began_cpu_s, self._began_ray_cpu_s = time.process_time(), 0.0
         self._loop = asyncio.new_event_loop()
         self._taken = asyncio.Event()  # the last output has left the queue
+        self._taken.set()
+        watch_headway(self._loop, lambda: not self._taken.is_set())
         self._main = self._loop.create_task(interruptible(self._work()))
 
     def run(self) -> None:
@@ -107,7 +132,12 @@ class _Worker(threading.Thread):
         if not self.is_alive() and self._messages.empty():  # else the job would take its reports for work
             raise RuntimeError("the share has ended without a result")
         self._report_at = time.monotonic() + self._order.report_every_s
+        if (still_s := without_headway_s()) > self._order.report_every_s:
+            self._tell(STUCK, still_s)
         return TaskMessage(PROGRESS, self._progress)
+
+    def warn(self, text: str) -> None:
+        self._tell(WARNING, text)
 
     def stop(self) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed

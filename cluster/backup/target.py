@@ -32,9 +32,11 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..object_stores.files import BucketFiles, access_to, open_files
+from ..object_stores.access import Access
+from ..object_stores.files import BucketFiles, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
+from ..support.headway import note_headway
 from .listing import list_folder
 from .redacted_uri import RedactedUri
 
@@ -72,7 +74,7 @@ class Target:
     def __reduce__(self) -> tuple[Any, ...]:
         if self._origin is None:
             raise TypeError(f"{self.uri} can't be opened in another process")
-        return _reopen, (*self._origin, *access_to(self._origin[0]))
+        return _reopen, (*self._origin, Access.to(self._origin[0]))
 
     @classmethod
     def of(cls, uri: str, known: Sequence[ObjectPrefix] = ()) -> Target:
@@ -166,6 +168,7 @@ class Target:
         def counted() -> Iterator[bytes]:
             nonlocal size, crc
             for piece in pieces:
+                note_headway()
                 size += len(piece)
                 crc = int(google_crc32c.extend(crc, piece))
                 yield piece
@@ -265,6 +268,7 @@ class Target:
                     return
                 with self.filesystem.open_input_stream(self._path(name), compression=None) as stream:
                     while piece := stream.read(piece_bytes):
+                        note_headway()
                         yield piece
             except (OSError, pa.ArrowException):
                 self._require(name)  # only now, since it takes a request
@@ -300,15 +304,16 @@ class Target:
         except (OSError, pa.ArrowException) as error:
             # Without its cause, which may quote the URI: tracebacks end up in logs too.
             raise Unavailable(f"can't {what} in {self.uri}: {self._name.clear(str(error))}") from None
+        note_headway()
 
 
-def _reopen(uri: str, known: Sequence[ObjectPrefix], server: str, credentials: set[str]) -> Target:
-    """Open a target in another process. It sends no request to another server, or under an identity found by chance."""
-    own_server, own_credentials = access_to(uri)
-    if own_server != server:
-        raise Unavailable(f"their environment names another server for {RedactedUri(uri).shown}")
-    if credentials and not own_credentials:
-        raise Unavailable(f"their environment has no credentials for {RedactedUri(uri).shown}: {min(credentials)}")
+def _reopen(uri: str, known: Sequence[ObjectPrefix], access: Access) -> Target:
+    """Open a target in another process, unless that would use another server, identity or encryption."""
+    own, shown = Access.to(uri, access.salt), RedactedUri(uri).shown
+    if own.server != access.server:
+        raise Unavailable(f"their environment names another server for {shown}")
+    if names := ", ".join(own.differences(access)):
+        raise Unavailable(f"their environment has other credentials or encryption for {shown}: {names}")
     return Target.of(uri, known)
 
 

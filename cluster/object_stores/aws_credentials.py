@@ -78,15 +78,20 @@ def aws_options(keys: tuple[str, str] | None = None) -> dict[str, Any]:
 
 def profile_endpoint() -> str:
     """Return the server for S3 that the profile names; "" if it names none, or its credentials are not used."""
-    profile = _profile()
+    profile = profile_in_use()
     ignored = os.environ.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") or profile.get(
         "ignore_configured_endpoint_urls", ""
     )
-    if ignored.lower() == "true" or any(map(os.environ.get, (*_SOURCES, _CONTAINER_URI))):
+    if ignored.lower() == "true":
         return ""
     nested = _section(*_CONFIG_FILE, f"services {profile['services']}").get("s3", "") if "services" in profile else ""
     own = re.search(r"^endpoint_url *= *(\S+)", nested, re.MULTILINE)
     return own[1] if own else profile.get("endpoint_url", "")
+
+
+def profile_in_use() -> dict[str, str]:
+    """Return the settings of the profile; none if variables provide the credentials instead."""
+    return {} if any(map(os.environ.get, (*_SOURCES, _CONTAINER_URI))) else _profile()
 
 
 def profile_hash() -> int:

@@ -16,7 +16,7 @@ from ..errors import ConfigError
 from .address import StoreAddress
 from .aws_credentials import aws_options, ca_bundle, profile_endpoint
 
-_VARIABLES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
 
 def endpoint_of(address: StoreAddress) -> str:
@@ -70,7 +70,7 @@ def new_client(
     try:
         return kinds[scheme](address.bucket, prefix=address.path or None, **options)
     except Exception:  # don't chain the error, which may quote credentials
-        variables = _VARIABLES[scheme]
+        variables = VARIABLE_PREFIXES[scheme]
     names = ", ".join(sorted(name for name in os.environ if name.startswith(variables))) or "none"
     needed = "; AZURE_STORAGE_ACCOUNT_NAME is needed" if scheme == "az" else ""
     raise ConfigError(

@@ -30,7 +30,9 @@ import pyarrow.fs
 from ..cold_placement import ObjectPrefix, checked_region
 from ..errors import ConfigError
 from ..support.backoff import Backoff
+from ..support.headway import note_headway
 from ..support.interruption import is_interrupted
+from .access import GOOGLES_USUAL_FILE
 from .address import StoreAddress, parse_address
 from .client import endpoint_of, new_client
 from .failures import NO_CREDENTIALS, OTHER_REGION, Diagnosis, diagnose
@@ -42,15 +44,6 @@ _RETRIES = 5  # of obstore, within about a second
 _READ_TIMEOUT_S = 60.0
 _UPLOAD_READ_TIMEOUT_S = 900.0  # a server sends nothing until it has received the upload
 _SMALL_BYTES = 256 << 10
-_SERVER_VARIABLES = {
-    "gs": ("CLOUD_STORAGE_EMULATOR_ENDPOINT",),
-    "az": ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ENDPOINT", "AZURE_STORAGE_USE_EMULATOR"),
-}
-_CREDENTIALS = {
-    "s3": ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_SHARED_CREDENTIALS_FILE"),
-    "gs": ("GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_KEY"),
-    "az": ("AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_TOKEN", "AZURE_CLIENT_ID"),
-}
 
 T = TypeVar("T")
 
@@ -71,23 +64,11 @@ def open_files(uri: str, known: Sequence[ObjectPrefix] = ()) -> tuple[Any, str]:
     return BucketFiles(_with_known_endpoint(address, known)), f"{address.bucket}/{address.path}".rstrip("/")
 
 
-def access_to(uri: str) -> tuple[str, set[str]]:
-    """Return what the environment adds to a URI: the server, and the names of the variables with credentials."""
-    address = parse_address(uri)
-    if address is None:
-        return "", set()
-    server = endpoint_of(address)
-    if address.scheme != "s3":
-        server += " ".join(os.environ.get(name, "") for name in _SERVER_VARIABLES[address.scheme])
-    has_own = address.keys or address.is_anonymous
-    return server, set() if has_own else {name for name in _CREDENTIALS[address.scheme] if os.environ.get(name)}
-
-
 def _needs_googles_client(uri: str) -> bool:
     """Return whether pyarrow's GCS client is needed. obstore lacks the JSON API and federated credentials."""
     if "endpoint_override=" in uri or os.environ.get("CLOUD_STORAGE_EMULATOR_ENDPOINT"):
         return True
-    file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or "~/.config/gcloud/application_default_credentials.json"
+    file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or GOOGLES_USUAL_FILE
     with suppress(OSError, ValueError, LookupError, TypeError, RuntimeError):
         return json.loads(Path(file).expanduser().read_bytes())["type"] not in ("service_account", "authorized_user")
     return False
@@ -240,6 +221,7 @@ class BucketFiles:
         may_discover = address.scheme == "s3" and not self._has_answered
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         while True:
+            note_headway()  # the attempts have their own limit
             store = self._client(address, read_timeout_s)
             try:
                 answer = send(store)

@@ -155,6 +155,36 @@ def test_a_task_that_has_stopped_is_repeated(folder: Path, monkeypatch: pytest.M
             os.kill(stopped[0], signal.SIGKILL)
 
 
+@pytest.mark.parametrize("when", ["at work", pytest.param("before it begins", marks=pytest.mark.full)])
+def test_a_share_that_hangs_is_named_and_done_by_the_job(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    monkeypatch.setattr(share_tasks, "NAMED_AFTER_S", 1.0)
+    monkeypatch.setattr(share_tasks, *(("SILENCE_S", 8.0) if when == "at work" else ("START_S", 20.0)))
+    needs = [] if when == "at work" else [partial(sample_shares.open_pipe, pipe)]
+
+    async def steps(runner: Runner) -> None:
+        hanging = Share("trial", partial(sample_shares.hang_in_a_task, pipe), needs=needs)
+        assert await runner.results([hanging] * 2) == [False, False]
+
+    named, *_, moved = with_runner(steps)
+    assert re.match(r"the task `trial` on \S+: it has made no progress for 1 s", named)
+    assert re.search(r"no progress for \d+ s.*so this command does the shares of that machine", moved)
+
+
+def test_the_warnings_of_tasks_reach_the_operator_and_a_slow_task_is_not_stuck(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(share_tasks, "NAMED_AFTER_S", 2.0)
+
+    async def steps(runner: Runner) -> None:
+        assert await runner.results([Share("trial", partial(sample_shares.crawl, 5))] * 2) == [True, True]
+
+    (warning,) = with_runner(steps)
+    assert re.fullmatch(r"the task `trial` on \S+: the store throttles", warning)
+
+
 def command(*words: object, namespace: str = NAMESPACE) -> Any:
     output, notes = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(notes), contextlib.chdir("."):

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import os
 import signal
+import time
 from pathlib import Path
 
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.scripting.shares import Site
+from timetier.cluster.support.headway import note_headway
 
 
 async def die(times: int, site: Site) -> tuple[int, int, int]:
@@ -43,6 +46,32 @@ async def flood(path: Path, site: Site) -> None:
             await site.output(count)
     finally:
         path.unlink()  # noqa: ASYNC240
+
+
+def open_pipe(path: Path) -> None:
+    """Block in the kernel, as on a drive that hangs: the pipe has no writer."""
+    path.read_bytes()
+
+
+async def hang_in_a_task(path: Path, site: Site) -> bool:
+    if site.is_task:
+        await asyncio.to_thread(open_pipe, path)
+    return site.is_task
+
+
+async def crawl(seconds: int, site: Site) -> bool:
+    """Pause, as for a rate limit, and then work in one thread, for so long each."""
+
+    def work() -> None:
+        for _ in range(10 * seconds):
+            time.sleep(0.1)
+            note_headway()
+
+    for _ in range(2):
+        logging.getLogger("timetier.trial").warning("the store %s", "throttles")
+    await asyncio.sleep(seconds)
+    await asyncio.to_thread(work)
+    return site.is_task
 
 
 async def take_a_while(site: Site) -> int:
