@@ -121,6 +121,7 @@ class ColdTier:
     `max_wait_s`: how long a node that a file is written to may be unavailable. Of a group in an object store, any one
     node answers for all. `tokens`: by group, those that let it write there (`sink/ownership.py`). `absent`: nodes that
     are known to be lost, and are not asked. `preferred`: the node that files are fetched from, while it is well.
+    `restore`: see `FileWrite`. `before_piece`: may raise, to end a write.
     """
 
     def __init__(
@@ -128,7 +129,8 @@ class ColdTier:
     ) -> None:
         self.tokens: dict[int, list[str]] = {}
         self.absent: frozenset[str] = frozenset()
-        self.preferred = ""
+        self.preferred = self.restore = ""
+        self.before_piece: Callable[[], None] = lambda: None
         self._view = view
         self._carrier = carrier
         self._settings = settings
@@ -298,7 +300,9 @@ class ColdTier:
         while (piece := await asyncio.to_thread(next, pieces, None)) is not None:
             last = offset + len(piece) == file.size
             timeout_factor = _LAST_PIECE_TIMEOUT_FACTOR if last else 1
-            message = FileWrite(file.name, disk, offset, piece, last, file.crc, tokens=self.tokens.get(file.group, []))
+            tokens = self.tokens.get(file.group, [])
+            message = FileWrite(file.name, disk, offset, piece, last, file.crc, tokens=tokens, restore=self.restore)
+            self.before_piece()
             answer = await self._call(node, message, timeout_factor)
             if not isinstance(answer, FileWritten) or (last and (answer.size, answer.crc) != (file.size, file.crc)):
                 raise Unavailable(f"{node}: unexpected response to FileWrite")

@@ -10,7 +10,7 @@ outlived the old cluster can't record a version that the new one will give to an
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from hashlib import sha256
 
@@ -35,13 +35,19 @@ from .target import Target
 _WRITE_ITEMS = 5_000
 
 
-async def hold_groups(view: View, carrier: Carrier, target: Target, manifest: Manifest) -> None:
-    """Write all groups to an empty cluster. They replace those that workers have created there. Raises Corrupt."""
+async def hold_groups(
+    view: View, carrier: Carrier, target: Target, manifest: Manifest, check: Callable[[], Awaitable[None]]
+) -> None:
+    """Write all groups to an empty cluster. They replace those that workers have created there. Raises Corrupt.
+
+    `check`: raises if nothing more may be written.
+    """
     mark = _mark(view, manifest.restore_name)
     for saved in manifest.saved_groups.groups:
         group = Group(view, saved.table, saved.name)
         generation = saved.generation.partition(RESTORED)[0] + mark
-        await drive(_hold(group, saved, generation, replaces=True), carrier)
+        if not await drive(_hold(group, saved, generation, replaces=True), carrier):
+            continue  # another run of this restore has released it
         # A survivor may lack changes that were done, and their versions will be used again.
         limits = await asyncio.to_thread(_versions, target, manifest, saved) if manifest.is_from_survivors else None
         for file in saved.positions:
@@ -50,9 +56,11 @@ async def hold_groups(view: View, carrier: Carrier, target: Target, manifest: Ma
                 value = row.value if limits is None else min(row.value, limits.get(row.id, 0).to_bytes(8))
                 by_partition.setdefault(row.partition, []).append(row._replace(value=value))
             for partition, rows in by_partition.items():
+                await check()
                 await drive(_put(view, group.positions.timelines[partition], POSITION, rows), carrier)
     for file in manifest.saved_groups.erased:
         rows = await asyncio.to_thread(read_group_rows, target, file)
+        await check()
         await drive(_put(view, erased_timeline(view), 0, rows), carrier)
 
 
@@ -69,7 +77,7 @@ def remove_held_groups(view: View, restore: str) -> Script[None]:
     for table, name in (yield from list_groups(view)):
         group = Group(view, table, name)
         membership = (yield from group.read()).membership
-        if membership is not None and membership.generation.endswith(_mark(view, restore)):
+        if membership is not None and not membership.is_ready and membership.generation.endswith(_mark(view, restore)):
             yield from group.remove()
 
 
@@ -123,6 +131,8 @@ def _hold(group: Group, saved: SavedGroup, generation: str, *, replaces: bool) -
     while True:
         state = yield from group.read()
         found = state.membership
+        if found is not None and found.is_ready and found.generation == generation:
+            return False
         if found is not None and not replaces and (found.is_ready or RESTORED not in found.generation):
             return False
         if not state.is_listed:

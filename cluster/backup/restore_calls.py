@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from ..carriers.base import CallError, Carrier
 from ..config import defaults
-from ..errors import ProtocolError, TimeTierError, Unavailable
-from ..messages import AskRestore, BeginRestore, Message, Restore, RestoreFacts, raise_failure
+from ..errors import InvalidRequest, ProtocolError, TimeTierError, Unavailable
+from ..messages import AskRestore, AskRestored, BeginRestore, Message, Restore, RestoreFacts, raise_failure
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..support.backoff import Backoff
@@ -42,6 +42,22 @@ class RestoreSettings:
     include_erased: bool = False
 
 
+class RestoreEnded(InvalidRequest):
+    """Another command has finished or abandoned the restore that this one was working on."""
+
+
+def is_under_way(view: View, restore: str) -> bool:
+    """Return whether the cluster is closed for this restore, as far as the view knows."""
+    restoring = view.routing.topology.restoring
+    return restoring is not None and restoring.restore == restore
+
+
+def require_under_way(view: View, restore: str) -> None:
+    """Raise RestoreEnded unless `is_under_way`. Nodes refuse too, but as if they had yet to hear of it."""
+    if not is_under_way(view, restore):
+        raise RestoreEnded(f"the restore {restore} has ended")
+
+
 class Replicas:
     """All storage replicas: each of them has to respond."""
 
@@ -50,6 +66,7 @@ class Replicas:
         self._carrier = carrier
         self._restore = restore
         self._settings = settings
+        self._was_under_way = False
 
     def names(self) -> list[str]:
         routing = self._view.routing
@@ -69,6 +86,8 @@ class Replicas:
         ends_s = self._view.now() + self._settings.max_wait_s
         backoff = Backoff(_PAUSE_S, _LONGEST_PAUSE_S)
         while True:
+            if isinstance(message, BeginRestore | Restore | AskRestored):
+                require_under_way(self._view, self._restore)
             try:
                 answer = await self._carrier.call(node, message, self._settings.calls.call_timeout_s + work_s)
                 raise_failure(answer)
@@ -93,14 +112,19 @@ class Replicas:
             return  # it is marked after the next request that fails
 
     async def wait_for_phase(self, *phases: str) -> str:
-        """Wait until each replica has learned of one of these phases ("": of the end).
+        """Wait until each replica has learned of one of these phases ("": of the end), and the view of the restore.
 
-        Return the first replica's phase.
+        Return the first replica's phase. Raises RestoreEnded, Unavailable.
         """
-        ends_s = self._view.now() + self._settings.max_wait_s
+        ends_s, needs_restore = self._view.now() + self._settings.max_wait_s, "" not in phases
         while True:
             facts = await self.ask_all(AskRestore(), RestoreFacts)
             behind = [node for node, reported in facts.items() if reported.phase not in phases]
+            self._was_under_way |= is_under_way(self._view, self._restore)
+            if needs_restore and self._was_under_way:
+                require_under_way(self._view, self._restore)
+            elif needs_restore:
+                behind.append("this command")
             if not behind:
                 return next(iter(facts.values())).phase
             if self._view.now() > ends_s:

@@ -1,7 +1,7 @@
 """The shares of a restore: some cold files, the states of one storage group, and reading that group back.
 
 A group's states are one share, since a replica builds its table files of states that ascend. Each share can be
-repeated, for nodes compare what they have already. Replicas take states only while this restore is under way.
+repeated, for nodes compare what they have already. They take states and files only while this restore is under way.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
-from ..errors import Corrupt, ProtocolError, Unavailable
+from ..errors import Corrupt, ProtocolError
 from ..keys import bucket_of, is_system
-from ..messages import AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
+from ..messages import FENCED_RESTORES, AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
 from ..placement.bucket_set import BucketSet
 from ..replica.queries.chunk_search import has_chunks
 from ..replica.state.saved_receipts import without_popped
@@ -26,7 +27,7 @@ from .cold_files import SMALL_FILE_BYTES, ColdTier, RateLimiter, copy_each, rate
 from .format import BackupPart, ColdFile, Manifest
 from .link_rewriter import LinkRewriter
 from .reader import ColdSource, read_part
-from .restore_calls import Replicas, RestoreSettings
+from .restore_calls import Replicas, RestoreSettings, require_under_way
 from .state_sender import StateSender
 from .target import Target
 
@@ -56,13 +57,10 @@ class RestoreOrder(NamedTuple):
     def cold_tier(self, site: Site, limiter: RateLimiter) -> ColdTier:
         cold = ColdTier(site.view, site.carrier, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)
         cold.tokens = self.tokens
+        cold.before_piece = partial(require_under_way, site.view, self.restore)
+        if FENCED_RESTORES.is_open(site.view.routing.topology.cluster_version):
+            cold.restore = self.restore
         return cold
-
-    def require_current(self, site: Site) -> None:
-        """Raise Unavailable in a task that has outlived its restore: a cold node would still take its files."""
-        restoring = site.view.routing.topology.restoring
-        if site.is_task and (restoring is None or restoring.restore != self.restore):
-            raise Unavailable(f"this task has stopped, since the restore {self.restore} has ended")
 
 
 @dataclass(slots=True)
@@ -89,7 +87,6 @@ async def put_files(order: RestoreOrder, source: ColdSource, site: Site) -> Rest
 
     async def copy(file: ColdFile) -> None:
         site.progress((next(begun),))
-        order.require_current(site)
         if await cold.put(file, lambda: source.pieces(file)):
             restored.files_written += 1
             restored.nbytes += file.size
@@ -164,7 +161,6 @@ class _GroupRestore:
         digest = BucketDigest()
         for done, part in enumerate(self.parts):
             self.site.progress((done,))
-            self.order.require_current(self.site)
             for state in await asyncio.to_thread(self._states_in, part):
                 if bucket_of(state.timeline) != bucket:
                     self._record_digest(bucket, digest)

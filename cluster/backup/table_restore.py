@@ -23,6 +23,7 @@ from typing import Any
 
 from ..carriers.base import Carrier
 from ..client.arguments import table_bytes
+from ..client.catalog.horizon_lowering import explained_horizons
 from ..client.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ..client.current_versions import current_versions
 from ..client.large.upload import large_in, write_large
@@ -40,7 +41,6 @@ from ..keys import (
     timestamp_floor,
 )
 from ..messages import PUT, WIPE
-from ..scripting.clocks import cluster_time
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..support.formatting import instant
@@ -91,11 +91,12 @@ class TableRestoreReport:
     """Result of restoring a table.
 
     Timelines: `restored`; `unchanged`, as in the backup already; and left out: `changed` since, or `deleted` since.
-    `left_out`: the first of their owners. `items`: written. `items_expired`: not written, since they are older than the
-    table's retention or horizon. `groups`: the consumer groups that have come back, as TABLE/NAME.
-    `policies`: the one that the table has got from the backup, if any. `erased`: timelines of owners who were erased
-    since the backup, `erased_owners` the first of these. They stay out unless `include_erased`. With `undelete` for a
-    whole table that is the expected result, so they are not in `left_out`.
+    `timelines_left_out`: for any reason; `left_out`: the first of their owners.
+    `items`: written. `items_expired`: not written, since they are older than the table's retention. `errors`: why other
+    items can't come back. `groups`: the consumer groups that have come back, as TABLE/NAME. `policies`: the one that
+    the table has got from the backup, if any. `erased`: timelines of owners who were erased since the backup,
+    `erased_owners` the first of these. They stay out unless `include_erased`. That is the expected result, so they are
+    in `left_out` only if chosen by `owner`.
     """
 
     name: str
@@ -114,6 +115,13 @@ class TableRestoreReport:
     policies: dict[str, dict[str, Any]] = field(default_factory=dict)
     erased: int = 0
     erased_owners: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    timelines_left_out: int = 0
+
+    @property
+    def ok(self) -> bool:
+        """Whether all has come back that should."""
+        return not (self.left_out or self.errors)
 
 
 @dataclass(slots=True)
@@ -178,7 +186,7 @@ async def restore_table(
                 progress(items.parts_done, len(manifest.parts))
     await drive(groups.release(), carrier)
     report.groups = sorted(f"{into}/{group.name}" for group in groups.held.values())
-    if not run.has_seen_items and not report.items_expired:
+    if not (run.has_seen_items or report.items_expired or run.items_refused or report.errors):
         whose = "" if owner is None else f" of {owner_text(owner)}"
         lack = f"backup {manifest.name} has no {'item' if is_found else 'timeline'}{whose} in table {choice.table!r}"
         if other := await asyncio.to_thread(latest_with_items, target, manifest, choice.table, owner):
@@ -187,12 +195,12 @@ async def restore_table(
             raise InvalidRequest(lack)
         report.warnings.append(lack)
     report.warnings += describe_losses(manifest)
-    if report.items_expired and run.has_high_horizon:
-        report.warnings.append(
-            f"{report.items_expired:,} items were skipped, since table {into!r} still has the horizon of a shorter "
-            "retention: run `timetier sink`, which lowers it, and restore again"
+    if run.items_refused:
+        report.errors.append(
+            f"table {into!r} refuses {run.items_refused:,} items that its retention would keep, since it still has the "
+            "horizon of a shorter one: run `timetier sink`, which lowers it, and restore again"
         )
-    elif report.items_expired:
+    if report.items_expired:
         report.warnings.append(
             f"{report.items_expired:,} items have expired in table {into!r} since the backup: to get them, raise its "
             "retention and run `timetier sink` first, or restore --as a table that you have given a longer retention"
@@ -226,7 +234,8 @@ class _TableRestore:
         self.plan = plan
         self.report = report
         self.has_seen_items = False  # in the backup
-        self.has_high_horizon = False  # one that the table's policy does not explain
+        self.items_refused = 0  # by a horizon that the table's policy does not explain
+        self.kept_from = self.explained = b""  # item keys: where its retention ends, and the highest horizon of that
         self.limiter = rate_limiter(bytes_per_s, view.now)
 
     async def restore(self, owners: list[bytes]) -> None:
@@ -256,11 +265,16 @@ class _TableRestore:
         for at, one in enumerate(group):
             one.version, has_items = pages.versions[at], bool(pages.items[at])
             is_deleted = one.owner in deleted or (one.version > 0 and not (has_items or pages.more[at]))
-            has_backup = bool(one.chunk)
+            has_backup, is_erased = bool(one.chunk), self.erased.has(choice.table, one.owner)
+            if refused := self._refused(one, floors[one.key]):
+                if not is_erased or self._note_erased(one):
+                    self.items_refused += refused
+                    self._leave_out(one)  # with a part of its items, the next restore would find it changed
+                continue
             is_beginning = await self._skip_what_is_there(one, pages[at : at + 1])
             if is_beginning and not one.chunk:
                 report.unchanged += 1
-            elif self.erased.has(choice.table, one.owner) and not self._note_erased(one):
+            elif is_erased and not self._note_erased(one):
                 continue
             elif is_deleted and has_backup and not choice.undelete:
                 report.deleted += 1
@@ -286,6 +300,12 @@ class _TableRestore:
             wanted.extendleft(await self._write(some))
         await drive(self.consumers.save((one.owner, one.done) for one in group), self.carrier)
 
+    def _refused(self, one: _Timeline, floor: bytes) -> int:
+        """Return how many items of a timeline lie below `floor`, although the table's retention would keep them."""
+        if floor <= self.explained:
+            return 0
+        return sum(self.kept_from <= key < floor for key, _, _ in self._history(one.owner, counts=False))
+
     def _chunks(self, owner: bytes, floor: bytes, *, counts: bool = True) -> Generator[_Chunk, None, None]:
         """Yield a timeline's items in the backup from `floor` on. `counts`: note those below it.
 
@@ -303,7 +323,7 @@ class _TableRestore:
                 chunk, count, size = [], 0, 0
             count, size, last_key, last_passed = count + 1, size + len(key) + length_of(value), key, passed
             if key < floor:
-                self.report.items_expired += counts
+                self.report.items_expired += counts and (floor <= self.explained or key < self.kept_from)
             else:
                 chunk.append((key, value, version))
         if chunk:
@@ -319,7 +339,7 @@ class _TableRestore:
                 elif joined := joiner.add(owner, *split_item_key(key), value, key):
                     yield *joined, version
             if joiner.incomplete and counts:
-                self.report.warnings.append(f"an item of {owner_text(owner)} is left out: {LACKS_CHUNKS}")
+                self.report.errors.append(f"an item of {owner_text(owner)} is left out: {LACKS_CHUNKS}")
 
     async def _skip_what_is_there(self, one: _Timeline, page: PageResults) -> bool:
         """Advance past the chunks that the timeline has. Return whether it has nothing else, and may get the rest.
@@ -386,7 +406,13 @@ class _TableRestore:
                 self.report.changed += 1
                 self._leave_out(one)
             elif isinstance(outcome, Expired):  # the horizon has risen meanwhile, or is being lowered
-                self._skip_below(one, timestamp_floor(outcome.expired_before))
+                floor = timestamp_floor(outcome.expired_before)
+                await self._ask_policy()
+                if refused := self._refused(one, floor):
+                    self.items_refused += refused
+                    self._leave_out(one)
+                    continue
+                self._skip_below(one, floor)
                 going_on += [one] if one.chunk or one.wipes else []
             elif isinstance(outcome, TimeTierError):
                 raise outcome
@@ -435,12 +461,13 @@ class _TableRestore:
         if choice.include_erased:
             return True
         timeline.rest.close()
-        if choice.owner is not None or not choice.undelete:
+        if choice.owner is not None:
             self._leave_out(timeline)
         return False
 
     def _leave_out(self, one: _Timeline) -> None:
         one.rest.close()
+        self.report.timelines_left_out += 1
         if len(self.report.left_out) < _EXAMPLES:
             self.report.left_out.append(one.owner.decode(errors="backslashreplace"))
 
@@ -453,22 +480,21 @@ class _TableRestore:
             found = await drive(current_versions(self.view, unknown, self.view.settings.timeout_s), self.carrier)
             horizons |= found.horizons
             if len(horizons) == len(keys):
-                earliest = await self._earliest_by_policy(max(horizons.values()))
-                return {key: timestamp_floor(max(horizon, earliest)) for key, horizon in horizons.items()}
+                await self._ask_policy()
+                return {key: max(timestamp_floor(horizon), self.kept_from) for key, horizon in horizons.items()}
             if self.view.now() > ends_s:
                 raise Unavailable("the storage nodes can't tell which items have expired: run the command again")
             await self._read(unknown, b"", [1] * len(unknown))  # finds out which replicas respond, and what has moved
             await asyncio.sleep(_PAUSE_S)
 
-    async def _earliest_by_policy(self, horizon: int) -> int:
-        """Return the timestamp from which the table's retention keeps items, and note if a horizon is above that."""
-        into, earliest = self.report.into, MIN_TIMESTAMP
+    async def _ask_policy(self) -> None:
+        """Find out what the table's retention keeps at present."""
+        into, bounds = self.report.into, (MIN_TIMESTAMP, MIN_TIMESTAMP)
         planned = self.plan.policies.get(into)
         policy = self.view.routing.topology.policy(into) if planned is None else planned.policy()
-        if policy is not None and policy.retention:
-            earliest = policy.expired_before((await drive(cluster_time(self.view), self.carrier)).deletion_time_us)
-        self.has_high_horizon |= horizon > earliest
-        return earliest
+        if policy is not None:
+            bounds = await drive(explained_horizons(self.view, policy), self.carrier)
+        self.kept_from, self.explained = map(timestamp_floor, bounds)
 
     async def _read(self, keys: list[bytes], before: bytes, limits: list[int]) -> PageResults:
         queries = ReadQueries(keys, [before] * len(keys), limits)

@@ -259,6 +259,7 @@ class ObjectColdService(BaseColdService):
 
     async def _write(self, message: FileWrite) -> FileWritten:
         self._require_staying()
+        self._require_under_way(message.restore)
         self._admit(message.epoch)
         doubts = self._files.puts_in_doubt
         size = await self._uploads.add(message)
@@ -270,6 +271,7 @@ class ObjectColdService(BaseColdService):
             await require_owner(self.store, self._url, last.tokens)
             self._admit(last.epoch)
             self._require_staying()
+            self._require_under_way(last.restore)
 
         await self._files.write(last.file, data, last.crc, allowed, is_damaged=last.file in self._damage.files())
         self._damage.forget_files([last.file])

@@ -112,7 +112,7 @@ def test_no_restore_of_a_table_brings_an_erased_owner_back_unasked() -> None:
         run("backup b --name before", "a")
         run("erase erin --yes --no-purge", "a")
         store.table("chats").append("erin", b"new account")
-        for options, status in {"--as copy": 1, "--undelete --overwrite": 0, "--owner erin --overwrite": 1}.items():
+        for options, status in {"--as copy": 0, "--undelete --overwrite": 0, "--owner erin --overwrite": 1}.items():
             said = run(f"restore b --table chats {options}", "a", status=status)
             assert "kept out 1 owner erased since the backup: 'erin'" in said
         assert (values(store, "erin"), values(store, "erin", "copy")) == ([b"new account"], [])
@@ -124,7 +124,7 @@ def test_no_restore_of_a_table_brings_an_erased_owner_back_unasked() -> None:
         said = run("restore b --name before --table chats --as wanted --include-erased", "a")
         assert "'erin'" in said and values(store, "erin", "wanted") == [b"secret"]
     with opened("other") as other:  # it has no record, but the later backup has
-        assert "kept out 1 owner" in run("restore b --name before --table chats", "other", status=1)
+        assert "kept out 1 owner" in run("restore b --name before --table chats", "other")
         assert (values(other, "erin"), values(other, "bob")) == ([], [b"hello"])
 
 

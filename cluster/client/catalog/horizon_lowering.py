@@ -140,6 +140,12 @@ def fence_lowering(view: View, timeline: bytes, timeout_s: float) -> Script[None
     yield from _await_versions(view, table, {system: version})
 
 
+def explained_horizons(view: View, policy: TablePolicy) -> Script[tuple[int, int]]:
+    """Return the timestamp from which a policy keeps items now, and the greatest horizon that it explains."""
+    goal = yield from _goal_of(view, 0, policy)
+    return goal.to, goal.above
+
+
 def _goal_of(view: View, group: int, policy: TablePolicy) -> Script[_Goal]:
     """Return the goal that a policy gives. After a jump of the clocks a horizon stays if either time explains it."""
     if not policy.retention:

@@ -185,8 +185,8 @@ def test_expired_items_stay_away_also_from_format_1_in_a_cluster_with_other_buck
             old.change_topology(tables={**old.topology.tables, "kept": POLICY})
             old.view.update(old.topology)
             report = await restore(old, target, "kept")
-            assert (counts(report), report.items_expired) == ((0, 6, 0, 0), 40)
-            assert "horizon of a shorter retention" in report.warnings[0]
+            assert (counts(report), report.items_expired) == ((0, 2, 0, 0), 0) and len(report.left_out) == 4
+            assert not report.ok and "refuses 40 items" in report.errors[0]
         as_format_1(target)
         async with ScriptedCluster(tmp_path / "b", name="b", buckets=64) as new:
             await restore(new, target, "kept", into="t")

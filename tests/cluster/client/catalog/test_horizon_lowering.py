@@ -358,7 +358,7 @@ def test_nothing_is_lowered_before_an_upgrade_is_finished(tmp_path: Path) -> Non
 
 
 @pytest.mark.medium
-def test_a_restore_skips_and_counts_until_the_horizon_is_lowered(tmp_path: Path) -> None:
+def test_a_restore_counts_what_has_expired_and_fails_until_an_outdated_horizon_is_lowered(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         async def restore() -> TableRestoreReport:
             choice = TableChoice("t", undelete=True, overwrite=True)
@@ -369,19 +369,21 @@ def test_a_restore_skips_and_counts_until_the_horizon_is_lowered(tmp_path: Path)
         await take_backup(cluster.store.view, cluster.client, target, "one")
         cluster.change_policy(retention=10 * DAY_US)
         await cluster.table.delete_timeline("a")
-        assert ((report := await restore()).items, report.items_expired) == (1, 2)  # by the retention alone
+        assert ((report := await restore()).items, report.items_expired, report.ok) == (1, 2, True)
         await cluster.sink()
+        assert ((report := await restore()).items_expired, report.ok) == (2, True)  # the horizon is due
         cluster.change_policy(retention=0)
-        assert (report := await restore()).items_expired == 2
-        assert any("run `timetier sink`" in warning for warning in report.warnings)
+        assert ((report := await restore()).items_expired, report.ok, sorted(report.left_out)) == (0, False, ["a", "b"])
+        assert "refuses 2 items" in report.errors[0] and "run `timetier sink`" in report.errors[0]
         await cluster.table.delete_timeline("a")
         reset = PausedReset(cluster)
         assert await cluster.run(
             reset.until(lambda write: write.kinds[:1] == bytes((DELETE,)) and hold_key(b"t") in write.keys)
         )
-        assert ((report := await restore()).items, report.items_expired) == (1, 2)  # refused by the replicas
+        assert ((report := await restore()).items, report.items_expired) == (0, 0)  # refused by the replicas
+        assert "refuses 2 items" in report.errors[0]
         await cluster.sink()
-        assert (await restore()).items_expired == 0
+        assert ((report := await restore()).items_expired, report.ok) == (0, True)
         assert [await cluster.values(owner) for owner in "ab"] == [[b"old", b"new"], [b"old"]]
 
     play(tmp_path / "cluster", steps)
