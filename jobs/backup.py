@@ -14,7 +14,9 @@ import click
 from ..actors.client.backup_reports import BackupReports
 from ..actors.client.connection import connect_async
 from ..cluster.backup.check import check_in_shares
-from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, record_backup
+from ..cluster.backup.destinations import LastBackup, describe_loss, last_backup_in, note_folder, record_backup
+from ..cluster.backup.erasure_files import write_records
+from ..cluster.backup.erasure_folders import RecordFolder
 from ..cluster.backup.held_up import require_groups, require_no_loss, unless_held_up
 from ..cluster.backup.order import BackupSettings
 from ..cluster.backup.prune import prune_backups
@@ -25,6 +27,7 @@ from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, tak
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder, is_claimed_by_another
 from ..cluster.carriers.reserved_places import use_reserved_places
+from ..cluster.client.erasure_records import RECORDS_IN_FOLDERS
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
@@ -34,6 +37,7 @@ from ..cluster.status.backups import EMPTY
 
 _NICENESS = 10  # a backup must not take processor time from readers
 _MB = 1_000_000
+_RECORDS_S = 120.0
 
 
 async def run_backup(
@@ -77,6 +81,9 @@ async def run_backup(
                 raise
             keep = None
             warnings.append(f"nothing is pruned: {error.message}")
+        else:  # first, for an erasure while this backup is taken
+            await drive(note_folder(store.view, target), store.carrier)
+            await RecordFolder.of(lambda: target).update(store.view, store.carrier)
 
         def report_progress(now: BackupProgress) -> None:
             reports.progress(now)
@@ -126,10 +133,25 @@ async def back_up_survivors(
     settings = BackupSettings(bytes_per_s=(mb_per_s or 0) * _MB, from_survivors=True)
     name = name or backup_name(time.time_ns() // 1_000)
     earlier = await asyncio.to_thread(complete_backups, target, leave_out_damaged=True)
+    warnings = await _save_erasures(store, target)
     report = await take_backup(store.view, store.carrier, target, name, settings=settings, progress=progress)
+    report.warnings += warnings
     if not earlier:  # the cluster's record of its folders may be in the group that is lost
         report.warnings.append(f"{target.uri} had no earlier backup: if it should have, check that its disk is mounted")
     return report
+
+
+async def _save_erasures(store: ClusterStore, target: Target) -> list[str]:
+    """Write the Router's records of erased owners to a folder, since a survivor may lack some. Return warnings."""
+    topology = store.view.routing.topology
+    if not RECORDS_IN_FOLDERS.is_open(topology.cluster_version):
+        return []
+    try:
+        records, problems = await store.router_call("erasure_records", timeout_s=_RECORDS_S)
+    except Unavailable as error:
+        records, problems = {}, [error.message]
+    await asyncio.to_thread(write_records, target, topology.cluster_id, records, 0)
+    return [f"it may lack records of erased owners: {problem}" for problem in problems]
 
 
 async def _require_whole(store: ClusterStore) -> None:

@@ -7,12 +7,13 @@ import contextlib
 import logging
 import shlex
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from ..cluster.carriers.base import Carrier
 from ..cluster.client.catalog.table_listing import written_tables
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.model import Config
@@ -24,9 +25,11 @@ from ..cluster.connection.local_session import Session, path_hash
 from ..cluster.connection.socket_calls import SocketServer
 from ..cluster.errors import InvalidRequest, TimeTierError
 from ..cluster.identity.folder_identity import FolderLocked
+from ..cluster.router.erasure_keeper import ErasureKeeper
 from ..cluster.router.expiry_guard import Confirm, find_sooner_expiry, refuse
 from ..cluster.router.state.router_state import RouterState
 from ..cluster.scripting.drive import drive
+from ..cluster.scripting.view import View
 from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
 from ..cluster.support.task_runner import TaskRunner
@@ -150,7 +153,9 @@ class LocalServer:
         self._behind_at = self._clock.wall_s()
         own: list[Callable[..., Any]] = [self.hello, self.start_sink, self.follow_schedule, self.advance_clock]
         own += [self.gateway, self.running_gateway, self.hand_over]
-        calls = SocketServer(socket, self._router.methods() | {method.__name__: method for method in own})
+        erasures = ErasureKeeper(state, self._scripting)
+        methods = self._router.methods() | {"spread_erasures": erasures.spread, "erasure_records": erasures.records}
+        calls = SocketServer(socket, methods | {method.__name__: method for method in own})
         stack.push_async_callback(calls.stop)
         await calls.start()
         stack.push_async_callback(self._router.stop)
@@ -163,9 +168,10 @@ class LocalServer:
         if self._is_unattended:
             self._router.sinks.follow_schedule()
             return
+        tasks = TaskRunner("the local store")
+        stack.push_async_callback(tasks.stop)
+        erasures.keep_following(tasks, at_once=not is_new)  # it may be open for a moment only
         if not is_new:
-            tasks = TaskRunner("the local store")
-            stack.push_async_callback(tasks.stop)
             await asyncio.wait([tasks.spawn("chunks", self._convert_chunks())], timeout=_CONVERSION_S)
         stack.enter_context(local_stores.noted_in(folder, folder, socket))
         if inherited.has_schedule:
@@ -200,6 +206,11 @@ class LocalServer:
         client = await LocalClient.connect(self.socket)
         client.use_clock(self._clock.wall_s)
         return client
+
+    @contextlib.asynccontextmanager
+    async def _scripting(self) -> AsyncIterator[tuple[View, Carrier]]:
+        async with await self._connect() as store:
+            yield store.view, store.carrier
 
     async def _convert_chunks(self) -> None:
         try:

@@ -322,6 +322,16 @@ class Router(BaseRouter):
         service = await self._startup.confirmed()
         return service.backups.report(report)
 
+    async def spread_erasures(self) -> dict[str, str]:
+        """See `ErasureKeeper.spread`."""
+        service = await self._startup.opened()
+        return {} if service.storage is None else await service.storage.erasures.spread()
+
+    async def erasure_records(self) -> tuple[dict[bytes, bytes], list[str]]:
+        """See `ErasureKeeper.records`."""
+        service = await self._startup.opened()
+        return ({}, []) if service.storage is None else await service.storage.erasures.records()
+
     # ------------------------------------------------------------ committing
 
     async def _opened_state(self) -> RouterState:

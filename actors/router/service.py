@@ -197,6 +197,7 @@ class RouterService:
         if self.storage is not None:
             self.storage.prefixes.keep_checking(self._tasks)
             self.storage.lag.keep_measuring(self._tasks)
+            self.storage.erasures.keep_following(self._tasks)
             backoff = Backoff(_RETRY_S, _CHUNKS_RETRY_S)
             self._tasks.repeat("chunks", self.storage.convert_chunks, backoff=backoff, within_s=math.inf)
         self._supervise_moves()

@@ -1,6 +1,6 @@
 """The Router's own tasks in the storage tier: find items that are overdue for the sink, finish the steps of a bucket
-mover that has died, check who owns the cluster's prefixes (`prefix_watch.py`), measure the lag of consumers, and
-convert the large values of earlier releases.
+mover that has died, check who owns the cluster's prefixes (`prefix_watch.py`), measure the lag of consumers, take
+the records of erasures to the folders of backups, and convert the large values of earlier releases.
 
 The Router does not connect as a client does, because a client's first step is to look up the Router. It already has the
 topology, the secret and the configuration, so it calls the storage nodes directly.
@@ -24,6 +24,7 @@ from ...cluster.connection.chunk_startup import convert_at_start
 from ...cluster.placement.rebalancing import Rebalancing
 from ...cluster.placement.topology import Topology
 from ...cluster.placement.topology_codec import decode_topology
+from ...cluster.router.erasure_keeper import ErasureKeeper
 from ...cluster.router.state.router_state import RouterState
 from ...cluster.scaling.mover import Mover, finish_steps
 from ...cluster.scripting.drive import drive
@@ -41,6 +42,7 @@ class StorageAccess:
         self._poll = poll
         self.prefixes = PrefixWatch(state.topology, self.connect, lambda: state.config.backup.uri is not None)
         self.lag = LagWatch(self.connect)
+        self.erasures = ErasureKeeper(state, self.connect)
 
     async def find_overdue(self, waited_s: float) -> list[str]:
         """Return the result of `overdue_tables`. Raises TimeTierError."""

@@ -25,7 +25,9 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `current_blocks.py` | tells from cold files alone which of their rows are replaced |
 | `held_up.py` | ends an ordinary backup that waits for a lost timeline, or a group that is down |
 | `writer.py` | keeps a copy of a cluster from the original's backups |
-| `destinations.py` | notices a folder that has lost its backups |
+| `destinations.py` | the folders that a cluster knows; notices one that has lost its backups |
+| `erasure_files.py`, `erasure_folders.py` | the records of erased owners in a folder, and how they get there |
+| `erased_names.py` | leaves the timelines of erased owners out of a backup |
 | `prune.py` | removes old backups, and the cold files that none needs |
 | `reader.py` | reads a backup and checks everything that it reads |
 | `choice.py`, `lineage.py` | which backup is meant in a folder of several clusters |

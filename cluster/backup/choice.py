@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ..errors import InvalidRequest
 from ..support.formatting import count, instant, size
 from .format import Manifest
-from .lineage import by_cluster, has_data, lacks_writes_of, origin_among
+from .lineage import by_cluster, has_data, has_replaced, lacks_writes_of, origin_among
 from .target import Target
 
 
@@ -26,7 +26,7 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
     if cluster_id in clusters:
         return clusters[cluster_id][0]
     last, *others = clusters.values()
-    if all(_has_replaced(target, last, other) for other in others):
+    if all(has_replaced(target, last, other) for other in others):
         return last[0]
     listed = "; ".join(
         f"{_described(backups[0])}, with {size(backups[0].storage_bytes + backups[0].cold_bytes)}"
@@ -55,15 +55,6 @@ def describe_choice(target: Target, complete: Sequence[Manifest], chosen: Manife
                 "that one, pass --name"
             )
     return lines
-
-
-def _has_replaced(target: Target, backups: list[Manifest], others: list[Manifest]) -> bool:
-    """Return whether one cluster was restored from another, whose backups all came before. Both lists: latest first."""
-    return (
-        others[0].began_us < backups[-1].began_us
-        and origin_among(target, backups[0], others) is not None
-        and any(origin_among(target, backup, others, needs_proof=True) for backup in reversed(backups))
-    )
 
 
 def _described(manifest: Manifest) -> str:

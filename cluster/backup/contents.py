@@ -9,6 +9,7 @@ from typing import Any
 
 from ..errors import Corrupt, InvalidRequest
 from ..keys import is_internal, is_parts_table
+from .erasure_files import ERASED_FOLDER
 from .format import COLD_FOLDER, COPIED, MANIFEST, Manifest, read_timelines, timelines_in
 from .reader import ColdSource, complete_backups, read_manifest, require_all
 from .salvage import describe_losses
@@ -39,7 +40,7 @@ class ListedBackup:
 
 def list_backups(target: Target) -> list[ListedBackup]:
     """Return the backups in a folder, the oldest first. Raises Unavailable."""
-    names = [name for name in target.entries()[0] if name != COLD_FOLDER]
+    names = [name for name in target.entries()[0] if name not in (COLD_FOLDER, ERASED_FOLDER)]
     return sorted((_listed(target, name) for name in names), key=lambda one: (one.began_us or 0, one.name))
 
 

@@ -2,29 +2,44 @@
 
 A share that is not mounted looks like a new folder, on the wrong disk. Only the cluster can know better, so it keeps
 its last backup in each folder, in one item of an internal timeline. Backups leave that out.
+
+A second item has the addresses of these folders, which get the records of erased owners (`erasure_folders.py`), and a
+third the clusters that this one was restored from.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
+from typing import ClassVar, TypeVar
 
 import msgspec
 
+from ..client.erasure_records import RECORDS_IN_FOLDERS
 from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest
-from ..errors import VersionConflict
+from ..errors import Unavailable, VersionConflict
+from ..gates import Gate
 from ..keys import item_key, timeline_key
 from ..messages import PUT
+from ..object_stores.files import access_to
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
+from .erasure_files import Origin
 from .format import MANIFEST
 from .reader import complete_backups
+from .redacted_uri import RedactedUri
 from .target import Target
 
+T = TypeVar("T")
+
 MOST_FOLDERS = 256  # beyond that, those with the oldest backups are forgotten
+_MOST_ORIGINS = 64
 _KEY = item_key(0, b"folders")
+_ADDRESSES_KEY = item_key(0, b"addresses")
+_ORIGINS_KEY = item_key(0, b"origins")
 
 
 class LastBackup(msgspec.Struct, frozen=True):
@@ -34,39 +49,85 @@ class LastBackup(msgspec.Struct, frozen=True):
     began_us: int
 
 
-_decode = msgspec.msgpack.Decoder(dict[bytes, LastBackup]).decode
+class KnownFolder(msgspec.Struct, frozen=True):
+    """A folder's `uri` without credentials, and what the environment has added to it: see `Access`."""
+
+    gate: ClassVar[Gate] = RECORDS_IN_FOLDERS
+
+    uri: str
+    server: str
+    needs_credentials: bool
+
+    def open(self) -> Target:
+        """Return the folder, without a request to another server or under an identity found by chance. Blocks."""
+        server, settings = access_to(self.uri)
+        if server != self.server:
+            raise Unavailable("the environment names another server for it")
+        if self.needs_credentials and not settings:
+            raise Unavailable("the environment has no credentials for it")
+        return Target.of(self.uri)
+
+
+_Lasts = dict[bytes, LastBackup]
+_Addresses = dict[bytes, KnownFolder]  # the least recently used one first
 
 
 def last_backup_in(view: View, target: Target) -> Script[LastBackup | None]:
     """Return what the cluster has recorded of a folder. Raises Unavailable."""
-    folders, _ = yield from _read(view)
+    folders, _ = yield from _read(view, _KEY, _Lasts)
     return folders.get(_digest_of(target))
 
 
 def record_backup(view: View, target: Target, last: LastBackup, *, replaces: bool = False) -> Script[None]:
     """Record a backup, unless a later one is recorded and this one does not replace it. Raises the store's errors."""
-    while True:  # a round is lost only to another backup that has ended
-        folders, version = yield from _read(view)
-        known = folders.pop(_digest_of(target), None)
+
+    def with_it(folders: _Lasts) -> _Lasts:
+        others = dict(folders)
+        known = others.pop(_digest_of(target), None)
         if known is not None and known.name and known.began_us > last.began_us and not replaces:
-            return
-        others = sorted(folders.items(), key=lambda folder: folder[1].began_us)[1 - MOST_FOLDERS :]
-        value = msgspec.msgpack.encode({**dict(others), _digest_of(target): last})
-        request = WriteRequest(_timeline(view), bytes((PUT,)), [_KEY], [value], version)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, view.settings.timeout_s)
-            return
+            return folders
+        kept = sorted(others.items(), key=lambda folder: folder[1].began_us)[1 - MOST_FOLDERS :]
+        return {**dict(kept), _digest_of(target): last}
+
+    yield from _change(view, _KEY, _Lasts, with_it)
 
 
 def expect_any_backup(view: View) -> Script[None]:
     """Let any backup do in each folder: an outdated record names some that are pruned. Raises the store's errors."""
-    while True:
-        folders, version = yield from _read(view)
-        value = msgspec.msgpack.encode({digest: LastBackup("", last.began_us) for digest, last in folders.items()})
-        request = WriteRequest(_timeline(view), bytes((PUT,)), [_KEY], [value], version)
-        with suppress(VersionConflict):
-            yield from write_one(view, request, view.settings.timeout_s)
-            return
+    yield from _change(view, _KEY, _Lasts, lambda old: {key: LastBackup("", one.began_us) for key, one in old.items()})
+
+
+def known_folders(view: View) -> Script[list[KnownFolder]]:
+    """Return the folders that the cluster has written backups to, or was restored from. Raises Unavailable."""
+    folders, _ = yield from _read(view, _ADDRESSES_KEY, _Addresses)
+    return list(folders.values())
+
+
+def note_folder(view: View, target: Target) -> Script[None]:
+    """Add a folder to `known_folders`. Raises the store's errors."""
+    if RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
+        uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
+        if "://" not in uri:
+            uri = target.path  # it is absolute
+        server, settings = access_to(uri)
+        folder = KnownFolder(uri, server, bool(settings))
+
+        def with_it(folders: _Addresses) -> _Addresses:
+            return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}
+
+        yield from _change(view, _ADDRESSES_KEY, _Addresses, with_it)
+
+
+def origins_of(view: View) -> Script[list[Origin]]:
+    """Return the clusters that this one descends from, the nearest first. Raises Unavailable."""
+    origins, _ = yield from _read(view, _ORIGINS_KEY, list[Origin])
+    return origins
+
+
+def note_origins(view: View, origins: list[Origin]) -> Script[None]:
+    """Record `origins_of` a restored cluster, unless that is done. Raises the store's errors."""
+    if RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
+        yield from _change(view, _ORIGINS_KEY, list[Origin], lambda old: old or origins[:_MOST_ORIGINS])
 
 
 def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
@@ -82,10 +143,21 @@ def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
     )
 
 
-def _read(view: View) -> Script[tuple[dict[bytes, LastBackup], int]]:
-    found = yield from read_stored(view, [_timeline(view)], [_KEY], view.settings.timeout_s)
+def _read(view: View, key: bytes, kind: type[T]) -> Script[tuple[T, int]]:
+    found = yield from read_stored(view, [_timeline(view)], [key], view.settings.timeout_s)
     (item,) = found.items
-    return {} if item is None else _decode(item.value), found.versions[0]
+    return kind() if item is None else msgspec.msgpack.decode(item.value, type=kind), found.versions[0]
+
+
+def _change(view: View, key: bytes, kind: type[T], change: Callable[[T], T]) -> Script[None]:
+    while True:  # a round is lost only to another change
+        old, version = yield from _read(view, key, kind)
+        if (value := msgspec.msgpack.encode(change(old))) == msgspec.msgpack.encode(old):
+            return
+        request = WriteRequest(_timeline(view), bytes((PUT,)), [key], [value], version)
+        with suppress(VersionConflict):
+            yield from write_one(view, request, view.settings.timeout_s)
+            return
 
 
 def _timeline(view: View) -> bytes:

@@ -2,10 +2,13 @@
 
 `timetier erase` leaves a record (`client/erasure_records.py`), and each backup has all records of its cluster.
 So an erasure is later than a backup if the backup lacks its record, whatever was written since, and in whichever
-cluster. The records come from the running cluster, and from the later backups of the same history: a lost cluster has
-left no other. An erasure is of all tables, so a record counts for each.
+cluster. An erasure is of all tables, so a record counts for each. The records come from the running cluster, and from
+the folder: its files of records (`erasure_files.py`), and its other backups.
 
-A survivor may have missed a deletion whose record is in the same backup. There the versions tell.
+Those in the folder bind the backups of the cluster that has erased, and those of a cluster that it has *replaced*. A
+drill is restored from the same backups as a successor. But it writes none there, or the original goes on.
+
+A survivor may have missed a deletion and have its record, or the other way round. There the versions tell.
 """
 
 from __future__ import annotations
@@ -16,23 +19,24 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..client.consumers.group_erasure import await_recalls, recall_work
-from ..client.erasure_records import decode_record, digest_in, digest_of, erased_timeline, record_id
+from ..client.erasure_records import decode_record, digest_in, digest_of, erased_timeline, read_all_records, record_id
 from ..client.transport.read_requests import ReadQueries
 from ..client.transport.reads_and_writes import read_pages
-from ..client.transport.single_calls import write_one
+from ..client.transport.single_calls import read_version, write_one
 from ..client.transport.write_requests import wipe_of
 from ..errors import Corrupt, VersionConflict
-from ..keys import item_key, owner_text, timeline_key
+from ..keys import owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import count, first_of
 from .contents import is_of_users
+from .erasure_files import Origin, Records, add_later, read_erased, read_origins, read_records, record_files
 from .format import Manifest, read_timelines
-from .lineage import by_cluster, origin_among
-from .reader import complete_backups, read_group_rows
+from .leases import cluster_tag
+from .lineage import SILENT_S, by_cluster, has_replaced
+from .reader import complete_backups
 from .target import Target
 
-_PAGE_ITEMS = 1_000
 _NAMED = 10
 
 
@@ -48,19 +52,28 @@ class SavedTimeline(NamedTuple):
 class ErasedSince:
     """The owners whose items in a backup have been erased. Creating it blocks, and raises Corrupt, Unavailable.
 
-    `warnings`: of later backups whose records can't be read.
+    `cluster_id`: of a cluster that runs. `warnings`: of records that can't be read, or may be those of a drill.
     """
 
-    def __init__(self, target: Target, manifest: Manifest) -> None:
+    def __init__(self, target: Target, manifest: Manifest, cluster_id: str = "") -> None:
         self.warnings: list[str] = []
         self._target = target
         self._manifest = manifest
-        self._known = dict(_records_of(target, manifest))
+        self._known = dict(read_erased(target, manifest))
         self._digests: set[bytes] = set()
+        self._missed: set[tuple[str, bytes]] = set()
         self._version = 0  # of the cluster's records, as last read
-        for backups in self._later_backups():
-            self._add_latest(backups)
-        self._missed = set(self._missed_by_survivors())
+        self._files = record_files(target)
+        clusters = by_cluster(complete_backups(target, leave_out_damaged=True))
+        self._backups = {cluster_tag(its_id): backups for its_id, backups in clusters.items()}
+        self._tag = cluster_tag(manifest.cluster_id)
+        own = self._records_of(self._tag)
+        if manifest.is_from_survivors:
+            add_later(own, self._known.items())
+            self._missed = set(self._missed_by_survivors(own))
+        else:
+            self._digests = self._lacking(own)
+        self._add_successors(cluster_tag(cluster_id))
 
     def has(self, table: str, owner: bytes) -> bool:
         """Return whether the backup's items of a timeline have been erased."""
@@ -68,22 +81,11 @@ class ErasedSince:
 
     def ask_cluster(self, view: View) -> Script[None]:
         """Add the records of a running cluster, if they have changed since the last call. Raises Unavailable."""
-        before, version, more = b"", None, True
-        while more:
-            queries = ReadQueries([erased_timeline(view)], [before], [1 if version is None else _PAGE_ITEMS])
-            pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
-            if pages.errors:
-                raise pages.errors[0]
-            version = pages.versions[0] if version is None else version
-            if version == self._version:
-                return
-            self._digests.update(
-                digest_in(item.id) for item in pages.items[0] if self._known.get(item.id) != item.value
-            )
-            if pages.items[0]:
-                before = item_key(0, pages.items[0][-1].id)
-            more = bool(pages.more[0])
-        self._version = version or 0
+        version = yield from read_version(view, erased_timeline(view), view.settings.timeout_s)
+        if version != self._version:
+            records = yield from read_all_records(view)
+            self._digests.update(digest_in(name) for name, value in records.items() if self._known.get(name) != value)
+            self._version = version
 
     def timelines(self) -> list[SavedTimeline]:
         """Return the backup's timelines of these owners. Blocks."""
@@ -91,38 +93,74 @@ class ErasedSince:
             return []
         return [timeline for timeline in self._saved() if self.has(timeline.table, timeline.owner)]
 
-    def _later_backups(self) -> Iterator[list[Manifest]]:
-        """Yield the later backups with records, by cluster. An unrelated cluster's owners are other people."""
-        manifest = self._manifest
-        clusters = by_cluster(complete_backups(self._target, leave_out_damaged=True))
-        own = clusters.get(manifest.cluster_id, [manifest])
-        for its_id, backups in clusters.items():
-            later = [other for other in backups if other.began_us > manifest.began_us and other.saved_groups.erased]
-            if later and (
-                its_id == manifest.cluster_id
-                or origin_among(self._target, later[-1], own)
-                or origin_among(self._target, manifest, backups)
-            ):
-                yield later
-
-    def _add_latest(self, backups: list[Manifest]) -> None:
-        """Add the records of the latest backup that can be read: it has those of the others."""
-        for later in backups:
+    def _records_of(self, tag: str) -> Records:
+        """Return a cluster's records in the folder. The latest backup that can be read has those of the others."""
+        records, damage = read_records(self._target, tag) if tag in self._files else ({}, [])
+        self.warnings += [f"owners erased since the backup may be back: {problem}" for problem in damage]
+        for other in self._backups.get(tag, ()):
+            if other.name == self._manifest.name:
+                if self._manifest.is_from_survivors:
+                    continue
+                break
             try:
-                for name, value in _records_of(self._target, later):
-                    known = self._known.get(name)
-                    if known is None or decode_record(value).version > decode_record(known).version:
-                        self._digests.add(digest_in(name))
-                return
+                add_later(records, read_erased(self._target, other))
             except Corrupt as error:
-                self.warnings.append(f"owners erased before backup {later.name} may be back: {error.message}")
+                self.warnings.append(f"owners erased before backup {other.name} may be back: {error.message}")
+            else:
+                if other.saved_groups.erased and not other.is_from_survivors:
+                    break
+        return records
 
-    def _missed_by_survivors(self) -> Iterator[tuple[str, bytes]]:
-        if self._manifest.is_from_survivors and self._known:
-            for timeline in self._saved():
-                record = self._known.get(record_id(timeline.table, timeline.owner))
-                if record is not None and timeline.wiped < decode_record(record).version - 1:
-                    yield timeline.table, timeline.owner
+    def _lacking(self, records: Records) -> set[bytes]:
+        """Return the digests of the owners with a later record than the backup has."""
+        return {
+            digest_in(name)
+            for name, value in records.items()
+            if name not in self._known or decode_record(value).version > decode_record(self._known[name]).version
+        }
+
+    def _add_successors(self, running: str) -> None:
+        """Add the records of the clusters that have replaced the backup's. Another's owners are other people."""
+        own_line = [running, *(cluster_tag(one.cluster_id) for one in read_origins(self._target, running))]
+        others = {*self._files, *self._backups} - {self._tag, running}
+        if self._tag in own_line:  # then any other line that comes from it is that of a drill
+            others &= set(own_line[: own_line.index(self._tag)])
+        doubtful: set[bytes] = set()
+        for tag in sorted(others):
+            origins, backups = read_origins(self._target, tag), self._backups.get(tag, [])
+            line = [cluster_tag(origin.cluster_id) for origin in origins]
+            if self._tag in line:
+                between = origins[: line.index(self._tag) + 1]
+                if tag in own_line or (backups and all(self._has_ended(origin, backups) for origin in between)):
+                    self._digests |= self._lacking(self._records_of(tag))
+                elif all(self._has_ended(origin, []) for origin in between):
+                    doubtful |= self._lacking(self._records_of(tag))
+            elif not origins and self._seems_replaced_by(backups):
+                self._digests |= self._lacking(self._records_of(tag))
+        doubtful -= self._digests
+        if doubtful and (owners := sorted({one.owner for one in self._saved() if digest_of(one.owner) in doubtful})):
+            self.warnings.append(
+                "a cluster that was restored from these backups has written none there, so it counts as a drill. If it "
+                f"was none, run `timetier erase` for its {describe_owners(owners)}"
+            )
+
+    def _seems_replaced_by(self, backups: list[Manifest]) -> bool:
+        """Go by the content of a cluster's backups: one that was restored before release 0.9 names no origins."""
+        has_records = any(one.saved_groups.erased or cluster_tag(one.cluster_id) in self._files for one in backups)
+        return has_records and has_replaced(self._target, backups, self._backups.get(self._tag, [self._manifest]))
+
+    def _has_ended(self, origin: Origin, backups: list[Manifest]) -> bool:
+        """Return whether a cluster has written nothing since it was restored, or for long before these backups."""
+        tag = cluster_tag(origin.cluster_id)
+        times_us = [backup.began_us for backup in self._backups.get(tag, ())]
+        last_us = max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
+        return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
+
+    def _missed_by_survivors(self, records: Records) -> Iterator[tuple[str, bytes]]:
+        for timeline in self._saved() if records else ():
+            record = records.get(record_id(timeline.table, timeline.owner))
+            if record is not None and timeline.wiped < decode_record(record).version - 1:
+                yield timeline.table, timeline.owner
 
     def _saved(self) -> Iterator[SavedTimeline]:
         for part in self._manifest.parts:
@@ -184,7 +222,3 @@ def describe_owners(owners: Sequence[bytes]) -> str:
     """Count some erased owners, and name the first."""
     names = first_of([owner_text(owner) for owner in owners[:_NAMED]], len(owners))
     return f"{count(len(owners), 'owner')} erased since the backup: {names}"
-
-
-def _records_of(target: Target, manifest: Manifest) -> Iterator[tuple[bytes, bytes]]:
-    return ((row.id, row.value) for file in manifest.saved_groups.erased for row in read_group_rows(target, file))

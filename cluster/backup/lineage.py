@@ -1,10 +1,10 @@
 """Tells from their content whether one backup continues another. All functions block.
 
-A restored cluster has a new id, and a backup does not name the one that its cluster came from. But a timeline is never
-removed, its version never falls, and a row keeps its version and its write time, in microseconds. So a later backup of
-the same history has every timeline of an earlier one, and up to that one's versions no other rows. A sample of
-timelines decides, with the links of their buckets: unrelated clusters may share owners, but not write times. Once all
-rows of the sample were replaced, nothing speaks for a common history, and nothing against it.
+A restored cluster has a new id, and a backup does not name the one that its cluster came from. But only an erasure
+removes a timeline, its version never falls, and a row keeps its version and its write time, in microseconds. So a later
+backup of the same history has every other timeline of an earlier one, and up to that one's versions no other rows. A
+sample of timelines decides, with the links of their buckets: unrelated clusters may share owners, but not write times.
+Once all rows of the sample were replaced, nothing speaks for a common history, and nothing against it.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from ..client.erasure_records import record_id
 from ..errors import Corrupt
+from ..keys import main_table
+from .erasure_files import read_erased
 from .format import BackupPart, Manifest, PartTables, read_timelines
 from .target import Target
 
+SILENT_S = 7 * 86_400  # a cluster that has written no backup for so long has ended, if it has a successor
 _SAMPLE_TIMELINES = 1_000
 
 _Name = tuple[int, str, bytes]  # bucket, table and owner
@@ -66,6 +70,15 @@ def origin_among(
     return None
 
 
+def has_replaced(target: Target, backups: list[Manifest], others: list[Manifest]) -> bool:
+    """Return whether one cluster was restored from another, whose backups all came before. Both lists: latest first."""
+    return (
+        others[0].began_us < backups[-1].began_us
+        and origin_among(target, backups[0], others) is not None
+        and any(origin_among(target, backup, others, needs_proof=True) for backup in reversed(backups))
+    )
+
+
 def lacks_writes_of(target: Target, manifest: Manifest, earlier: Manifest) -> bool:
     """Return whether a backup is behind an earlier one of its cluster, as that of a copy of the data folders may be."""
     with suppress(Corrupt):
@@ -104,16 +117,19 @@ def _sample_of(target: Target, manifest: Manifest) -> _Sample | None:
 
 def _parts_that_reach(target: Target, manifest: Manifest, sample: _Sample) -> list[BackupPart] | None:
     """Return the parts with the sample's timelines; None if one of these is missing, or has a lower version."""
+    erased = {name for name, _ in read_erased(target, manifest)}  # it may have left these out
     parts, waiting = [], set(sample.versions)
+    optional = {name for name in waiting if record_id(main_table(name[1]), name[2]) in erased} if erased else set()
     for part in manifest.parts:
         rows = _timelines(target, part).filter(pc.field("bucket").isin(sorted(sample.buckets))).to_pylist()
         found = {name: row["version"] for row in rows if (name := _name_of(row)) in sample.versions}
         if found:
             parts.append(part)
+            optional -= found.keys()
             waiting -= {name for name, version in found.items() if version >= sample.versions[name]}
         elif not waiting:
             break
-    return None if waiting else parts
+    return None if waiting - optional else parts
 
 
 def _timelines(target: Target, part: BackupPart) -> Any:

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 
 from ..errors import TimeTierError
 from ..keys import is_internal
+from .erasure_files import ERASED_FOLDER
 from .format import COLD_FOLDER, MANIFEST, PART_NAME, WRITER_PREFIX, decode_cold_files, decode_manifest, timelines_in
 from .leases import BACKUP, is_lease, leases_in
 from .target import BackupFile, Target
 
 _DEEPEST = 8  # symbolic links may form a circle
-_NOT_OF_USERS = ("lost+found", ".DS_Store", WRITER_PREFIX)
+_NOT_OF_USERS = ("lost+found", ".DS_Store", WRITER_PREFIX, ERASED_FOLDER)
 
 
 @dataclass(slots=True)

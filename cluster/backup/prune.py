@@ -2,6 +2,9 @@
 
 A backup loses its manifest first, and cold files go last: wherever this is killed, every backup that has a manifest is
 whole, and the next run removes the rest. `leases.py` keeps it apart from backups and restores.
+
+The backups of the clusters that it was restored from go too, so that erased values age out: once it has enough of its
+own, and they have written none for a week.
 """
 
 from __future__ import annotations
@@ -9,10 +12,13 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
 from ..errors import Corrupt, InvalidRequest, Unavailable
+from .erasure_files import ERASED_FOLDER, read_origins, unneeded_files
 from .format import COLD_FOLDER, COPIED, MANIFEST, PART_NAME, Manifest
 from .leases import BACKUP, PRUNE, Lease, cluster_tag, is_lease, leases_in
+from .lineage import SILENT_S
 from .reader import read_cold_files, read_manifest, require_all
 from .target import ListedFile, Target
 
@@ -62,6 +68,8 @@ class _Pruning:
         listings = target.tree(), target.tree()
         self.folders: _Folders = listings[1]
         self.cold = self.folders.pop(COLD_FOLDER, {})
+        self.erased = self.folders.pop(ERASED_FOLDER, {})
+        self.silent_s = now_s - SILENT_S
         live = [
             (name, seen.kind)
             for folders in listings
@@ -75,23 +83,56 @@ class _Pruning:
     def run(self, keep: int, spare: str) -> PruneReport:
         complete, failed = self._sort_folders()
         own = [manifest for manifest in complete if manifest.cluster_id == self.cluster_id]
-        old = [one for one in self._surplus(own, keep) if one.name != spare and one.name not in self.in_use]
+        ended = self._ended_origins(complete, own, keep)
+        theirs = [manifest for manifest in complete if manifest.cluster_id in ended]
+        old = [one for one in self._surplus(own + theirs, keep) if one.name != spare and one.name not in self.in_use]
         freed: set[str] = set()
         for manifest in reversed(old):
             with suppress(Corrupt):
                 freed |= self._cold_names(manifest)
             self._remove_backup(manifest.name)
-        for name in failed:
-            self._remove_backup(name)
-        self._remove_cold([manifest for manifest in complete if manifest not in old], freed)
+        removable = {cluster_tag(cluster_id) for cluster_id in (self.cluster_id, *ended)}
+        for name, takers in failed.items():
+            if takers <= removable:
+                self._remove_backup(name)
+            elif MANIFEST in self.folders[name]:
+                self._hold_cold(name, f"{name}/{MANIFEST} is empty")
+        remaining = [manifest for manifest in complete if manifest not in old]
+        self._remove_cold(remaining, freed)
+        if self.knows_needed:
+            unneeded = unneeded_files(self.erased, {manifest.cluster_id for manifest in remaining}, self.silent_s)
+            self._remove_all(ERASED_FOLDER, {name: self.erased[name] for name in unneeded})
         return self.report
 
-    def _sort_folders(self) -> tuple[list[Manifest], list[str]]:
-        """Return the complete backups of all clusters, latest first, and the names of this cluster's failed ones."""
-        complete, failed, tag = [], [], cluster_tag(self.cluster_id)
+    def _ended_origins(self, complete: list[Manifest], own: list[Manifest], keep: int) -> set[str]:
+        """Return the clusters whose backups are this one's to prune."""
+        origins = read_origins(self.target, cluster_tag(self.cluster_id)) if self.erased else []
+        taking = {
+            seen.cluster
+            for files in self.folders.values()
+            for seen in leases_in(files)
+            if seen.kind == BACKUP and seen.until_s > time.time()
+        }
+        ended = set()
+        for origin in origins:
+            last_us = max((one.ended_us for one in complete if one.cluster_id == origin.cluster_id), default=0)
+            if last_us / 1e6 > self.silent_s or cluster_tag(origin.cluster_id) in taking:
+                break  # it may still run, and then the backups before it are its own to prune
+            ended.add(origin.cluster_id)
+        tags = {cluster_tag(cluster_id) for cluster_id in ended}
+        has_any = any(seen.cluster in tags for files in self.folders.values() for seen in leases_in(files))
+        if not (has_any or any(manifest.cluster_id in ended for manifest in complete)):
+            return set()
+        whole = (one for one in own if not one.is_from_survivors and self._is_whole(one))
+        return ended if len(list(islice(whole, keep))) == keep else set()
+
+    def _sort_folders(self) -> tuple[list[Manifest], dict[str, set[str]]]:
+        """Return the complete backups, latest first, and the failed ones with the tags of those who took them."""
+        complete, failed = [], {}
         for name, files in sorted(self.folders.items()):
             takers = [seen for seen in leases_in(files) if seen.kind == BACKUP]
-            is_idle_and_own = name not in self.in_use and {one.cluster for one in takers} == {tag}
+            tags = {one.cluster for one in takers}
+            is_idle = name not in self.in_use and bool(takers)
             if MANIFEST in files:
                 try:
                     manifest = read_manifest(self.target, name)
@@ -99,14 +140,16 @@ class _Pruning:
                         raise Corrupt(f"{name} is a renamed or copied backup {manifest.name}")
                     complete.append(manifest)
                 except (Corrupt, InvalidRequest) as error:
-                    if is_idle_and_own and not files[MANIFEST].size:  # killed before its manifest was written out
-                        failed.append(name)
+                    if is_idle and not files[MANIFEST].size:  # killed before its manifest was written out
+                        failed[name] = tags
                     elif name in self.in_use:
                         self.knows_needed = False
                     else:
                         self._hold_cold(name, error.message)
-            elif is_idle_and_own or (files and all(map(is_lease, files)) and name not in self.in_use):
-                failed.append(name)
+            elif files and all(map(is_lease, files)) and name not in self.in_use:
+                failed[name] = set()
+            elif is_idle:
+                failed[name] = tags
             elif not takers and any(PART_NAME.fullmatch(one) and files[one].written_s > self.old_s for one in files):
                 self.knows_needed = False
         return sorted(complete, key=lambda manifest: (manifest.began_us, manifest.name), reverse=True), failed

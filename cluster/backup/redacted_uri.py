@@ -24,6 +24,14 @@ class RedactedUri:
         self._secrets: set[str] = set()
         self.shown = self._show(uri)
 
+    @property
+    def usable(self) -> str:
+        """`shown` without the hidden settings: an address for which the environment has to give the credentials."""
+        if "://" not in self.shown:
+            return self.shown
+        place, _, query = self.shown.partition("?")
+        return f"{place}?{'&'.join(one for one in query.split('&') if not one.endswith(HIDDEN))}".removesuffix("?")
+
     def clear(self, text: str) -> str:
         """Return `text`, such as an error of the file system, without the credentials of the URI."""
         text = text.replace(self._uri, self.shown)

@@ -18,38 +18,43 @@ from .format import WRITER_PREFIX
 from .leases import cluster_tag
 from .target import Target
 
+ANOTHER_WRITES = (  # short enough for an alarm
+    "another copy of this cluster writes its backups there, or the data folders were moved: set another "
+    "backup.uri, or, if the other one is gone for good, run `timetier backup --take-over`"
+)
+
 
 async def claim_folder(view: View, carrier: Carrier, target: Target, *, take_over: bool = False) -> None:
     """Become or stay the writer of this cluster's backups. Raises Rejected if another one is; Unavailable."""
-    token, file = await _own_token(view, carrier), _file_of(view)
+    token, cluster_id = await own_token(view, carrier), view.routing.topology.cluster_id
 
     def claim() -> None:
-        found = _token_in(target, file)
+        found = writer_of(target, cluster_id)
         if found == token:
             return
         if found and not take_over:
-            raise Rejected(  # short enough for an alarm
-                "another copy of this cluster writes its backups there, or the data folders were moved: set another "
-                "backup.uri, or, if the other one is gone for good, run `timetier backup --take-over`"
-            )
-        target.write(file, [token])
+            raise Rejected(ANOTHER_WRITES)
+        target.write(_file_of(cluster_id), [token])
 
     await asyncio.to_thread(claim)
 
 
 async def is_claimed_by_another(view: View, carrier: Carrier, target: Target) -> bool:
     """Return whether another copy of the cluster is the writer. Raises Unavailable."""
-    found = await asyncio.to_thread(_token_in, target, _file_of(view))
-    return bool(found) and found != await _own_token(view, carrier)
+    found = await asyncio.to_thread(writer_of, target, view.routing.topology.cluster_id)
+    return bool(found) and found != await own_token(view, carrier)
 
 
-async def _own_token(view: View, carrier: Carrier) -> bytes:
+async def own_token(view: View, carrier: Carrier) -> bytes:
+    """Return what tells this cluster from its copies. Raises Unavailable."""
     return (await drive(folders_token(view, SinkSettings()), carrier)).encode()
 
 
-def _file_of(view: View) -> str:
-    return WRITER_PREFIX + cluster_tag(view.routing.topology.cluster_id)
-
-
-def _token_in(target: Target, file: str) -> bytes:
+def writer_of(target: Target, cluster_id: str) -> bytes:
+    """Return the `own_token` of the writer, b"" if there is none. Blocks."""
+    file = _file_of(cluster_id)
     return b"".join(target.raw_pieces(file)) if target.size(file) else b""  # empty after a kill
+
+
+def _file_of(cluster_id: str) -> str:
+    return WRITER_PREFIX + cluster_tag(cluster_id)

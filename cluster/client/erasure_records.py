@@ -7,6 +7,7 @@ A timeline has one record at most, which must stay: its name and version do too,
 
 All records are in one timeline, which backups read. Each has a copy in its owner's bucket, so that an owner's work
 needs no other storage group. A bucket's copies count once it is marked as having all (`consumers/erasure_copies.py`).
+The Router takes them out of the storage tier too (`router/erasure_keeper.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from hashlib import blake2b
 import msgspec
 
 from ..errors import TimeTierError, VersionConflict
+from ..gates import Gate
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
 from ..placement.bucket_timelines import timeline_in_bucket
@@ -26,11 +28,16 @@ from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from .spans import TimelineSpan, read_span
 from .transport.read_requests import ReadQueries
-from .transport.reads_and_writes import read_items
+from .transport.reads_and_writes import read_items, read_pages
 from .transport.single_calls import read_stored, read_version, write_one
 from .transport.write_requests import WriteRequest
 
+RECORDS_IN_FOLDERS = Gate(7)
+OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
+THE_ROUTER = "the Router"  # among the places that lack them
+
 _OWNER = b"erased"
+_PAGE_ITEMS = 1_000
 HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
 
@@ -125,6 +132,31 @@ def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dic
             return {owner: decode_record(values[key]) for owner, key in zip(owners, keys, strict=True) if key in values}
     items = (yield from read_stored(view, [timeline] * len(keys), keys, timeout_s)).items if keys else []
     return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
+
+
+def read_all_records(view: View) -> Script[dict[bytes, bytes]]:
+    """Return the encoded records by `record_id`. Those that are written meanwhile may be missing."""
+    records: dict[bytes, bytes] = {}
+    before = b""
+    while True:
+        queries = ReadQueries([erased_timeline(view)], [before], [_PAGE_ITEMS])
+        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+        if pages.errors:
+            raise pages.errors[0]
+        records.update((item.id, item.value) for item in pages.items[0])
+        if not pages.more[0]:
+            return records
+        if pages.items[0]:
+            before = item_key(0, pages.items[0][-1].id)
+
+
+def describe_lacking(lacking: Mapping[str, str]) -> list[str]:
+    """Return a line for each place that has not got the record of an erasure. `lacking`: the reason of each."""
+    return [
+        f"{place} has not got the record of the erasure, which follows by itself: {why}. Until then a restore may "
+        "bring the owner back, if the cluster is lost"
+        for place, why in lacking.items()
+    ]
 
 
 def digest_of(owner: bytes) -> bytes:

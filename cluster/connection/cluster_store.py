@@ -11,6 +11,7 @@ from typing import Any
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..carriers.direct import DirectCarrier
+from ..client.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER
 from ..client.store import AsyncStore
 from ..client.store_interface import TableStore
 from ..client.types import GatewayAccess
@@ -103,6 +104,14 @@ class ClusterStore(AsyncStore):
     async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
         await self.router_call("unset_table", name, keep_unit)
         await self.refresh_topology()  # so that this store no longer lists the table
+
+    async def spread_erasures(self) -> dict[str, str]:
+        if not RECORDS_IN_FOLDERS.is_open(self.view.routing.topology.cluster_version):
+            return {}
+        try:
+            return dict(await self.router_call("spread_erasures", timeout_s=OUTSIDE_S + _SLACK_S))
+        except TimeTierError as error:
+            return {THE_ROUTER: error.message}
 
     async def runner(self, note: Callable[[str], None]) -> Runner:
         """Return what does the shares of a job. `note`: gets lines for the operator."""

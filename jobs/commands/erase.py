@@ -29,6 +29,7 @@ class _Result:
     `obstacles`: to the purge. `unchecked`: why the cluster may have further items. `searches`: of each folder of
     backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of any.
     `kept_files`: by storage node, the damaged files that it keeps, and that may have the items.
+    `unrecorded`: by folder of backups, why it has not got the record of the erasure yet.
     """
 
     items: dict[str, int | None]
@@ -40,21 +41,24 @@ class _Result:
     unchecked: list[str] = field(default_factory=list)
     searches: list[OwnerSearch] = field(default_factory=list)
     kept_files: dict[str, list[str]] = field(default_factory=dict)
+    unrecorded: dict[str, str] = field(default_factory=dict)
 
 
 @click.command()
 @click.argument("owner")
-@click.option("--backups", metavar="URI", help="Folder of backups to search, besides backup.uri.")
+@click.option(
+    "--backups", metavar="URI", help="Folder of backups to search and to leave the record in, besides backup.uri."
+)
 @click.option("--no-purge", is_flag=True, help="Leave the bytes to a later purge, or to erase_within.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
 def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: ClusterOptions) -> int:
     """Erase an owner's data from all tables and files.
 
-    Deletes the timeline of OWNER in every table, purges as `timetier sink --purge` does, and names the backups that may
-    still have the data. It first shows what it has found, and asks. The exit status is 1 if no table ever had this
-    owner, the purge fails, the owner was written meanwhile, a node keeps a damaged file, or anything could not be
-    checked. Repeating it is safe.
+    Deletes the timeline of OWNER in every table, leaves a record in each folder of backups that keeps it out of
+    restores, purges as `timetier sink --purge` does, and names the backups that may still have the data. It first shows
+    what it has found, and asks. The exit status is 1 if no table ever had this owner, the purge fails, the owner was
+    written meanwhile, a node keeps a damaged file, or anything could not be checked. Repeating it is safe.
     """
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(
@@ -77,6 +81,7 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
         note(f"{owner!r} has {_items_text(result.items)}")
         click.confirm("erase them for ever?", abort=True, err=True)
     versions = run_async(_delete(cluster.namespace, name, list(result.items)))
+    result.unrecorded = run_async(_leave_records(cluster.namespace, backups))
     if loss and not no_purge:
         result.obstacles = [loss]
     elif not no_purge:
@@ -124,6 +129,27 @@ async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, 
 
     async with await connect_async(namespace=namespace) as store:
         return await delete_owner(store, owner, tables, on_wait)
+
+
+async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
+    """Return `_Result.unrecorded`. This process may have drives and credentials that the Router lacks."""
+    from ...actors.client.connection import connect_async
+    from ...cluster.backup.erasure_folders import RecordFolders
+    from ...cluster.backup.redacted_uri import RedactedUri
+    from ...cluster.client.erasure_records import OUTSIDE_S, THE_ROUTER
+
+    async with await connect_async(namespace=namespace) as store:
+        lacking = await store.spread_erasures()
+        if not lacking and given is None:
+            return {}
+        try:
+            here = await RecordFolders().update(store.view, store.carrier, store.config.backup.uri, OUTSIDE_S, given)
+        except TimeTierError as error:
+            return lacking | ({} if given is None else {"--backups": error.message})
+        named = "" if given is None else RedactedUri(given).usable
+        if THE_ROUTER in lacking:
+            return here | {THE_ROUTER: lacking[THE_ROUTER]}
+        return {uri: why for uri, why in here.items() if uri in lacking or uri == named}
 
 
 def _look_again(namespace: str, owner: bytes, deleted: dict[str, int]) -> list[str]:
@@ -178,6 +204,7 @@ def _items_text(items: dict[str, int | None]) -> str:
 
 def _text(owner: str, result: _Result, config: Config) -> str:
     from ...cluster.admin.kept_files import describe_kept
+    from ...cluster.client.erasure_records import describe_lacking
 
     lines = [f"deleted from {owner!r}: {_items_text(result.items)}"]
     if result.purged:
@@ -191,7 +218,7 @@ def _text(owner: str, result: _Result, config: Config) -> str:
         lines += [f"  {obstacle}" for obstacle in result.obstacles]
     else:
         lines.append("no read returns these items; files keep them until `timetier sink --purge`, or erase_within")
-    lines += describe_kept(result.kept_files)
+    lines += describe_kept(result.kept_files) + describe_lacking(result.unrecorded)
     return "\n".join(map(one_line, [*lines, *result.unchecked, *_backup_lines(result)]))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -201,7 +202,10 @@ class RemoteStore(TableStore):
 
     async def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
         path = f"/v1/owners/-?owner={quote(owner_bytes(owner), safe='')}"
-        return (await self._call("DELETE", path, types.ErasedOwner, effect="drop")).items
+        erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop")
+        for warning in erased.warnings or ():
+            logging.getLogger(__name__).warning("%s", warning.message)
+        return erased.items
 
     async def issue_token(
         self,

@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from ...client import owner_erasure
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
@@ -54,6 +55,11 @@ from .value_checks import check_value
 # 8 pages of up to 4 MiB. The response stops before the first result that would take it over MAX_BATCH_BYTES.
 _PIECE_ITEMS, _PAGE_ITEMS = 32, 4
 _LIST_BYTES = 1 << 10  # memory per owner while a listing is built
+
+_RECORD_PENDING = (
+    "the owner is erased, but a folder of backups has not got the record of that, which follows by itself: "
+    "`timetier logs router` has the reason"
+)
 
 
 async def get_token(request: Request) -> types.TokenFacts:
@@ -110,7 +116,10 @@ async def erase_owner(request: Request) -> types.ErasedOwner:
     if ALL_TABLES not in request.rights.tables:
         raise Forbidden(f"{request.rights.title} is not for all tables, and so can't erase an owner")
     async with scan_slot(request.call):
-        return types.ErasedOwner(await request.store.erase_owner(request.owner))
+        found = await owner_erasure.erase_owner(request.store, request.owner)
+    if found and await request.store.spread_erasures():  # the names of the folders are for operators
+        return types.ErasedOwner(found, [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)])
+    return types.ErasedOwner(found)
 
 
 async def list_owners(request: Request) -> types.OwnersPage:

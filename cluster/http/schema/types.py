@@ -37,7 +37,8 @@ CLUSTER_HEADER = "Versions-Of"  # of a request: the id of the cluster that has i
 UNIT_HEADER = "Units-Per-Second"  # of a request: the unit that its numbers are known to be in
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
-FUTURE_APPEND = "future_append"  # a code of `WriteWarning`
+FUTURE_APPEND = "future_append"  # codes of `WriteWarning`
+RECORD_PENDING = "record_pending"
 
 
 class Strict(Struct, forbid_unknown_fields=True, gc=False):
@@ -341,7 +342,8 @@ class WriteWarning(Struct):
     """A warning about a write. A response has at most one warning for each `code`. Later releases may add codes.
 
     `future_append` means that an appended item got a timestamp more than a day ahead, because the timeline's newest
-    item is that far in the future.
+    item is that far in the future. `record_pending` means that an erasure has succeeded, but a folder of backups has
+    yet to get its record, which follows by itself.
     """
 
     code: str
@@ -560,6 +562,7 @@ class ErasedOwner(Struct):
     """How many `items` were found in each table in which the owner has or had a timeline; null if uncounted."""
 
     items: dict[str, int | None]
+    warnings: Warnings = UNSET
 
 
 class DroppedTable(Struct):

@@ -1,0 +1,172 @@
+"""Brings the records of erased owners from the cluster to its folders of backups (`erasure_files.py`).
+
+A folder itself tells how far it has come. So anybody may do this at any time, also at once: the Router after each
+erasure and until all have them (`router/erasure_keeper.py`), each backup, and `timetier erase`, which may reach folders
+that the Router can't.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from ..carriers.base import Carrier
+from ..client.consumers.portions import read_entries
+from ..client.consumers.positions import Place
+from ..client.erasure_records import RECORDS_IN_FOLDERS, erased_timeline, read_all_records
+from ..client.transport.single_calls import read_stored, read_version
+from ..errors import Rejected, TimeTierError, Unavailable
+from ..messages import OK
+from ..scripting.drive import drive
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..support import formatting
+from .destinations import KnownFolder, known_folders, last_backup_in, note_folder, origins_of
+from .erasure_files import Origin, RecordFile, Records, record_files, version_in, write_origins, write_records
+from .leases import cluster_tag
+from .reader import complete_backups
+from .redacted_uri import RedactedUri
+from .target import Target
+from .writer import ANOTHER_WRITES, own_token, writer_of
+
+T = TypeVar("T")
+
+Opener = Callable[[], AbstractContextManager[Target]]
+
+
+class _HasNoBackups(Unavailable):
+    """A folder is not the one that the cluster knows, or its disk is not mounted."""
+
+
+class RecordFolder:
+    """A folder for the records, which may hang. `is_private`: it is the cluster's own, and has no backups."""
+
+    def __init__(self, opened: Opener, *, is_private: bool = False) -> None:
+        self._opened = opened
+        self._is_private = is_private
+        self._updating = asyncio.Lock()
+        self._call: concurrent.futures.Future[Any] | None = None
+
+    @classmethod
+    def of(cls, target: Callable[[], Target]) -> RecordFolder:
+        return cls(lambda: nullcontext(target()))
+
+    async def update(self, view: View, carrier: Carrier) -> bool:
+        """Write the records that the folder lacks, and the cluster's origins. Return whether the cluster has any.
+
+        Raises the store's errors.
+        """
+        if not RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
+            return False
+        cluster_id = view.routing.topology.cluster_id
+        async with self._updating:
+            version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
+            origins = [] if self._is_private else await drive(origins_of(view), carrier)
+            if not (version or origins):
+                return False
+            files, writer = await self.call(partial(self._inspect, cluster_id, origins))
+            if writer and writer != await own_token(view, carrier):  # as in a drill on a copy of the data folders
+                raise Rejected(ANOTHER_WRITES)
+            if origins:
+                await self.call(lambda target: write_origins(target, cluster_id, origins))
+            if version != (files[-1].version if files else 0):
+                since = version_in(files, version)
+                records = await drive(_records_since(view, since, version), carrier)
+                await self.call(lambda target: write_records(target, cluster_id, records, version, are_all=not since))
+        return True
+
+    async def call(self, work: Callable[[Target], T]) -> T:
+        """Run a blocking function. A drive that hangs costs one thread, which does not keep the process from ending."""
+        while self._call is not None and not self._call.done():
+            with suppress(Exception):  # it is that of a caller who has given up
+                await asyncio.wrap_future(self._call)
+        call = self._call = concurrent.futures.Future[T]()
+        call.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                with self._opened() as target:
+                    call.set_result(work(target))
+            except OSError as error:
+                call.set_exception(Unavailable(str(error)))
+            except BaseException as error:
+                call.set_exception(error)
+
+        threading.Thread(target=run, name="erasure records", daemon=True).start()
+        return await asyncio.wrap_future(call)
+
+    def _inspect(self, cluster_id: str, origins: list[Origin], target: Target) -> tuple[list[RecordFile], bytes]:
+        """Return the cluster's files, and the token of the copy of it that writes its backups there."""
+        files = record_files(target).get(cluster_tag(cluster_id), [])
+        writer = b"" if self._is_private else writer_of(target, cluster_id)
+        if not (self._is_private or writer or files):
+            related = {cluster_id, *(origin.cluster_id for origin in origins)}
+            if related.isdisjoint(one.cluster_id for one in complete_backups(target, leave_out_damaged=True)):
+                raise _HasNoBackups("it has no backup of this cluster: is its disk mounted?")
+        return files, writer
+
+
+class RecordFolders:
+    """All folders of backups that a cluster knows."""
+
+    def __init__(self) -> None:
+        self._folders: dict[KnownFolder | str, RecordFolder] = {}
+
+    async def update(
+        self, view: View, carrier: Carrier, configured: str | None, timeout_s: float, given: str | None = None
+    ) -> dict[str, str]:
+        """Return by URI why some folders still lack records. Raises the store's errors.
+
+        `configured`, `given`: `backup.uri`, and one that the caller names. They may have credentials.
+        """
+        known = {folder.uri: folder for folder in await drive(known_folders(view), carrier)}
+        named = {RedactedUri(uri).usable: uri for uri in (configured, given) if uri is not None}
+        places: Mapping[str, KnownFolder | str] = {**known, **named}
+        self._folders = {
+            place: self._folders.get(place)
+            or RecordFolder.of(partial(Target.of, place) if isinstance(place, str) else place.open)
+            for place in places.values()
+        }
+
+        async def update(uri: str, folder: RecordFolder) -> str:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await (folder.update(view, carrier) if uri in known else _try_new(view, carrier, folder))
+            except TimeoutError:
+                return f"it has not responded within {formatting.seconds(timeout_s)}"
+            except TimeTierError as error:
+                return error.message
+            return ""
+
+        reasons = await asyncio.gather(*(update(uri, self._folders[place]) for uri, place in places.items()))
+        return {uri: reason for uri, reason in zip(places, reasons, strict=True) if reason}
+
+
+async def _try_new(view: View, carrier: Carrier, folder: RecordFolder) -> None:
+    """Update a folder whose address the cluster has not noted, as before release 0.9, and note it if it has backups."""
+    target = await folder.call(lambda opened: opened)
+    try:
+        if await folder.update(view, carrier):
+            await drive(note_folder(view, target), carrier)
+    except _HasNoBackups:
+        if await drive(last_backup_in(view, target), carrier):  # else it has yet to get its first one
+            raise
+
+
+def _records_since(view: View, since: int, version: int) -> Script[Records]:
+    """Return the records that were written after one version, at least up to another one.
+
+    The log names them, so that an erasure costs the same however many there were before it.
+    """
+    timeline = erased_timeline(view)
+    if since and (log := (yield from read_entries(view, [Place(b"", timeline, since)]))[0].get(timeline)):
+        entries = [[key] for key in log.puts.keys] if log.puts else [entry.keys for entry in log.entries]
+        if log.outcome == OK and since + len(entries) >= version and (keys := [key for its in entries for key in its]):
+            found = yield from read_stored(view, [timeline] * len(keys), keys, view.settings.timeout_s)
+            return {item.id: item.value for item in found.items if item is not None}
+    return (yield from read_all_records(view))
