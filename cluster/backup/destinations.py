@@ -23,7 +23,7 @@ from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
 from ..keys import item_key, timeline_key
 from ..messages import PUT
-from ..object_stores.files import access_to
+from ..object_stores.access import Access
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
@@ -60,10 +60,10 @@ class KnownFolder(msgspec.Struct, frozen=True):
 
     def open(self) -> Target:
         """Return the folder, without a request to another server or under an identity found by chance. Blocks."""
-        server, settings = access_to(self.uri)
-        if server != self.server:
+        access = Access.to(self.uri)
+        if access.server != self.server:
             raise Unavailable("the environment names another server for it")
-        if self.needs_credentials and not settings:
+        if self.needs_credentials and not access.settings:
             raise Unavailable("the environment has no credentials for it")
         return Target.of(self.uri)
 
@@ -109,8 +109,8 @@ def note_folder(view: View, target: Target) -> Script[None]:
         uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
         if "://" not in uri:
             uri = target.path  # it is absolute
-        server, settings = access_to(uri)
-        folder = KnownFolder(uri, server, bool(settings))
+        access = Access.to(uri)
+        folder = KnownFolder(uri, access.server, bool(access.settings))
 
         def with_it(folders: _Addresses) -> _Addresses:
             return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}
