@@ -245,6 +245,12 @@ def cuts(seed: int) -> Plan:
     return Plan(seed, shape, operations, _numbered(faults))
 
 
+def keyed_cuts(seed: int) -> Plan:
+    """The same, and the writes have idempotency keys."""
+    plan = cuts(seed)
+    return replace(plan, shape=replace(plan.shape, has_keys=True))
+
+
 def horizon_resets(seed: int) -> Plan:
     """Resets of a horizon beside large values and their collectors, among few faults: a reset needs all replicas."""
     planners: list[Planner] = [duels, transfers, restarts]
@@ -1331,6 +1337,7 @@ TABLE_PLANS: dict[str, Planner] = {
     "large values": large_values,
     "backups": backups,
     "cuts": cuts,
+    "keyed cuts": keyed_cuts,
     "horizon resets": horizon_resets,
     "time bounds": time_bounds,
     "former units": former_units,

@@ -22,16 +22,21 @@ def encode_saved(receipts: list[SavedReceipt]) -> bytes:
     return _encode(receipts) if receipts else b""
 
 
+def decode_saved(saved: bytes) -> list[SavedReceipt]:
+    """Do the reverse. Raises msgspec.DecodeError."""
+    return _decode(saved) if saved else []
+
+
 def without_popped(saved: bytes) -> bytes:
     """Return the same receipts as if their popped items had been erased."""
-    return _encode([(version, row, b"") for version, row, _ in _decode(saved)])
+    return encode_saved([(version, row, b"") for version, row, _ in decode_saved(saved)])
 
 
 def put_saved(core: Core, timeline: bytes, saved: bytes) -> None:
     """Write the receipts and the popped items that have not expired. It reads nothing, so it commits nothing."""
     until_us = core.receipts.expired_until_us()
     popped_until_us = core.deletion_time_us() - core.settings.popped_for_s * 1e6
-    for version, row, popped in _decode(saved) if saved else ():
+    for version, row, popped in decode_saved(saved):
         receipt = decode_receipt(row)
         if receipt.lasts_beyond(until_us):
             core.receipts.put_copy(receipt_key(timeline, version), row)

@@ -215,7 +215,8 @@ def test_a_large_value_without_its_parts_is_named_and_left_out(tmp_path: Path, s
         for path in cluster.folder.glob("cold-*/**/*.arrow"):
             if read_index(str(path)).table == b"t+":
                 path.unlink()
-        await cluster.table.put(owner, 3, IN_PARTS)
+        for number in range(3):  # their receipts fill pieces without rows
+            await cluster.table.put(owner, 3, IN_PARTS, idempotency_key=f"k{number}")
         await asyncio.sleep(1.0)
         cluster.withhold(SURVIVOR, parts_timeline(timeline_of(cluster, owner)).__eq__)
         await cluster.table.put_many([(owner, 4, IN_PARTS), (owner, 5, b"small")])
@@ -329,6 +330,7 @@ def test_items_come_from_the_files_that_the_sink_wrote_while_the_survivor_was_aw
 
     async def before(cluster: ClockedCluster) -> None:
         await cluster.table.put_many([(owner, at, b"%d" % at) for owner in owners for at in range(1, 5)])
+        await cluster.table.put("b", 2, b"2", idempotency_key="k")
         await cluster.sink(before=4)
         await cluster.table.delete_timeline("wiped")
         await cluster.table.delete_range("cut", before=3)
@@ -343,6 +345,7 @@ def test_items_come_from_the_files_that_the_sink_wrote_while_the_survivor_was_aw
     async def after(cluster: ClockedCluster) -> None:
         expected = [[b"1", b"2", b"3", b"4", b"hot"], [b"1", b"missed", b"3", b"4"], [], [b"3", b"4"]]
         expected += [[b"missed"]] * len(unknown)
+        assert await cluster.table.put("b", 2, b"2", idempotency_key="k") == 2
         for _ in range(2):
             assert [await cluster.values(owner) for owner in owners + unknown] == expected
             assert (await cluster.sink(before=100)).errors == []

@@ -18,10 +18,12 @@ from timetier.cluster.client.consumers.positions import POSITION, STATE_TABLE
 from timetier.cluster.client.erasure_records import digest_of
 from timetier.cluster.keys import is_internal, item_key, split_timeline, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, TimelineState
+from timetier.cluster.replica.state.receipts import decode_receipt
 from timetier.cluster.replica.state.row_kinds import LOG
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_record, decode_row, log_entry, version_of
+from timetier.cluster.replica.state.saved_receipts import decode_saved
 from timetier.cluster.timelines.partitions import partition_of
-from timetier.cluster.timelines.request_stamps import without_holds
+from timetier.cluster.timelines.request_stamps import keyed_id_of, without_holds
 
 from ...helpers.fakes.memory_engine import Batch
 from ..histories.cuts import Instant
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
 IS_A_CUT = "a backup is a cut"
 AS_IT_WAS = "a backup has each timeline as it was"
+HAS_ITS_KEYS = "a backup has the keys of its writes, and no others"
 
 
 class CutChecks:
@@ -74,6 +77,8 @@ class CutChecks:
         if instant.violation:
             self._report(IS_A_CUT, f"{manifest.name}: {instant.violation}")
         self._check_items(target, manifest, histories)
+        for timeline, pieces in states.items():
+            self._check_keys(pieces, histories[timeline])
         return histories
 
     def _history_of(self, pieces: list[TimelineState]) -> History:
@@ -90,6 +95,18 @@ class CutChecks:
         if history.version != version:
             self._report(AS_IT_WAS, f"nobody has proposed version {version} of {show_timeline(timeline)} in it")
         return history
+
+    def _check_keys(self, pieces: list[TimelineState], history: History) -> None:
+        if pieces[0].receipts is None or history.jump_to or self._world.plan.shape.keys_for_s:
+            return  # of an earlier format; or keys may have been lost, or have expired
+        saved = [one for piece in pieces for one in decode_saved(piece.receipts or b"")]
+        found = {(at, one) for at, row, _ in saved for one in decode_receipt(row).request_ids if keyed_id_of(one)}
+        known = {at: entry.request_ids for at, entry in history.entries.items() if entry.request_ids}
+        expected = {(at, one) for at, ids in known.items() for one in ids if keyed_id_of(one)}
+        if wrong := expected ^ {(at, one) for at, one in found if at in known or at > history.version}:
+            versions = sorted({at for at, _ in wrong})
+            self._report(HAS_ITS_KEYS, f"it differs at the versions {versions} of {show_timeline(pieces[0].timeline)}")
+        self._world.counters["keys in backups"] += len(found)
 
     def _narrow(self, instant: Instant, timeline: bytes, backed_up: History) -> None:
         version, name = backed_up.version, show_timeline(timeline)
