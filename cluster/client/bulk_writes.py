@@ -18,6 +18,7 @@ from uuid import UUID, uuid4
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ..keys import check_id, owner_bytes
 from ..support.backoff import Backoff
+from .idempotency.owner_turns import OwnerTurns
 from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .owner_sort import NoTemporarySpace, OwnerSort
 from .row_sources import RowReader, has_known_end, parts_of
@@ -43,7 +44,8 @@ class BulkWrite:
 
     `ordered`: never repeat a write whose outcome is unknown. It might yet be applied, on top of a later row. With an
     idempotency `key` that can't happen: each batch has a key of its own, and is repeated as a whole. The attempts
-    of a call with the caller's key agree on the size of each batch (`batch_sizes.py`). `sort`: see `AsyncTable.write`.
+    of a call with the caller's key agree on the size of each batch (`batch_sizes.py`), and are compared for each owner
+    (`owner_turns.py`). `sort`: see `AsyncTable.write`.
     """
 
     _unit: TableUnit  # at the start of the call: rows are converted long before they are sent
@@ -67,6 +69,7 @@ class BulkWrite:
         is_http = table.store.keys_every_write
         self._has_own_key = is_http and key is None
         self._key = IdempotencyKey.of(uuid4() if self._has_own_key else key)
+        self._turns = OwnerTurns()
         self._body_bytes = _HTTP_BODY_BYTES if is_http else None
         self._retried = (Unavailable,) if ordered and self._key is None else (Unavailable, OutcomeUnknown)
         self._batch: list[Put] = []
@@ -77,14 +80,19 @@ class BulkWrite:
     def blocking(self, data: Any, run: Callable[[Coroutine[Any, Any, None]], None]) -> int:
         """Read the data in the caller's thread, to which it may be bound, and `run` each write."""
         self._unit = self._table._unit
-        with closing(self._in_order_of_writing(data)) as items:
-            while self._fill(items):
-                run(self._flush())
-        run(self._flush())
+        with closing(self._turns):
+            with closing(self._in_order_of_writing(data)) as items:
+                while self._fill(items):
+                    run(self._flush())
+            run(self._flush())
         return self._result()
 
     async def on_loop(self, data: Any) -> int:
         """Read the data in threads, except for the steps of an asynchronous iterable and its single rows."""
+        with closing(self._turns):
+            return await self._on_loop(data)
+
+    async def _on_loop(self, data: Any) -> int:
         self._unit = await self._table._present_unit()
         if not isinstance(data, AsyncIterable):
             items = self._in_order_of_writing(data)
@@ -195,6 +203,8 @@ class BulkWrite:
         if self._key is not None:
             key = IdempotencyKey(f"{self._key}/rows/{self._written}").with_(unordered_form=self._unordered_form)
             key.is_first = self._has_own_key  # no other call has it, and `is_in_doubt` speaks for the attempts here
+            if self._is_repeatable:
+                key.whole, key.turns = self._key, self._turns_of(rows)
         while pending:
             try:
                 await self._table._put_converted(pending, self._unit, key)
@@ -220,6 +230,12 @@ class BulkWrite:
             pending = left if key is None else pending
             await _pause(backoff, problem)
         return True
+
+    def _turns_of(self, rows: list[Put]) -> dict[bytes, int]:
+        try:
+            return self._turns.take({owner_bytes(row.owner) for row in rows})
+        except Unavailable as error:
+            raise self._with_position(f"row {self._written}", error) from None
 
     def _result(self) -> int:
         incomplete = self._reader.end()

@@ -9,6 +9,9 @@ the order of sets and dicts, it also has an *alias* that does not (`call_digests
 request, whatever its tag. Release 0.8 knows calls only by these two, so they are what its clients and receipts share
 with this one.
 
+Each batch of `Table.write` has a key of its own for its id and alias. Its tags are made from the caller's key, and from
+the number of batches that each owner has had before (`idempotency/owner_turns.py`).
+
 A `OnceKey` has no tag. Its alias is a hash of the key alone. So the first call with it answers all others, and a
 replica that finds the alias with another id says that the call has differed.
 
@@ -18,11 +21,12 @@ effect after the caller was told that none did.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import repeat
 from operator import add
+from types import MappingProxyType
 from typing import Any, Self
 from uuid import UUID
 
@@ -31,7 +35,7 @@ from msgspec.structs import replace
 from xxhash import xxh32_digest
 
 from ..errors import InvalidRequest, ItemExists, KeyReused, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
-from ..keys import MAX_VALUE_BYTES
+from ..keys import MAX_VALUE_BYTES, split_timeline
 from ..messages import APPEND, DELETE, ONLY_REPLAY, PUT
 from ..placement.topology import Topology
 from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
@@ -59,11 +63,17 @@ class IdempotencyKey(str):
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
     of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
     `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets.
+
+    For a batch of `Table.write`, `whole` is the caller's key. `turns`: by owner, how many batches it has had before;
+    `turn` for the owners that are not in it.
     """
 
     scope = ""
     origin = b""
     hold_in: Callable[[int], Hold] | None = None
+    whole: IdempotencyKey | None = None
+    turns: Mapping[bytes, int] = MappingProxyType({})
+    turn = 0
     is_first = False
     refusal: TimeTierError | None = None
     digest = b""
@@ -111,11 +121,23 @@ class IdempotencyKey(str):
 
     def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
         """Return for each request what follows its alias; [] for nothing."""
-        start = (TAG + sha256(_encode((self.scope, self.to_bytes()))).digest())[:TAG_KEY_BYTES]
         if type(requests) is PlainPuts:
             contents = map(add, requests.keys, _shortened_all(requests.values))
-            return list(map(start.__add__, map(xxh32_digest, contents)))
-        return [start + xxh32_digest(_content_for_timeline(request)) for request in requests]
+        else:
+            contents = map(_content_for_timeline, requests)
+        if not self.turns:
+            return list(map(self._start_of_tag(self.turn).__add__, map(xxh32_digest, contents)))
+        turns = list(map(self.turn_of, timelines_in(requests)))
+        starts = {turn: self._start_of_tag(turn) for turn in set(turns)}
+        return list(map(add, map(starts.get, turns), map(xxh32_digest, contents)))
+
+    def turn_of(self, timeline: bytes) -> int:
+        """Return how many batches of its `Table.write` a timeline has had before this one."""
+        return self.turns.get(split_timeline(timeline)[2], self.turn)
+
+    def _start_of_tag(self, turn: int) -> bytes:
+        key = (self.whole or self).to_bytes()
+        return (TAG + sha256(_encode((self.scope, key, turn) if turn else (self.scope, key))).digest())[:TAG_KEY_BYTES]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self.request_id_for(_content_of(requests))

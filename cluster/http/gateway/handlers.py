@@ -40,6 +40,7 @@ from ...scripting.drive import drive
 from ...timelines.heads import length_of
 from ...timelines.packed_items import Item
 from ..schema import json_values, results, types
+from ..schema.idempotency_header import KEY_HEADER, WHOLE_HEADER
 from ..schema.names import joined, split, time_of
 from . import scoped
 from .bodies import write_value
@@ -335,6 +336,10 @@ async def put_many(request: Request) -> types.Versions:
         (o, time_of(i.timestamp), _value(request, i), _id(i))
         for o, i in zip(_owners(request, items), items, strict=True)
     ]
+    if (turns := request.body.turns) is not UNSET:
+        if request.key is None or request.key.whole is None or len(turns) != len(puts):
+            raise InvalidRequest(f"turns: pass one for each item, with the headers {KEY_HEADER} and {WHOLE_HEADER}")
+        request.key.turns = {owner_bytes(put[0]): turn for put, turn in zip(puts, turns, strict=True)}
     await check_times(request, [put[:2] for put in puts])
     return types.Versions(
         await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)

@@ -13,6 +13,7 @@ KEY_PATTERN = r"^([!-:<-~]{1,255})(;once)?(;first|;retry)?$"
 DIGEST_HEADER = "Idempotency-Digest"  # see `client/idempotency/call_digests.py`
 DIGEST_PATTERN = r"^[0-9a-f]{64}$"
 ORIGIN_HEADER = "Idempotency-Origin"  # see `client/consumers/work_keys.py`
+WHOLE_HEADER = "Idempotency-Whole"  # see `client/idempotency/owner_turns.py`
 DIFFERED_HEADER = "Idempotency-Differed"  # of a response: see `OnceKey.differed`
 RESENT_HEADER = "Request-Resent"  # of a response: a proxy had sent the request to another gateway before
 _match = re.compile(KEY_PATTERN).fullmatch
@@ -29,6 +30,14 @@ def parse_key(header: str, scope: str, digest: bytes = b"") -> IdempotencyKey:
     key = (OnceKey if found[2] else IdempotencyKey)(found[1].strip('"'))
     key.scope, key.is_first, key.digest = scope, found[3] == ";first", digest
     return key
+
+
+def take_whole(key: IdempotencyKey, header: str) -> None:
+    """Make a key that of one batch of a bulk write. Raises InvalidRequest."""
+    found = re.fullmatch(r"([!-:<-~]{1,255});([0-9]{1,15})", header)
+    if found is None or isinstance(key, OnceKey):
+        raise InvalidRequest(f"{WHOLE_HEADER}: pass the key of the bulk write, `;` and a number, and no `;once`")
+    key.whole, key.turn = parse_key(found[1], key.scope), int(found[2])
 
 
 def parse_digest(header: str | None) -> bytes:

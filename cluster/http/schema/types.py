@@ -179,7 +179,10 @@ class PageOf(Owner):
 
 
 class PutBody(Strict):
+    """`turns`: with `Idempotency-Whole`, for each item the number of earlier batches that had its owner."""
+
     items: Annotated[list[PutItem], MANY]
+    turns: Annotated[list[Annotated[int, Meta(ge=0, le=(1 << 53) - 1)]], MANY] | UnsetType = UNSET
 
 
 class AppendBody(Strict):
