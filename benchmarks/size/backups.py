@@ -48,10 +48,15 @@ class _Group(NamedTuple):
     services: list[Any]
 
     async def set_restoring(self, restore: str, phase: str) -> None:
+        self._tell(restoring=Restoring(restore, phase) if phase else None)
+
+    async def raise_version_base(self, table: str, base: int) -> None:
+        self._tell(version_bases={table: base})
+
+    def _tell(self, **changes: Any) -> None:
         topology = self.store.view.routing.topology
-        restoring = Restoring(restore, phase) if phase else None
         for receiver in (self.store.view, *self.services):
-            receiver.update(structs.replace(topology, epoch=topology.epoch + 1, restoring=restoring))
+            receiver.update(structs.replace(topology, epoch=topology.epoch + 1, **changes))
 
     async def has_caught_up(self) -> bool:
         return all(service.status()["catch_up"]["rounds"] for service in self.services)

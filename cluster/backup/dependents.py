@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from ..client.chunk_notes import unannounced_request
 from ..client.consumers.erasure_copies import distrust_copies
 from ..client.consumers.groups import Group
 from ..client.consumers.mending import delete_erased_items, group_of, mend_group, mend_list
@@ -25,8 +26,6 @@ from ..client.consumers.positions import STATE_TABLE
 from ..client.large.mending import mend_large_values
 from ..client.spans import TimelineSpan, read_span
 from ..client.transport.single_calls import read_version, write_one
-from ..client.transport.write_requests import WriteRequest
-from ..client.watches.restore_record import distrust_versions_request, restore_record_timeline
 from ..errors import TimeTierError, Unavailable
 from ..http.gateway.revocations import revoke_all_request
 from ..keys import (
@@ -39,14 +38,12 @@ from ..keys import (
     split_timeline,
     table_in,
 )
-from ..messages import DELETE
 from ..scaling.placement_log import catch_up_with_nodes
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..sink.ownership import check_prefix, has_folders_token
 from ..sink.run_record import begin_anew, compare_all_next, read_record
 from ..sink.settings import SinkSettings
-from ..timelines.fences import NO_ITEM_KEY
 from .destinations import expect_any_backup
 
 _PAGE_ITEMS = 1_000
@@ -161,9 +158,7 @@ def _find_dropped_files(view: View, _timeline: bytes, _mending: Mending) -> Scri
 
 
 def _search_chunks(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
-    # The sink trusts the notes, and searches nothing, as long as the record of restores has no version.
-    restores = restore_record_timeline(view.routing.topology.buckets)
-    yield from write_one(view, WriteRequest(restores, bytes((DELETE,)), [NO_ITEM_KEY], [b""]), view.settings.timeout_s)
+    yield from write_one(view, unannounced_request(view.routing.topology.buckets), view.settings.timeout_s)
     yield from compare_all_next(view, SinkSettings(), _now_us(view))
 
 
@@ -184,11 +179,6 @@ def _mend_placement_log(view: View, _timeline: bytes, _mending: Mending) -> Scri
 
 def _mend_destinations(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
     yield from expect_any_backup(view)
-
-
-def _distrust_versions(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
-    request = distrust_versions_request(view.routing.topology.buckets, "unknown")
-    yield from write_one(view, request, view.settings.timeout_s)
 
 
 def _distrust_copies(view: View, _timeline: bytes, _mending: Mending) -> Script[None]:
@@ -237,7 +227,7 @@ OWN_TIMELINES: Mapping[bytes, OwnTimeline] = {
     b"prefixes": OwnTimeline("the record of the prefixes and backups that the cluster owns", _check_claims),
     b"placement": OwnTimeline("the log of moving buckets", _mend_placement_log),
     b"backups": OwnTimeline("the record of the folders of backups", _mend_destinations),
-    b"restore": OwnTimeline("the record of a restore", _distrust_versions),
+    b"restore": OwnTimeline("the record of a restore", _search_chunks),
     b"tokens": OwnTimeline("the tokens", _name_tokens),
     b"revoked": OwnTimeline(
         "the revocations of a token's subjects",

@@ -78,6 +78,7 @@ class Restored:
     held: dict[int, BucketContents] = field(default_factory=dict)
     parts_of: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
     reading_s: float = 0.0
+    highest_version: int = 0
     with_chunks: set[bytes] = field(default_factory=set)
 
 
@@ -167,6 +168,8 @@ class _GroupRestore:
                     bucket = bucket_of(state.timeline)
                     digest = BucketDigest()
                 self.sent.parts_of[bucket].add(done)
+                if state.version > self.sent.highest_version:
+                    self.sent.highest_version = state.version
                 if rewriter is not None and is_system(state.timeline):
                     state = await rewriter.rewrite(state)
                 if not state.before:

@@ -52,6 +52,7 @@ from .contents import latest_with_items
 from .erased_since import ErasedSince
 from .format import Manifest
 from .group_restore import TableGroups
+from .new_versions import NewVersions, RaiseBase
 from .policies import PolicyPlan, SetPolicy
 from .reader import ColdSource, require_all
 from .salvage import describe_losses
@@ -156,11 +157,14 @@ async def restore_table(
     choice: TableChoice,
     *,
     set_policy: SetPolicy | None = None,
+    raise_base: RaiseBase | None = None,
     elsewhere: Target | None = None,
     bytes_per_s: float = 0.0,
     progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> TableRestoreReport:
-    """Restore a table or a timeline. `progress`: called with (parts done, total). `set_policy`: see `PolicyPlan`.
+    """Restore a table or a timeline.
+
+    `progress`: called with (parts done, total). `set_policy`: see `PolicyPlan`. `raise_base`: see `NewVersions`.
 
     Raises InvalidRequest, and then nothing was written; Corrupt, Unavailable, OutcomeUnknown: run it again.
     """
@@ -168,7 +172,7 @@ async def restore_table(
     into = choice.table if choice.into is None else choice.into
     table, _ = table_bytes(choice.table), table_bytes(into)
     owner = None if choice.owner is None else owner_bytes(choice.owner)
-    plan = PolicyPlan(set_policy)
+    plan, versions = PolicyPlan(set_policy), NewVersions(view, carrier, raise_base, manifest, into)
     await drive(plan.add_table(view, manifest, choice.table, into), carrier)
     await asyncio.to_thread(require_all, target, manifest)
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
@@ -177,7 +181,7 @@ async def restore_table(
     erased = await asyncio.to_thread(ErasedSince, target, manifest)
     report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
-        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, report, bytes_per_s)
+        run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, bytes_per_s)
         is_found = False
         while timelines := await asyncio.to_thread(items.next_timelines):
             is_found, owners = True, [split_timeline(timeline)[2] for timeline in timelines]
@@ -222,6 +226,7 @@ class _TableRestore:
         consumers: TableGroups,
         erased: ErasedSince,
         plan: PolicyPlan,
+        versions: NewVersions,
         report: TableRestoreReport,
         bytes_per_s: float,
     ) -> None:
@@ -232,6 +237,7 @@ class _TableRestore:
         self.consumers = consumers
         self.erased = erased
         self.plan = plan
+        self.versions = versions
         self.report = report
         self.has_seen_items = False  # in the backup
         self.items_refused = 0  # by a horizon that the table's policy does not explain
@@ -291,6 +297,7 @@ class _TableRestore:
                 self._leave_out(one)
         if wanted:  # a restore that writes nothing sets nothing
             report.policies |= await self.plan.apply()
+            await self.versions.apply()
         while wanted:
             # Those that have begun come first, so that few of them hold a long chunk.
             some, count, size = [], 0, 0

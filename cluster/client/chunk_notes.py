@@ -37,6 +37,16 @@ def flag_timeline(view: View) -> bytes:
     return timeline_in_bucket(b"chunks", bucket_of(run_timeline(buckets)), buckets)
 
 
+def unannounced_timeline(buckets: int) -> bytes:
+    """Return the key of the timeline that has a version once there may be chunks without a note, as after a restore."""
+    return timeline_key(b"_timetier", b"restore", buckets)
+
+
+def unannounced_request(buckets: int) -> WriteRequest:
+    """Return the write after which the sink searches for chunks."""
+    return WriteRequest(unannounced_timeline(buckets), bytes((DELETE,)), [item_key(0)], [b""])
+
+
 def note_key(kind: int, timeline: bytes) -> bytes:
     """Return the item key of a note. Its value is `timeline`, which may be too long for an id."""
     return item_key(kind, blake2b(timeline, digest_size=16).digest())

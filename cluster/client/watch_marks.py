@@ -1,11 +1,7 @@
-"""Marks: versions that a program can keep, to resume a watch or to write on a condition.
+"""Marks: where a watch stands in a timeline, as text that a program can keep.
 
-A restored cluster continues from the versions of its backup, so it issues again the versions that the lost cluster
-issued after the backup. A version alone therefore does not say which items a program has seen. A *mark* is a
-version together with the id of the cluster that issued it, as text: `13@5f0c…`. The id identifies one history, since a
-backup is only ever restored into a new cluster.
-
-A plain version may come from either cluster: see `restore_record.py`.
+A *mark* is a version together with the id of the cluster that issued it: `13@5f0c…`. A watch rereads a timeline whose
+mark is of another cluster, or of none.
 """
 
 from __future__ import annotations
@@ -18,7 +14,6 @@ from typing import Any, NamedTuple, cast
 from ..errors import InvalidRequest
 from ..keys import MAX_TIMESTAMP
 from . import arguments
-from .transport.batch import OTHER_HISTORY
 
 NO_CLUSTER = "none"  # in a mark: the watcher's copy matches no version, so the timeline must be reread
 _MARK = re.compile(r"([0-9]{1,19})@([!-~]+)")
@@ -36,8 +31,8 @@ class WatchMark(NamedTuple):
         return f"{self.version}@{self.cluster}"
 
     def is_of(self, cluster: str) -> bool:
-        """Return whether it is a state in this cluster's history. Every history begins empty."""
-        return self.cluster == cluster or (not self.version and self.cluster != NO_CLUSTER)
+        """Return whether it is a state in this cluster's history, as a plain version is. Every history begins empty."""
+        return self.cluster in (cluster, "") or (not self.version and self.cluster != NO_CLUSTER)
 
 
 def mark_of(version: int, cluster: str) -> str:
@@ -48,12 +43,10 @@ def mark_of(version: int, cluster: str) -> str:
     return str(WatchMark(number, cluster))
 
 
-def condition_of(if_version: int | str | None, cluster: str) -> int | None:
-    """Return `if_version` as a cluster's replicas compare it. What is not a mark is left for the caller to check."""
+def condition_of(if_version: int | str | None) -> int | None:
+    """Return the version in a mark. What is not a mark is left for the caller to check."""
     parts = _MARK.fullmatch(if_version) if isinstance(if_version, str) else None
-    if parts is None:
-        return cast("int | None", if_version)
-    return int(parts[1]) if WatchMark(int(parts[1]), parts[2]).is_of(cluster) else OTHER_HISTORY
+    return cast("int | None", if_version) if parts is None else int(parts[1])
 
 
 def starts_of(table: bytes, buckets: int, timelines: Iterable[bytes], after: After) -> dict[bytes, WatchMark | None]:

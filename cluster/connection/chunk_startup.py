@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from ..client.chunk_notes import notes_timeline
+from ..client.chunk_notes import notes_timeline, unannounced_timeline
 from ..client.transport.single_calls import read_version
-from ..client.watches.restore_record import restore_record_timeline
 from ..scripting.effects import Script
 from ..scripting.view import View
 
@@ -22,4 +21,4 @@ def _may_have_chunks(view: View) -> Script[bool]:
     topology, timeout_s = view.routing.topology, view.settings.timeout_s
     if not topology.began_without_chunks or (yield from read_version(view, notes_timeline(view), timeout_s)):
         return True
-    return bool((yield from read_version(view, restore_record_timeline(topology.buckets), timeout_s)))
+    return bool((yield from read_version(view, unannounced_timeline(topology.buckets), timeout_s)))

@@ -20,8 +20,7 @@ import msgspec
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link
-from ..client.chunk_notes import notes_timeline, write_notes
-from ..client.watches.restore_record import restore_record_timeline
+from ..client.chunk_notes import notes_timeline, unannounced_timeline, write_notes
 from ..errors import TimeTierError, Unavailable
 from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
@@ -97,7 +96,7 @@ def never_had_chunks(view: View) -> Script[bool]:
 def _are_all_announced(run: SinkRun) -> Script[bool]:
     """Return whether no data are from an earlier release, or from a restore."""
     topology = run.view.routing.topology
-    restores = restore_record_timeline(topology.buckets)
+    restores = unannounced_timeline(topology.buckets)
     if not topology.began_without_chunks:
         return False
     return not (yield from current_versions(run.view, [restores], run.settings))[restores]

@@ -24,6 +24,7 @@ from timetier.cluster.messages import BlockRead, ChosenAll, Message, PeerBatch, 
 from timetier.cluster.placement.topology import Restoring, TablePolicy, Topology
 from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.timelines.version_bases import with_base
 
 from .loop import Loop
 from .model import DEFAULT_POLICY, POLICIES
@@ -113,6 +114,10 @@ class Cluster(InProcessCluster):
             except TimeoutError:
                 return None
         return self.topology
+
+    async def raise_version_base(self, table: str, base: int) -> None:
+        self.change_topology(version_bases=with_base(self.topology.version_bases, table, base))
+        self._announce()
 
     async def set_restoring(self, restore: str, phase: str) -> None:
         """See `restore.RestoreControl`."""

@@ -90,7 +90,7 @@ class Consumers(Writes):
     def _is_behind(self, table: str) -> bool:
         """Return whether there is an item that the group has not had, or a deleted one that it keeps."""
         for (name, owner), copy in self._copies.items():
-            kept = copy.keys() - self.model.timeline(name, owner).states[-1].keys()
+            kept = copy.keys() - self.model.timeline(name, owner).rows.keys()
             if name == table and any(key[0] >= self._expired_below.get(table, LEAST) for key in kept):
                 return True
         owners = [owner for name, owner in self.model.timelines if name == table]
@@ -124,7 +124,7 @@ class Consumers(Writes):
         assert timeline.deleted_at > done, "nothing was deleted"
         assert all(change.kind in ("clear", "clear_range") for change in work.changes)
         for key, version in self._copies[table, owner].items():
-            row = timeline.states[-1].get(key)  # also one that has expired
+            row = timeline.rows.get(key)  # also one that has expired
             stays = row is not None and row.version == version <= done
             assert not (stays and any(is_removed_by(change, key) for change in work.changes)), f"{key} was not deleted"
 

@@ -59,7 +59,7 @@ class Timeline:
     maintenance has yet to remove; `spans`: deleted spans; `unread`: changes that a cached page may lack.
     """
 
-    states: list[Items] = field(default_factory=lambda: [{}])
+    states: dict[int, Items] = field(default_factory=lambda: {0: {}})
     cold: frozenset[Key] = frozenset()
     maybe_cold: frozenset[Key] = frozenset()
     dead: int = 0
@@ -72,17 +72,22 @@ class Timeline:
 
     @property
     def version(self) -> int:
-        return len(self.states) - 1
+        return next(reversed(self.states))
+
+    @property
+    def rows(self) -> Items:
+        """The present items, with expired ones."""
+        return self.states[self.version]
 
 
 class Model:
     """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired.
 
-    `policies`: those that were changed.
+    `policies`: those that were changed. `base`: above which versions go on since a restore.
     """
 
     def __init__(self) -> None:
-        self.day = 0
+        self.day = self.base = 0
         self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
         self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
         self.policies: dict[str, TablePolicy] = {}
@@ -92,7 +97,7 @@ class Model:
         copied = Model()
         copied.horizons.update(self.horizons)
         for name, timeline in self.timelines.items():
-            copied.timelines[name] = Timeline(**{**vars(timeline), "states": list(timeline.states)})
+            copied.timelines[name] = Timeline(**{**vars(timeline), "states": dict(timeline.states)})
         return copied
 
     def timeline(self, table: str, owner: Owner) -> Timeline:
@@ -100,8 +105,12 @@ class Model:
 
     def items(self, table: str, owner: Owner, version: int = -1) -> Items:
         """Return the items that have not expired."""
-        horizon = self.horizons[table]
-        return {key: row for key, row in self.timeline(table, owner).states[version].items() if key[0] >= horizon}
+        horizon, timeline = self.horizons[table], self.timeline(table, owner)
+        rows = timeline.rows if version < 0 else timeline.states[version]
+        return {key: row for key, row in rows.items() if key[0] >= horizon}
+
+    def next_version(self, table: str, owner: Owner) -> int:
+        return max(self.timeline(table, owner).version, self.base) + 1
 
     def keys(self, table: str, owner: Owner, after: Any = None, before: Any = None, since: Any = None) -> list[Key]:
         """Return the keys of a span, oldest first."""
@@ -137,9 +146,9 @@ class Model:
         """Lower a horizon. What had expired is gone from all versions, and each of the owners gets one more."""
         for (name, owner), timeline in list(self.timelines.items()):
             if name == table:
-                timeline.states = [self.items(table, owner, version) for version in range(timeline.version + 1)]
-                timeline.cold = timeline.cold.intersection(timeline.states[-1])
-                timeline.maybe_cold = timeline.maybe_cold.intersection(timeline.states[-1])
+                timeline.states = {version: self.items(table, owner, version) for version in timeline.states}
+                timeline.cold = timeline.cold.intersection(timeline.rows)
+                timeline.maybe_cold = timeline.maybe_cold.intersection(timeline.rows)
         for owner in owners:
             deleted_at = self.timeline(table, owner).deleted_at
             self.write(table, owner, span=())
@@ -157,18 +166,19 @@ class Model:
     ) -> int:
         """Make the next version, and return it. `deleted`: single items. `span`: items that are deleted as one."""
         timeline, puts, deleted = self.timeline(table, owner), puts or {}, set(deleted)
-        items = timeline.states[-1] | {key: Row(value, timeline.version + 1, self.day) for key, value in puts.items()}
-        timeline.dead += len(puts.keys() & timeline.states[-1].keys()) + 2 * len(deleted)
+        version = self.next_version(table, owner)
+        items = timeline.rows | {key: Row(value, version, self.day) for key, value in puts.items()}
+        timeline.dead += len(puts.keys() & timeline.rows.keys()) + 2 * len(deleted)
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.unread += 1 + len(puts) + len(deleted)
         gone = deleted.union(span or ())
         if deleted or span is not None:
-            timeline.deleted_at = timeline.version + 1
+            timeline.deleted_at = version
         if span is not None:
             timeline.dead += len(gone & puts.keys())  # an appended item that goes at once is written as a deletion
             timeline.spans += 1
             timeline.unswept += len(gone - timeline.cold)
-        timeline.states.append({key: row for key, row in items.items() if key not in gone})
+        timeline.states[version] = {key: row for key, row in items.items() if key not in gone}
         timeline.cold = timeline.cold.difference(gone, puts)
         timeline.maybe_cold = timeline.maybe_cold.difference(gone, puts)
         return timeline.version
@@ -191,7 +201,7 @@ class Model:
             if 0 < policy.keep_last < len(items):
                 self.write(table, owner, span=sorted(items)[: -policy.keep_last])
                 items = self.items(table, owner)
-            timeline.unswept += len(timeline.states[-1]) - len(items)
+            timeline.unswept += len(timeline.rows) - len(items)
             old = {key for key, row in items.items() if LEAST < key[0] < end and row.day < day}
             timeline.unswept += len(old - timeline.cold)
             timeline.maybe_cold |= old

@@ -263,7 +263,7 @@ class Reads(BadValues):
         self._check_items(table, owner, [] if item is None else [item], keys)
 
     def _check_items(self, table: str, owner: Owner, items: Iterable[Item], keys: list[Key]) -> None:
-        rows = self.model.timeline(table, owner).states[-1]
+        rows = self.model.timeline(table, owner).rows
         found = [((item.timestamp, item.id), (stored(item), item.version, day_of(item.written_us))) for item in items]
         assert all(key[0] >= self.model.horizons[table] for key, _ in found), "an expired item is read"
         assert found == [(key, rows[key]) for key in keys], "other items are read"

@@ -152,7 +152,7 @@ class Session:
         reads += 3 * parts
         passed = items + reads * PAGE_ITEMS + pages * sum(one.dead + 2 * one.spans for one in timelines)
         rows = 100 * reads + 12 * (passed + pages * sum(one.unswept for one in timelines))
-        rows += 3 * sum(one.unread + min(limit, len(one.states[-1])) for one in timelines if one.unread)
+        rows += 3 * sum(one.unread + min(limit, len(one.rows)) for one in timelines if one.unread)
         if limit:
             for timeline in timelines if steps["messages"] else []:
                 timeline.unread = 0
@@ -268,11 +268,14 @@ class Session:
         assert self.saved is not None
         self._disconnect()
         self.loop.run(self.cluster.stop_nodes(*self.cluster.nodes))
+        lost = [timeline.version for timeline in self.model.timelines.values()]
         day, self.model = self.model.day, self.saved.copy()
         self.model.day = day
         self._begin(self.cluster.shape._replace(**changes))
         manifest = find_backup(self._target(), f"b{self._backups}")
         self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
+        self.model.base = self.client.view.routing.topology.version_bases[""]
+        assert self.model.base > max(lost, default=0), "a version may be given twice"
         self._may_lag = False
 
     def _target(self) -> Target:

@@ -57,7 +57,7 @@ def follow_wipes(api: Checked) -> None:
     for owner in OWNERS:
         timeline = api.model.timeline(TABLE, owner)
         while timeline.version < api.store.table(TABLE).timeline(owner).version:
-            api.model.write(TABLE, owner, span=timeline.states[-1])
+            api.model.write(TABLE, owner, span=timeline.rows)
 
 
 def sink_of(api: Checked, *tables: str) -> Script[SinkReport]:

@@ -39,7 +39,7 @@ def delete_idle(api: Checked, *, ahead_days: int = 0, before: Callable[[list[Cal
 def expect_deleted(api: Checked, *owners: str) -> None:
     """Check that only these timelines have changed, by one wipe each."""
     for owner in owners:
-        api.model.write(TABLE, owner, span=api.model.timeline(TABLE, owner).states[-1])
+        api.model.write(TABLE, owner, span=api.model.timeline(TABLE, owner).rows)
     api.read_all()
 
 

@@ -60,6 +60,7 @@ class LocalChecked(Checked):
             nodes={},
             stop_nodes=lambda: None,
             set_restoring=lambda *phase: self.client.router_call("set_restoring", *phase),
+            raise_version_base=lambda *base: self.client.router_call("raise_version_base", *base),
         )
         self._connect()
 

@@ -55,7 +55,7 @@ class Watches(BadValues, Horizons):
         for owner in map(raw, owners if isinstance(owners, list) else [owners]):
             start = {raw(name): at for name, at in after.items()}.get(owner, 0) if isinstance(after, dict) else after
             version = self.model.timeline(table, owner).version if start is None else start
-            if version > self.model.timeline(table, owner).version:
+            if version not in self.model.timeline(table, owner).states:
                 copies[owner] = _Copy({(GREATEST, b"lost"): b"must go with a restart"}, version)
             else:
                 items = self.model.items(table, owner, version)
@@ -169,7 +169,8 @@ class Watches(BadValues, Horizons):
             copy.items = {other: value for other, value in copy.items.items() if not key <= other < end}
         if change.is_last:
             assert self._has(table, owner, copy, change.version), f"a watcher has other items after {change}"
-            for skipped in range(change.version if copy.is_anew else copy.version + 1, change.version):
+            known = () if copy.is_anew else self.model.timeline(table, owner).states
+            for skipped in [version for version in known if copy.version < version < change.version]:
                 rows = self.model.items(table, owner, skipped).values()
                 assert all(row.version != skipped for row in rows), f"a watch leaves out version {skipped}"
             copy.version, copy.told, copy.is_anew = change.version, set(), False

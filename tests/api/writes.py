@@ -93,7 +93,7 @@ class Writes(BadValues, Horizons):
             if kind == "delete":
                 deleted |= (gone := {key_of(table, time, item_id)})
             else:
-                spanned |= (gone := set(filter(between(table, after, before, since), [*timeline.states[-1], *puts])))
+                spanned |= (gone := set(filter(between(table, after, before, since), [*timeline.rows, *puts])))
                 spans += 1
             timeline.dead += len(gone & puts.keys())
             puts, hot = {key: value for key, value in puts.items() if key not in gone}, hot - gone
@@ -152,7 +152,7 @@ class Writes(BadValues, Horizons):
     def delete_timeline(self, table: str, owner: Owner, **options: Any) -> None:
         version = self._write(table, [owner], 1, "delete_timeline", owner, **options)
         if version is not None:
-            assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).states[-1])
+            assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).rows)
 
     def erase_owner(self, owner: Owner) -> None:
         tables = [table for (table, its), one in self.model.timelines.items() if its == raw(owner) and one.version]
@@ -160,7 +160,7 @@ class Writes(BadValues, Horizons):
         assert found == {table: len(self.model.items(table, owner)) for table in tables}
         for table in tables:
             timeline = self.model.timeline(table, owner)
-            timeline.erased_at = self.model.write(table, owner, span=timeline.states[-1])
+            timeline.erased_at = self.model.write(table, owner, span=timeline.rows)
 
     def drop_table(self, table: str) -> None:
         timelines = {owner: one for (name, owner), one in self.model.timelines.items() if name == table and one.version}
@@ -172,9 +172,9 @@ class Writes(BadValues, Horizons):
         dropped, wiped = self.store.drop_table(table), 0
         for owner, timeline in timelines.items():
             # One without items may still have tombstones or expired rows, which the model does not know.
-            unwiped = timeline.version + (owner in lowered)
+            unwiped = self.model.next_version(table, owner) if owner in lowered else timeline.version
             if self.model.items(table, owner) or self.store.table(table).timeline(owner).version > unwiped:
-                self.model.write(table, owner, span=timeline.states[-1])
+                self.model.write(table, owner, span=timeline.rows)
                 wiped += 1
         self._note_lowering(table, lowered, LEAST)
         assert dropped == (wiped, None)
@@ -358,7 +358,7 @@ class Writes(BadValues, Horizons):
         is_full = last is not None and _is_last_id(last[1])
         is_full &= time is not None or key[0] == GREATEST
         assert last is None or last < key or is_full, f"{appended} is not behind {last}"
-        assert appended.version == timeline.version + 1
+        assert appended.version == max(timeline.version, self.model.base) + 1
 
 
 def key_of(table: str, time: Any, item_id: object = b"") -> Key:

@@ -23,6 +23,8 @@ from timetier.cluster.messages import PUT, Message, Restore, TimelineState
 from timetier.cluster.placement.topology import BEGINNING, Restoring, Topology
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, version_of
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.timelines.version_bases import with_base
+from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.truth import Row
 from .environment.loop import SimLoop
@@ -65,11 +67,15 @@ class RestoredWorld(World):
     def _first_topology(self) -> Topology:
         topology = super()._first_topology()
         placements = tuple(msgspec.structs.replace(one, groups=self._cold_groups) for one in topology.cold_placements)
-        return msgspec.structs.replace(topology, cold_groups=self._cold_groups, cold_placements=placements)
+        changes = {"cold_groups": self._cold_groups, "cold_placements": placements, "cluster_version": CLUSTER_VERSION}
+        return msgspec.structs.replace(topology, **changes)
 
     def _note(self, guarantee: str, how: str) -> None:
         self._has_failed = True
         self._original.report(guarantee, f"after a restore of {self._backup.manifest.name}: {how}")
+
+    async def raise_version_base(self, table: str, base: int) -> None:
+        self._tell(version_bases=with_base(self.topology.version_bases, table, base))
 
     async def set_restoring(self, restore: str, phase: str) -> None:
         """Act as the Router; see `RestoreControl`."""

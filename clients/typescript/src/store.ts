@@ -34,7 +34,7 @@ export class Store {
     this.transport.tokens = this.transport.tokens.end();
   }
 
-  /** Return the cluster's id. Ask before you read, and `${version}@${id}` is a mark that no restored cluster takes. */
+  /** Return the cluster's id. `${version}@${id}` is a mark, from which a watch in any other cluster restarts. */
   async clusterId({ signal }: CallOptions = {}): Promise<string> {
     return (await this.transport.call<{ cluster_id: string }>("GET", "/token", { signal })).cluster_id;
   }

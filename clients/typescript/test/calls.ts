@@ -28,10 +28,9 @@ test("timestamps, names and values stay exact", async () => {
   assert.equal((await table.get("date", "2023-11-14T23:13:20.123+01:00"))?.timestamp, 1_700_000_000_123_000n);
 });
 
-test("a mark is a condition only in the cluster that has issued it", async () => {
+test("a mark is a condition", async () => {
   const cluster = await store.clusterId();
   const version = await table.put("marked", 1n, "a");
-  await assert.rejects(table.put("marked", 1n, "b", { ifVersion: `${version}@lost` }), /restored from its backup/);
   const ifVersion = `${version}@${cluster}`;
   assert.equal(await table.put("marked", 1n, "c", { ifVersion }), version + 1);
   await assert.rejects(table.put("marked", 1n, "d", { ifVersion }), { code: "version_conflict", version: version + 1 });

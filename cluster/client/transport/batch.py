@@ -29,7 +29,7 @@ _ROUNDS_PER_DOUBLING = 3  # number of replicas of a group; the time-out doubles 
 _SHARES = 4  # nodes among which a call's time is divided if they are silent: a cache node and the replicas
 _MAX_DOUBLINGS = 6
 WORK_TIMEOUT_FACTOR = 4  # times `attempt_timeout_s`: time-out for a node that answers pings
-OTHER_HISTORY = (1 << 62) + 1  # as `if_version`, for a mark of another cluster: no timeline reaches it
+
 MAX_TIMEOUT_FACTOR = 12  # times the time-out: absolute limit of a batch, even if the store makes progress
 _LAST_MOMENT_S = 0.05  # an attempt that ends with the call may have been too short to find the cause
 _MOVE_PAUSE_S = 0.05  # longest pause while a bucket moves to another storage group, which takes little time
@@ -444,8 +444,6 @@ def version_conflict(timeline: bytes, version: int, if_version: int) -> VersionC
 
 def conflict_text(subject: str, version: int, if_version: int, condition: str) -> str:
     """Return the message of a conflict. `subject`: the timeline in words. `condition`: as the caller has put it."""
-    if if_version == OTHER_HISTORY:
-        return f"{subject} has version {version}, and the mark is of another cluster, such as the one before a restore"
     text = f"{subject} has version {version}, not {condition}"
     if if_version == 0:
         text += (

@@ -18,10 +18,12 @@ from ...placement.bucket_timelines import timeline_in_bucket
 from ...scripting.effects import Script, Sleep
 from ...scripting.health.outages import Outages
 from ...scripting.view import View
-from .batch import OTHER_HISTORY, RequestBatch
+from .batch import RequestBatch
 from .read_requests import ReadQueries
 from .reads_and_writes import ItemBatch, WriteBatch
 from .write_requests import WriteRequest
+
+_NO_VERSION = (1 << 62) + 1  # no timeline reaches it
 
 
 class _Probe(RequestBatch[Any, Any]):
@@ -45,7 +47,7 @@ class _WriteProbe(_Probe, WriteBatch):
     """Its condition never holds, but it takes promises on the disks of a majority to be sure of that."""
 
     def __init__(self, view: View, timeline: bytes) -> None:
-        request = WriteRequest(timeline, bytes((DELETE,)), [item_key(0)], [b""], OTHER_HISTORY)
+        request = WriteRequest(timeline, bytes((DELETE,)), [item_key(0)], [b""], _NO_VERSION)
         WriteBatch.__init__(self, view, [request], view.settings.timeout_s)
 
 

@@ -42,7 +42,6 @@ from ..store_interface import TableStore, check_loop
 from ..transport.batch import WORK_TIMEOUT_FACTOR
 from ..transport.read_requests import PageResults, ReadQueries
 from ..watch_marks import WatchMark
-from .restore_record import marked_by_this_cluster
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 
 PAGE_ITEMS = 1_000
@@ -115,8 +114,10 @@ class AsyncWatch(BaseWatch):
     async def _begin(self) -> None:
         versions, horizons = await self._current_versions(list(self._owners))
         marks = {timeline: mark for timeline, mark in self._starts.items() if mark is not None}
-        reached = {timeline: mark for timeline, mark in marks.items() if mark.version <= versions[timeline]}
-        self._without_version = marks.keys() - await marked_by_this_cluster(self._store, reached)
+        cluster = self._store.view.routing.topology.cluster_id
+        self._without_version = {
+            timeline for timeline, mark in marks.items() if mark.version > versions[timeline] or not mark.is_of(cluster)
+        }
         for timeline, owner in self._owners.items():
             cursor = WatchCursor(timeline, owner, self._buffer)
             cursor.position = marks[timeline].version if timeline in marks else versions[timeline]
@@ -125,7 +126,7 @@ class AsyncWatch(BaseWatch):
                 cursor.has_gap = True
                 self._buffer.wake(cursor)
             self._cursors.append(cursor)
-        self._cluster = self._store.view.routing.topology.cluster_id
+        self._cluster = cluster
         self._delivered = {cursor.timeline: cursor.position for cursor in self._cursors}
         self._loop = asyncio.get_running_loop()
         self._subscriptions = subscriptions_of(self._store)

@@ -47,7 +47,7 @@ from ..schema.idempotency_header import (
     format_key,
 )
 from ..schema.large_json import Document
-from ..schema.types import CLUSTER_HEADER, PYTHON_AGENT, UNIT_HEADER, VERSION_HEADER, WRITTEN_HEADER
+from ..schema.types import PYTHON_AGENT, UNIT_HEADER, VERSION_HEADER, WRITTEN_HEADER
 from .connection import Address, Connection, length_of_body
 from .token_source import TokenSource
 
@@ -140,7 +140,7 @@ class GatewayClient:
         `per_second`: the unit in which its times were converted.
         """
         data = b"" if body is None else body if isinstance(body, bytes) else Document(body)
-        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"', CLUSTER_HEADER: self.cluster_id}
+        headers = {} if if_version < 0 else {"If-Match": f'"{if_version}"'}
         if isinstance(body, bytes):
             headers["Content-Type"] = "application/octet-stream"
         if prefer:

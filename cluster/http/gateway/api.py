@@ -171,7 +171,6 @@ class Api:
         request.if_version = version_of(headers.getall("If-Match")) if has_if_match else None
         if has_if_match and not route.writes:
             raise InvalidRequest("If-Match: only writes of timelines, and reads of one item or page, take it")
-        request.require_own_condition()
         unknown = "If-None-Match" in headers and (route.method != "PUT" or headers.getall("If-None-Match") != ["*"])
         if route.changes_data and (unknown or "If-Unmodified-Since" in headers):
             raise InvalidRequest("the only conditions are If-Match with a version, and `If-None-Match: *` for PUT")

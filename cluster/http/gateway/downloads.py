@@ -12,12 +12,14 @@ from aiohttp import web
 from ...client.arguments import item_address
 from ...client.table import AsyncTable
 from ...errors import Corrupt, Unavailable
-from ...keys import MAX_VALUE_BYTES
+from ...keys import MAX_VALUE_BYTES, table_in
 from ...timelines.chunks import is_in_chunks
 from ...timelines.heads import PART_BYTES, Head, head_of, length_of
 from ...timelines.packed_items import Item
+from ...timelines.version_bases import VersionBases
 from ..schema import types
 from ..schema.errors import BadRange, NoItem
+from .conditional_reads import SameAt
 from .counted_reads import ReadReservation
 from .limits import TRANSFER_BYTES, UNCOUNTED_BYTES
 from .requests import Request
@@ -45,11 +47,16 @@ async def item_response(
         if is_in_chunks(item.id, item.value):
             await store.whole_values.join([(timeline, item)])  # converts it
             continue
-        if (known := await request.unchanged_since(item.version, version)) is not None:
+        if (known := await request.unchanged_since(item.version, version, _base_of(request, timeline))) is not None:
             return not_modified(known)
         if (response := await _value_response(request, timeline, item, version)) is not None:
             return response
         request.call.release_large()
+
+
+def _base_of(request: Request, timeline: bytes) -> int:
+    bases = request.store.view.routing.topology.version_bases
+    return VersionBases(bases).of_table(table_in(timeline)) if bases else 0
 
 
 async def _value_response(request: Request, timeline: bytes, item: Item, version: int) -> web.StreamResponse | None:
@@ -65,9 +72,7 @@ async def _value_response(request: Request, timeline: bytes, item: Item, version
         etag = http.headers.get("If-Range", headers["ETag"])
         # The ETag is the timeline's version, so writes to other items change it. They must not restart a download.
         known = _strong_etag(etag)
-        is_same = known is not None and item.version <= int(known[1]) <= version
-        if known is not None and is_same and "If-Range" in http.headers:
-            is_same = await request.is_own_version(int(known[1]))
+        is_same = known is not None and int(known[1]) in SameAt(item.version, version, _base_of(request, timeline))
         if is_same and (asked := byte_range(http.headers["Range"], length)):
             status, span = 206, asked
             headers |= {"ETag": etag, "Content-Range": f"bytes {span[0]}-{span[-1]}/{length}"}

@@ -33,17 +33,12 @@ _PATH: dict[str, dict[str, Any]] = {
     "timestamp": msgspec.json.schema(types.Time),
     "link": {**_TEXT, "minLength": 1, "description": "The end of the `path` from issueLink."},
 }
-_VERSIONS_OF = (
-    "The `cluster_id` of the cluster that has issued the versions in the conditions. Another cluster, such as a "
-    "restored one, responds with 400 to If-Match and unchanged_since, and never with 304."
-)
 _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     "If-Match": {
         **_TEXT,
         "pattern": ETAG_PATTERN,
         "description": 'The version (ETag) that the timeline must have; "0": never written.',
     },
-    types.CLUSTER_HEADER: {**_TEXT, "description": _VERSIONS_OF},
     types.UNIT_HEADER: {
         **_TEXT,
         "description": "The `per_second` in which a client has converted the request's times, also those of a read. "
@@ -70,7 +65,6 @@ _RANGE_HEADERS = {
 _READ_CONDITIONS = {
     "If-Match": "ETags. Respond with 412 unless what is read is as it was at one of them.",
     "If-None-Match": "ETags. Respond with 304 if what is read is as it was at one of them.",
-    types.CLUSTER_HEADER: _VERSIONS_OF,
 }
 _RESPONSE_HEADERS = {
     "Content-Range": "The bytes that are sent, and the length of the value.",

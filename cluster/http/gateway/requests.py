@@ -12,12 +12,10 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 import msgspec.inspect
 
-from ...client.watch_marks import WatchMark
-from ...client.watches.restore_record import marked_by_this_cluster
 from ...errors import InvalidRequest
 from ..schema import types
 from ..schema.surrogates import why_invalid
-from .conditional_reads import unchanged_since
+from .conditional_reads import SameAt, unchanged_since
 from .error_messages import Condition
 
 if TYPE_CHECKING:
@@ -137,29 +135,10 @@ class Request:
         since = getattr(self.query, "unchanged_since", None)
         return Condition(since, f"unchanged_since={since}") if isinstance(since, int) else None
 
-    def require_own_condition(self) -> None:
-        """Raise InvalidRequest if the request says that its condition is a version of another cluster."""
-        headers, own = self.call.request.headers, self.store.cluster_id
-        if (cluster := headers.get(types.CLUSTER_HEADER)) and cluster != own:
-            condition = self.condition()
-            if (condition and condition.version) or (self.route.conditional and "If-Match" in headers):
-                raise InvalidRequest(
-                    f"the condition is a version of cluster {cluster[:64]!a}, but this is cluster {own}, which may "
-                    "have been restored from its backup: connect again, and read again"
-                )
-
-    async def is_own_version(self, version: int) -> bool:
-        """Return whether a version in the request, which the timeline has reached, was issued by this cluster."""
-        mark = WatchMark(version, self.call.request.headers.get(types.CLUSTER_HEADER, ""))
-        return bool(await marked_by_this_cluster(self.store, {b"": mark}))
-
-    async def unchanged_since(self, oldest: int, version: int) -> int | None:
+    async def unchanged_since(self, oldest: int, version: int, base: int = 0) -> int | None:
         """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""
-        headers = self.call.request.headers
-        known = unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), oldest, version)
-        if known is None or headers["If-None-Match"].strip() == "*":
-            return known
-        return known if await self.is_own_version(known) else None
+        headers, same = self.call.request.headers, SameAt(oldest, version, base)
+        return unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), same)
 
 
 def unquoted(text: str) -> bytes:

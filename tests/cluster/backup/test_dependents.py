@@ -23,6 +23,7 @@ from timetier.cluster.backup.destinations import LastBackup, last_backup_in, rec
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.client.catalog.drop_links import notes_timeline
+from timetier.cluster.client.chunk_notes import unannounced_timeline
 from timetier.cluster.client.consumers.group_erasure import recall_work
 from timetier.cluster.client.consumers.groups import Group, list_groups, list_timeline
 from timetier.cluster.client.consumers.positions import POSITION, RECORD
@@ -30,9 +31,8 @@ from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.client.large.manifests import Stage, decode_manifest
 from timetier.cluster.client.large.upload import Upload
 from timetier.cluster.client.spans import TimelineSpan, read_span
-from timetier.cluster.client.transport.single_calls import write_one
+from timetier.cluster.client.transport.single_calls import read_version, write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
-from timetier.cluster.client.watches.restore_record import restore_record_timeline
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.http.gateway.revocations import Revocations
 from timetier.cluster.http.gateway.rights import Rights
@@ -332,7 +332,7 @@ def test_chunks_are_searched_for_when_their_notes_are_lost(tmp_path: Path) -> No
         assert (await cluster.run(read_record(view, SinkSettings())))[0].chunk_search == BLOCKS
         await mend(cluster, own(cluster, b"chunks"))
         assert not await cluster.run(never_had_chunks(view))
-        assert not await items_of(cluster, restore_record_timeline(cluster.topology.buckets))
+        assert not await items_of(cluster, unannounced_timeline(cluster.topology.buckets))
 
     on_cluster(tmp_path, steps)
 
@@ -388,7 +388,7 @@ def test_backups_go_on_and_what_they_need_is_said(tmp_path: Path) -> None:
         await cluster.run(folders_token(view, SinkSettings()))
         assert (await mend(cluster, own(cluster, b"backups"), own(cluster, b"prefixes"), own(cluster, b"restore"))).ok
         assert await cluster.run(last_backup_in(view, target)) == LastBackup("", 7)
-        assert await items_of(cluster, restore_record_timeline(cluster.topology.buckets))
+        assert await cluster.run(read_version(view, unannounced_timeline(cluster.topology.buckets), 10.0))
 
         await leave(cluster, own(cluster, b"prefixes"), {})
         assert "--take-over" in (await mend(cluster, own(cluster, b"prefixes"))).advice[0]

@@ -1,4 +1,4 @@
-"""A restored cluster gives versions again. A follower's copy ends right whatever it has kept of the lost one."""
+"""A version that a program has kept of a lost cluster names the same state in a restored one, or none."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusters.scripted_cluster import QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
 from timetier import Batch, VersionConflict
 from timetier.cluster.backup.reader import find_backup
-from timetier.cluster.backup.restore import restore_backup, trust_versions
+from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.store import AsyncStore
@@ -42,7 +42,6 @@ async def opened(tmp_path: Path, name: str, backup: str = "") -> AsyncIterator[t
     ):
         table = store.table("t")
         if backup:
-            assert (await anext(table.watch(OWNERS[0], after=1))).kind == "restart"  # this must not make it trust
             target = Target.of(str(tmp_path / "backups"))
             manifest = find_backup(target, backup)
             await restore_backup(cluster.view, cluster.client, cluster, target, manifest, settings=QUICK)
@@ -86,69 +85,98 @@ async def lose(tmp_path: Path) -> Followed:
         return await follow(table, None, 0)
 
 
+def conditional_writes(table: AsyncTable, owner: str) -> list[Callable[..., Awaitable[object]]]:
+    return [
+        partial(table.put, owner, 1, b"x"),
+        partial(table.put_many, [(owner, 1, b"x")]),
+        partial(table.append, owner, b"x"),
+        partial(table.append_many, [(owner, b"x")]),
+        partial(table.delete, owner, 1, id=b""),
+        partial(table.delete_many, [(owner, 1, b"")]),
+        partial(table.delete_range, owner, before=1),
+        partial(table.apply, owner, Batch().append(b"x")),
+        partial(table.delete_timeline, owner),
+    ]
+
+
+async def versions_in(table: AsyncTable) -> list[int]:
+    return [page.version for page in await table.timelines(OWNERS)]
+
+
 @pytest.mark.medium
 def test_what_was_kept_of_the_lost_cluster_leads_to_a_restart(tmp_path: Path) -> None:
     async def main() -> None:
         lost = await lose(tmp_path)
-        async with opened(tmp_path, "restored", "first") as (cluster, table):
-            for count in (1, 1, 2):  # the marks are ahead of the timelines, level with them, and behind
+        async with opened(tmp_path, "restored", "first") as (_, table):
+            for count in (0, 1, 1, 2):
                 await write(table, f"new {(await table.timeline(OWNERS[0])).version}", count)
                 for after in (lost.versions, lost.marks):
                     again = await follow(table, lost, after)
                     assert again.restarts == set(OWNERS)
             await write(table, "later", 1)
-            assert not (await follow(table, again, again.marks)).restarts
-            assert (await follow(table, again, again.versions)).restarts == set(OWNERS)
-            await trust_versions(cluster.view, cluster.client)
-            assert not (await follow(table, again, again.versions)).restarts
-            assert (await follow(table, lost, lost.marks)).restarts == set(OWNERS)
+            for after in (again.versions, again.marks):
+                assert not (await follow(table, again, after)).restarts
 
     asyncio.run(main())
 
 
 @pytest.mark.medium
-def test_each_restore_begins_another_history(tmp_path: Path) -> None:
+def test_watches_and_consumers_go_on_from_the_versions_of_the_backup(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with opened(tmp_path, "lost") as (cluster, table):
+            await write(table, "saved", 2, OWNERS[:1])
+            async for work in table.consume("g", drain=True):
+                await work.done()
+            await back_up(cluster, tmp_path, "first")
+            saved = await follow(table, None, 0)
+        async with opened(tmp_path, "restored", "first") as (_, table), table.watch(OWNERS[0]) as running:
+            assert await versions_in(table) == [2, 0]
+            assert not [work async for work in table.consume("g", drain=True)]
+            await write(table, "new", 2)
+            assert not (await follow(table, saved, saved.versions)).restarts
+            version = await table.delete(OWNERS[0], 0, id="saved")
+            told = [await anext(running) for _ in range(3)]
+            assert [(one.kind, version - one.version) for one in told] == [("put", 2), ("put", 1), ("delete", 0)]
+            done = {}
+            async for work in table.consume("g", drain=True):
+                assert not work.missed_deletions
+                done[work.owner] = [change.kind for change in work.changes]
+                await work.done()
+            assert done == {OWNERS[0]: ["put", "put", "delete"], OWNERS[1]: ["put", "put"]}
+
+    asyncio.run(main())
+
+
+@pytest.mark.medium
+def test_no_restore_gives_a_version_that_another_cluster_has_given(tmp_path: Path) -> None:
     async def main() -> None:
         await lose(tmp_path)
-        async with opened(tmp_path, "restored", "first") as (cluster, table):
-            await trust_versions(cluster.view, cluster.client)
-            await write(table, "new", 1)
-            await back_up(cluster, tmp_path, "second")
-            await write(table, "lost again", 1)
-            lost = await follow(table, None, 0)
-        for backup in ("first", "second"):
-            async with opened(tmp_path, f"from-{backup}", backup) as (_, table):
-                await write(table, "newer", 3)
-                for after in (lost.versions, lost.marks):
-                    assert (await follow(table, lost, after)).restarts == set(OWNERS)
+        highest = 4
+        for name, backup in (("second", "first"), ("third", "second"), ("again", "second"), ("older", "first")):
+            async with opened(tmp_path, name, backup) as (cluster, table):
+                await write(table, name, 1)
+                assert min(await versions_in(table)) > highest
+                await back_up(cluster, tmp_path, name)
+                await write(table, "lost again", 1)
+                highest = max(await versions_in(table))
+                assert highest < 2**53
 
     asyncio.run(main())
 
 
 @pytest.mark.medium
-def test_no_write_takes_a_mark_of_the_lost_cluster_for_the_version_that_is_given_again(tmp_path: Path) -> None:
+def test_only_the_versions_of_the_backup_match_after_a_restore(tmp_path: Path) -> None:
     async def main() -> None:
         lost = await lose(tmp_path)
         async with opened(tmp_path, "restored", "first") as (_, table):
-            await write(table, "new", 2)
-            for owner in OWNERS:
-                version = lost.versions[owner]
-                assert (await table.timeline(owner)).version == version
-                writes: list[Callable[..., Awaitable[object]]] = [
-                    partial(table.put, owner, 1, b"x"),
-                    partial(table.put_many, [(owner, 1, b"x")]),
-                    partial(table.append, owner, b"x"),
-                    partial(table.append_many, [(owner, b"x")]),
-                    partial(table.delete, owner, 1, id=b""),
-                    partial(table.delete_many, [(owner, 1, b"")]),
-                    partial(table.delete_range, owner, before=1),
-                    partial(table.apply, owner, Batch().append(b"x")),
-                    partial(table.delete_timeline, owner),
-                ]
-                for call in writes:
-                    with pytest.raises(VersionConflict, match="of another cluster"):
-                        await call(if_version=lost.marks[owner])
-                for done, call in enumerate(writes):
-                    await call(if_version=table.mark(version + done))
+            for owner, saved in zip(OWNERS, (2, 0), strict=True):
+                version = saved
+                for call in conditional_writes(table, owner):
+                    for stale in {*range(lost.versions[owner] + 1), lost.marks[owner]} - {version}:
+                        with pytest.raises(VersionConflict):
+                            await call(if_version=stale)
+                    await call(if_version=version)
+                    before, version = version, (await table.timeline(owner)).version
+                    assert version == before + 1 or (before == saved and version > lost.versions[owner])
 
     asyncio.run(main())

@@ -25,6 +25,7 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.timelines.version_bases import with_base
 
 from clusters.in_process import InProcessCluster, Node
 from clusters.storage_cluster import DAY_US, topology
@@ -100,6 +101,9 @@ class ClockedCluster(InProcessCluster):
         """Change fields of the table's policy."""
         self.policy = msgspec.structs.replace(self.policy, **changes)
         self.change_topology(tables={"t": self.policy})
+
+    async def raise_version_base(self, table: str, base: int) -> None:
+        self.change_topology(version_bases=with_base(self.topology.version_bases, table, base))
 
     async def set_restoring(self, restore: str, phase: str) -> None:
         """See `RestoreControl`."""

@@ -103,6 +103,11 @@ class ScriptedCluster(InProcessCluster):
 
     # ------------------------------------------------------------ the Router
 
+    async def raise_version_base(self, table: str, base: int) -> None:
+        self.router.raise_version_base(table, base)
+        self.change_topology(version_bases=self.router.topology().version_bases)
+        self.view.update(self.topology)
+
     async def set_restoring(self, restore: str, phase: str) -> None:
         """Set the phase of a restore as the Router does: durably first, then on all nodes."""
         self.router.set_restoring(restore, phase)

@@ -161,8 +161,10 @@ class RunChecks:
 
     def _check_majority(self, name: str, timeline: bytes, number: int, request_ids: list[bytes]) -> None:
         """Check that an entry that a replica considers chosen is on the disks of a majority."""
+        jumped_from = self.truth.of(timeline).entries[number].jumped_from
+        accepted_as = number if jumped_from is None else jumped_from + 1
         copies = max(
-            sum(_holds_entry(disk.engine.synced, timeline, number, request_ids) for disk in disks)
+            sum(_holds_entry(disk.engine.synced, timeline, accepted_as, request_ids) for disk in disks)
             for disks in self._disks_of(timeline)
         )
         if copies < 2 and not self._world.lately_lost():
@@ -520,9 +522,8 @@ def _entry(engine: SimEngine, timeline: bytes, number: int, request_ids: list[by
     for key in record.keys:
         row = engine.peek(row_key(timeline, key, number)) if key else None
         values.append(decode_row(row)[2] if row is not None else b"")
-    return Entry(
-        tuple(record.request_ids), record.origin, record.written, record.kinds, tuple(record.keys), tuple(values)
-    )
+    items, jumped_from = (record.kinds, tuple(record.keys), tuple(values)), record.jump and record.jump[0]
+    return Entry(tuple(record.request_ids), record.origin, record.written, *items, jumped_from)
 
 
 def noted_life(rows: dict[bytes, bytes], replica: int) -> Life | None:

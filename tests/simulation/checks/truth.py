@@ -21,7 +21,10 @@ Report = Callable[[str, str], None]
 
 @dataclass(frozen=True)
 class Entry:
-    """One chosen entry. `keys` None: only the request ids are known, from a state transfer."""
+    """One chosen entry. `keys` None: only the request ids are known, from a state transfer.
+
+    `jumped_from`: the version before it, if it is the first after a restore.
+    """
 
     request_ids: tuple[bytes, ...]
     origin: Life | None = None
@@ -29,6 +32,7 @@ class Entry:
     kinds: bytes = b""
     keys: tuple[bytes, ...] | None = None
     values: tuple[bytes, ...] = ()
+    jumped_from: int | None = None
 
     def __str__(self) -> str:
         ids = " ".join(request_id[-2:].hex() for request_id in self.request_ids)
@@ -122,10 +126,13 @@ class History:
             for key, value in zip(entry.keys, entry.values, strict=True)
         }
 
+    def _next_version(self) -> int:
+        last = next(reversed(self.entries), 0)
+        return last if last and self.entries[last].jumped_from == self.version else self.version + 1
+
     def advance(self) -> None:
         """Compute the states that follow from the known entries."""
-        while (entry := self.entries.get(self.version + 1)) is not None and entry.keys is not None:
-            version = self.version + 1
+        while (entry := self.entries.get(version := self._next_version())) is not None and entry.keys is not None:
             items = dict(self.states[self.version])
             for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
                 if kind == WIPE:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.client.catalog.drop_links import notes_timeline
+from timetier.cluster.client.chunk_notes import unannounced_timeline
 from timetier.cluster.client.consumers.positions import STATE_TABLE
-from timetier.cluster.client.watches.restore_record import restore_record_timeline
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.placement.bucket_timelines import timeline_in_bucket
 from timetier.cluster.placement.static_map import load_map
@@ -37,7 +37,7 @@ class VersionCacheChecks:
         self._truth = truth
         self._report = report
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
-        own = [run_timeline(BUCKETS), restore_record_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
+        own = [run_timeline(BUCKETS), unannounced_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
         own += [
             notes_timeline(BUCKETS),
             *(
