@@ -85,9 +85,10 @@ async def expect_writable(cluster: ScriptedCluster, expected: Pages) -> None:
     for timeline, (version, _) in list(expected.items())[::7]:
         with pytest.raises(VersionConflict):
             await cluster.put(timeline, {item_key(5_000): b"no"}, if_version=version - 1)
-        assert await cluster.put(timeline, {item_key(5_000): b"yes"}, if_version=version) == cluster.topology.version_bases[""] + 1
+        written = await cluster.put(timeline, {item_key(5_000): b"yes"}, if_version=version)
+        assert written == cluster.topology.version_bases[""] + 1
         found = (await cluster.pages([timeline]))[timeline]
-        assert (found[0], found[1][0][:3]) == (version + 1, (item_key(5_000), b"yes", version + 1))
+        assert (found[0], found[1][0][:3]) == (written, (item_key(5_000), b"yes", written))
 
 
 @pytest.mark.long

@@ -38,7 +38,7 @@ def test_a_lost_version_matches_no_item_although_that_is_older(gateway: ServedGa
     same, other = [304, 206, 200], [200, 200, 412]
     assert [statuses(version) for version in (1, 2, 3)] == [same, same, other]
     written = gateway.request("PUT", f"{PAGE}/3", b"new", headers={"If-Match": '"2"', "Versions-Of": "lost"})
-    assert written.json()["version"] == LEAST_BASE + 1
+    assert written.json["version"] == LEAST_BASE + 1
     gateway.request("PUT", f"{PAGE}/4", b"new")
     assert [statuses(version) for version in (1, 3, LEAST_BASE + 1, LEAST_BASE + 2)] == [same, other, same, same]
     assert gateway.request("GET", PAGE, headers={"If-None-Match": '"3"'}).status == 200
