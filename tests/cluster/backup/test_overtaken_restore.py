@@ -77,7 +77,7 @@ def test_an_overtaken_restore_brings_no_erased_value_back_and_says_so_at_once(tm
         assert not cold_files()
         epoch, began_s = cluster.topology.epoch, cluster.now()
         carrier.goes_on.set()
-        with pytest.raises(RestoreEnded, match=r"another command has finished the restore .* the cluster serves"):
+        with pytest.raises(RestoreEnded, match=r"another command has ended the restore .* The cluster serves"):
             await first
         assert not cold_files() and cluster.topology.epoch == epoch and cluster.now() - began_s < QUICK.max_wait_s
         assert not any(page.items for page in await cluster.table.timelines(OWNERS))
