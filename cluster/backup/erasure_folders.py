@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -26,8 +27,18 @@ from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support import formatting
-from .destinations import KnownFolder, known_folders, last_backup_in, note_folder, origins_of
-from .erasure_files import Origin, RecordFile, Records, record_files, version_in, write_origins, write_records
+from .destinations import KnownFolder, known_folders, last_backup_in, note_folder, note_origins, origins_of
+from .erasure_files import (
+    Origin,
+    RecordFile,
+    Records,
+    read_origins,
+    record_files,
+    version_in,
+    write_origins,
+    write_records,
+)
+from .format import Manifest
 from .leases import cluster_tag
 from .reader import complete_backups
 from .redacted_uri import RedactedUri
@@ -145,6 +156,13 @@ class RecordFolders:
 
         reasons = await asyncio.gather(*(update(uri, self._folders[place]) for uri, place in places.items()))
         return {uri: reason for uri, reason in zip(places, reasons, strict=True) if reason}
+
+
+async def note_restore(view: View, carrier: Carrier, target: Target, manifest: Manifest) -> None:
+    """Let a restored cluster know its origins, and their folder. It can be repeated. Raises the store's errors."""
+    earlier = await asyncio.to_thread(read_origins, target, cluster_tag(manifest.cluster_id))
+    await drive(note_origins(view, [Origin(manifest.cluster_id, time.time_ns() // 1_000), *earlier]), carrier)
+    await drive(note_folder(view, target), carrier)
 
 
 async def _try_new(view: View, carrier: Carrier, folder: RecordFolder) -> None:

@@ -178,7 +178,7 @@ async def restore_table(
     saved = [one for one in manifest.saved_groups.groups if one.table == choice.table and owner is None]
     groups = await asyncio.to_thread(TableGroups, view, target, manifest, saved, into)
     source = await asyncio.to_thread(ColdSource, target, manifest, elsewhere)
-    erased = await asyncio.to_thread(ErasedSince, target, manifest)
+    erased = await asyncio.to_thread(ErasedSince, target, manifest, view.routing.topology.cluster_id)
     report = TableRestoreReport(manifest.name, choice.table, into, warnings=erased.warnings)
     with closing(source), closing(TableItems(target, manifest, source, [table], owner)) as items:
         run = _TableRestore(view, carrier, choice, items, groups, erased, plan, versions, report, bytes_per_s)
