@@ -114,7 +114,7 @@ class AsyncLocalStore(LocalClient):
         if wrong := [key for key, one in policy.items() if not isinstance(one, str | int | float | None)]:
             raise InvalidRequest(f"{wrong[0]}={policy[wrong[0]]!r}: pass it as in the configuration")
         written = await drive(written_tables(self.view, with_emptied=True), self.carrier)
-        await self.router_call("set_table", table, policy, table not in written)
+        await self.change_policy(table, policy, is_empty=table not in written)
         await self.refresh_topology()
 
     async def sink(

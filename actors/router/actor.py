@@ -170,14 +170,19 @@ class Router(BaseRouter):
         """Put another configuration in force; see `Settings.replace_config`."""
         parsed = Config.from_json(config)
         service = await self._startup.opened()
-        written = None
-        if service.state.settings.changes_units(parsed, is_undo=is_undo) and service.storage is not None:
-            written = await service.storage.written_tables()
-        await service.commit(
-            lambda state: state.settings.replace_config(
-                parsed, machines, is_proven=is_proven, is_undo=is_undo, written=written
+
+        async def commit(written: set[str] | None) -> int:
+            return await self._commit_for_epoch(
+                lambda state: state.settings.replace_config(
+                    parsed, machines, is_proven=is_proven, is_undo=is_undo, written=written
+                )
             )
-        )
+
+        if (tables := service.state.settings.changes_units(parsed, is_undo=is_undo)) and service.storage is not None:
+            # Nodes may be down because of the very configuration that is undone.
+            await service.storage.change_units(tables, commit, needs_all=not is_undo)
+        else:
+            await commit(None)
 
     async def former_config(self) -> str:
         """Return the configuration that `replace_config` has replaced, as JSON; "" if there is none."""

@@ -17,6 +17,7 @@ from random import Random
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
 from ...cluster.client.catalog.table_listing import written_tables
+from ...cluster.client.catalog.unit_change import change_units
 from ...cluster.client.transport.probes import Prober
 from ...cluster.client.transport.topology_poller import TopologyPoller
 from ...cluster.config.tls import client_tls
@@ -49,10 +50,13 @@ class StorageAccess:
         async with self.connect() as (view, carrier):
             return await drive(overdue_tables(view, time.time_ns() // 1_000, waited_s), carrier)
 
-    async def written_tables(self) -> set[str]:
-        """Return the tables that were ever written to. Raises TimeTierError."""
+    async def change_units(
+        self, tables: list[str], commit: Callable[[set[str]], Awaitable[int]], *, needs_all: bool
+    ) -> None:
+        """See `unit_change.change_units`. `commit` is given all tables with data. Raises TimeTierError."""
         async with self.connect() as (view, carrier):
-            return await drive(written_tables(view, with_emptied=True), carrier)
+            written = await drive(written_tables(view, with_emptied=True), carrier)
+            await change_units(view, carrier, tables, lambda more: commit(written | more), needs_all=needs_all)
 
     async def convert_chunks(self) -> None:
         """Convert the large values that an earlier release stored in chunks. Raises TimeTierError."""

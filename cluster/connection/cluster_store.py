@@ -11,6 +11,7 @@ from typing import Any
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..carriers.direct import DirectCarrier
+from ..client.catalog.unit_change import change_units
 from ..client.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER
 from ..client.store import AsyncStore
 from ..client.store_interface import TableStore
@@ -100,6 +101,23 @@ class ClusterStore(AsyncStore):
                 logger.warning("continuing with the former certificate authority: %s", error.message)
         self.config = config
         self.view.settings = settings_of(config.client)
+
+    async def change_policy(
+        self, name: str, changes: dict[str, Any] | None, *, is_empty: bool, corrects_unit: bool = False
+    ) -> None:
+        """Change a table's policy; see `TableOverrides.set_table`. `corrects_unit`: its data was always in the new one.
+
+        Raises InvalidRequest, Unavailable, OutcomeUnknown.
+        """
+        before, after = await self.router_call("plan_table", name, changes, is_empty or corrects_unit)
+        has_other_unit = before and after and before["timestamp_unit"] != after["timestamp_unit"]
+
+        async def commit(written: set[str]) -> int:
+            may_change_unit = corrects_unit or (is_empty and name not in written)
+            return int(await self.router_call("set_table", name, changes, may_change_unit))
+
+        await self.refresh_topology()
+        await change_units(self.view, self.carrier, [name] if has_other_unit else [], commit)
 
     async def _unset_policy(self, name: str, *, keep_unit: bool) -> None:
         await self.router_call("unset_table", name, keep_unit)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
+from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
+from ..placement.topology import CHECKED_UNITS
 from .base import NO_LIFE, Ballot, Life, Message
 from .damage import Lost
 from .peers import Value
@@ -181,6 +185,28 @@ class Tables(Message):
     names: list[bytes]
     next_bucket: int
     emptied: list[bytes] = []
+
+
+class PauseTables(Message):
+    """Request to refuse writes to some `tables` for `seconds`, while their unit changes; "" is all without a policy.
+
+    It replaces the earlier request with the same `name`.
+    """
+
+    gate: ClassVar[Gate] = CHECKED_UNITS
+
+    name: bytes
+    tables: list[str]
+    seconds: float
+
+
+class TablesPaused(Message):
+    """Response to `PauseTables`. `epoch`: of the node's topology. `busy`: those with writes that are under way."""
+
+    gate: ClassVar[Gate] = CHECKED_UNITS
+
+    epoch: int
+    busy: list[str]
 
 
 class ChosenList(Message):

@@ -12,5 +12,6 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
   afterwards `copy_check.py`.
 - Finding, cutting out and healing damage: `damage/`. The files that were cut out: `set_aside.py`.
 - Whether its settings still fit its data: `capacity.py`.
-- Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`.
+- Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`,
+  `paused_tables.py`.
 """

@@ -136,7 +136,7 @@ def set_command(
             raise click.UsageError(f"{what}: --json requires --yes")
         note("\n".join(warnings))
         click.confirm("change the policy?", abort=True, err=True)
-    run_async(_set_table(cluster.namespace, name, wanted, is_empty=plan.is_empty or correct_unit))
+    run_async(_set_table(cluster.namespace, name, wanted, plan, correct_unit=correct_unit))
     found = {"table": name, "before": plan.before, "after": plan.after}
     show(found, f"table {name}: {_differences_text(plan)}", as_json=cluster.as_json)
 
@@ -253,12 +253,14 @@ async def _drop_table(namespace: str, name: str, progress: Callable[[int, int], 
         return dropped, name in store.view.routing.topology.tables
 
 
-async def _set_table(namespace: str, name: str, changes: Policy | None, *, is_empty: bool) -> None:
+async def _set_table(
+    namespace: str, name: str, changes: Policy | None, plan: PolicyEdit, *, correct_unit: bool
+) -> None:
     """Change a policy. Raises InvalidRequest, Unavailable."""
     from ...actors.client.connection import connect_async
 
     async with await connect_async(namespace=namespace) as store:
-        await store.router_call("set_table", name, changes, is_empty)
+        await store.change_policy(name, changes, is_empty=plan.is_empty, corrects_unit=correct_unit)
 
 
 # ---------------------------------------------------------------- output

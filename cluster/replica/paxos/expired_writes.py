@@ -6,7 +6,8 @@ one, and readers go by the greatest that they hear of (`client/catalog/horizon_l
 
 A replica may lack a horizon that was chosen. So it leaves an item to the other replicas if that lies below a horizon
 that it has accepted, or that a peer has told of (`storage/peer_horizons.py`), or if it is older than a retention that
-has ended since a peer was last heard.
+has ended since a peer was last heard. After a start it can't know which retentions have ended, so until it has heard a
+peer it leaves all such items to them.
 
 As in `time_bounds.py`, this holds only for the times that callers give to puts and appends.
 """
@@ -19,7 +20,7 @@ from collections.abc import Sequence
 
 from ...blocks.link import decode_horizon, horizon_key
 from ...errors import TimeTierError
-from ...keys import MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
+from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
 from ...messages import APPEND, CLOCK_TOLERANCE_US, EXPIRED, EXPIRED_WRITES, PUT, UNAVAILABLE, Horizons, Write
 from ...placement.topology import TablePolicy, Topology
 from ..state.core import Core
@@ -34,10 +35,13 @@ _MOST_EARLIER = 16
 
 
 class ExpiredWrites:
-    """Judges the writes that one replica is sent. `needs_peer`: it waits to `hear` one that has the same horizons."""
+    """Judges the writes that one replica is sent. `needs_peer`: it waits to `hear` one that has the same horizons.
+
+    `has_heard_none`: it has not heard any peer since it began to judge.
+    """
 
     def __init__(self, core: Core, links: LinkIndex, settle: Settle) -> None:
-        self.needs_peer = False
+        self.needs_peer = self.has_heard_none = False
         self._core = core
         self._links = links
         self._settle = settle
@@ -54,7 +58,9 @@ class ExpiredWrites:
         if before is not None and (before.tables, before.default_table) == (topology.tables, topology.default_table):
             return
         self.needs_peer = bool(self._core.peers)
-        if before is not None and self.needs_peer:
+        if before is None:
+            self.has_heard_none = self.needs_peer
+        elif self.needs_peer:
             self._earlier.append(before)
         policies = [*topology.tables.values(), topology.default_table]
         self._has_retention = any(policy and policy.retention for policy in policies)
@@ -64,6 +70,7 @@ class ExpiredWrites:
         self.needs_peer = peer.horizon_hash != self._core.summaries.horizon_hash
         self._of_peer = peer.highest if self.needs_peer else {}
         self._earlier.clear()
+        self.has_heard_none = False
 
     def refusals(self, message: Write, lows: Sequence[int], now_us: int, now: float) -> dict[int, OutOfBounds]:
         """Return the requests with an item that is too old, by index. `lows`: where the items of each begin.
@@ -132,6 +139,8 @@ class ExpiredWrites:
         """Return how high a horizon can be that this replica lacks, and that the table's retention does not explain."""
         if not self.needs_peer:
             return MIN_TIMESTAMP
+        if self.has_heard_none:
+            return MAX_TIMESTAMP
         policies = filter(None, [topology.policy(table.decode(errors="replace")) for topology in self._earlier])
         return max([self._of_peer.get(table, MIN_TIMESTAMP), *(policy.expired_before(now_us) for policy in policies)])
 

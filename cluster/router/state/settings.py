@@ -109,10 +109,10 @@ class Settings:
         """Return the configuration that `start_with` puts in force."""
         return without_stricter_policies((self._store.config, self._store.data.tables), self._successor(config))
 
-    def changes_units(self, config: Config, *, is_undo: bool) -> bool:
-        """Return whether `config` changes a timestamp unit, so that `replace_config` needs `written`."""
+    def changes_units(self, config: Config, *, is_undo: bool) -> list[str]:
+        """Return the tables whose unit `config` changes, for which `replace_config` needs `written`; "" for others."""
         tables = self._tables_under(config, is_undo=is_undo)
-        return bool(tables_with_other_unit((self._store.config, self._store.data.tables), (config, tables)))
+        return tables_with_other_unit((self._store.config, self._store.data.tables), (config, tables))
 
     def replace_config(
         self,

@@ -170,6 +170,12 @@ BUGS = [
         [Edit("ExpiredWrites._may_be_missed", "not self.needs_peer", "True")],
         schedule="test_a_replica_that_has_missed_a_horizon_hides_no_write",
     ),
+    Bug(
+        "horizon missed before a start",
+        "a replica that has heard no peer leaves items to its peers",
+        [Edit("ExpiredWrites._may_be_missed", "if self.has_heard_none:", "if False:")],
+        schedule="test_a_replica_that_has_just_started_hides_no_write",
+    ),
     # ---- lowering a horizon
     Bug(
         "late deletion of a reset",

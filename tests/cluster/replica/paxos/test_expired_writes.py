@@ -14,7 +14,7 @@ from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US
 from hypothesis import given
 from hypothesis import strategies as st
-from timetier import Batch, Expired, WriteManyError
+from timetier import Batch, Expired, Unavailable, WriteManyError
 from timetier.cluster.blocks.link import encode_horizon, horizon_key
 from timetier.cluster.client.transport.reads_and_writes import WriteBatch, WriteRequest
 from timetier.cluster.client.transport.single_calls import write_one
@@ -22,9 +22,11 @@ from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.keys import MIN_TIMESTAMP, bucket_of, is_system, item_key, system_timeline, timeline_key
 from timetier.cluster.messages import (
     EXPIRED,
+    OK,
     PUT,
     TOO_FAR_BEHIND,
     UNAVAILABLE,
+    AskHorizons,
     Chosen,
     ChosenAll,
     PeerBatch,
@@ -136,6 +138,49 @@ def test_a_replica_that_has_missed_a_horizon_hides_no_write(tmp_path: Path) -> N
                 await cluster.table.put("a", OLD_US, b"")
             assert (await cluster.table.timeline("a")).version == 0
             await (asyncio.sleep(1) if when == "at once" else cluster.restart(lagging))
+
+    play(tmp_path, steps)
+
+
+@pytest.mark.medium
+def test_a_replica_that_has_just_started_hides_no_write(tmp_path: Path) -> None:
+    """It has missed a retention, a sink and the end of that retention. Its peers vote, but tell it nothing."""
+
+    async def steps(cluster: ClockedCluster) -> None:
+        def keep_behind(node: str, message: object) -> None:
+            withhold(node, message)
+            if isinstance(message, AskHorizons):
+                raise Unavailable("too busy")
+
+        await cluster.table.put("b", OLD_US, b"")
+        lagging = cluster.names[cluster.first_replica("a")]
+        cluster.withhold(lagging, is_system)
+        withhold = cluster.intercept
+        cluster.change_policy(retention=RETENTION_US)
+        await cluster.sink()
+        cluster.change_policy(retention=0)
+        await asyncio.sleep(1)
+        cluster.intercept = keep_behind
+        await cluster.restart(lagging)
+        with pytest.raises(Expired):
+            await cluster.table.put("a", OLD_US, b"")
+        assert (await cluster.table.timeline("a")).version == 0
+        assert await cluster.table.put("a", NOW_US, b"") == 1
+
+    play(tmp_path, steps)
+
+
+def test_the_first_write_after_a_start_waits_for_a_peer(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        first, *others = cluster.names
+        await cluster.stop_nodes(*cluster.names)
+        await cluster.start(first, wait=False)
+        await asyncio.sleep(0.6)
+        await cluster.start(*others, wait=False)
+        await cluster.ready()
+        request = WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(OLD_US)], [b""])
+        answer = await cluster.client.call(first, WriteBatch(cluster.store.view, [request], 1.0).message([0], 900), 1.0)
+        assert isinstance(answer, Written) and answer.outcomes[0] == OK
 
     play(tmp_path, steps)
 
