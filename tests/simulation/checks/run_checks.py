@@ -161,8 +161,7 @@ class RunChecks:
 
     def _check_majority(self, name: str, timeline: bytes, number: int, request_ids: list[bytes]) -> None:
         """Check that an entry that a replica considers chosen is on the disks of a majority."""
-        jumped_from = self.truth.of(timeline).entries[number].jumped_from
-        accepted_as = number if jumped_from is None else jumped_from + 1
+        accepted_as = self.truth.of(timeline).entries[number].accepted_as(number)
         copies = max(
             sum(_holds_entry(disk.engine.synced, timeline, accepted_as, request_ids) for disk in disks)
             for disks in self._disks_of(timeline)
@@ -217,7 +216,7 @@ class RunChecks:
                 told = f"{show_key(key)} = {value[:24]!r}"
                 self._report("acknowledged writes survive", f"{who} was told that {where} has {told}; it has {entry}")
         copies = max(
-            sum(_knows_entry(disk.engine.synced, timeline, version) for disk in disks)
+            sum(_knows_entry(disk.engine.synced, timeline, entry.accepted_as(version)) for disk in disks)
             for disks in self._disks_of(timeline)
         )
         if copies < 2 and not self._world.lately_lost():

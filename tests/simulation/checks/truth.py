@@ -34,6 +34,10 @@ class Entry:
     values: tuple[bytes, ...] = ()
     jumped_from: int | None = None
 
+    def accepted_as(self, version: int) -> int:
+        """Return the number under which it was accepted, given its version."""
+        return version if self.jumped_from is None else self.jumped_from + 1
+
     def __str__(self) -> str:
         ids = " ".join(request_id[-2:].hex() for request_id in self.request_ids)
         if self.keys is None:
