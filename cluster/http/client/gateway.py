@@ -44,6 +44,7 @@ from ..schema.idempotency_header import (
     KEY_HEADER,
     ORIGIN_HEADER,
     RESENT_HEADER,
+    WHOLE_HEADER,
     format_key,
 )
 from ..schema.large_json import Document
@@ -155,6 +156,8 @@ class GatewayClient:
                 headers[DIGEST_HEADER] = key.digest.hex()
             if key is not None and key.origin:
                 headers[ORIGIN_HEADER] = key.origin.hex()
+            if key is not None and key.whole is not None:
+                headers[WHOLE_HEADER] = f"{format_key(key.whole)};{key.turn}"
         unseen_bytes = min(length_of_body(data), _SOCKET_BUFFER_BYTES)
         wait_s = None if effect == "drop" else RESPONSE_TIMEOUT_S + unseen_bytes / _SLOWEST_BYTES_PER_S
         now = asyncio.get_running_loop().time

@@ -62,6 +62,7 @@ from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
+from ...timelines.request_stamps import TAGS_AND_HOLDS
 from ..schema import types
 from ..schema.errors import NoItem
 from ..schema.large_json import Deferred
@@ -407,6 +408,8 @@ class RemoteStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         """Write the requests of one table call. They must differ only in their timelines and items."""
+        if key is not None and key.whole and not TAGS_AND_HOLDS.is_open(self._policies.cluster_version):
+            key = key.with_(whole=None, turns={})  # a gateway of release 0.8 would refuse `turns`
         return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
 
     async def _write_batch(
@@ -414,6 +417,8 @@ class RemoteStore(TableStore):
     ) -> list[int | TimeTierError]:
         first = requests[0]
         kind, body = first.kinds[0], _body_of(requests)
+        if key is not None and key.turns and isinstance(body, types.PutBody):
+            body.turns = [turn for one in requests for turn in [key.turn_of(one.timeline)] * len(one.keys)]
         route = {PUT: "/put", APPEND: "/append", DELETE: "/delete"}[kind]
         path = _path(split_timeline(first.timeline)[1], route)
         result: Any = types.AppendedMany if kind == APPEND else types.Versions
@@ -429,7 +434,7 @@ class RemoteStore(TableStore):
             if len(requests) > 1 or not (_is_one_value(first) and is_refused_by_proxy(error)):
                 raise
             # The value may fit without base64. The store treats both forms as the same write.
-            return [await self._write_raw(first, key)]
+            return [await self._write_raw(first, key and key.with_(turn=key.turn_of(first.timeline)))]
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
 
     async def _write(

@@ -21,8 +21,10 @@ from ..schema.idempotency_header import (
     DIGEST_HEADER,
     KEY_HEADER,
     ORIGIN_HEADER,
+    WHOLE_HEADER,
     parse_digest,
     parse_key,
+    take_whole,
 )
 from ..schema.names import time_of
 from ..schema.types import PYTHON_AGENT, OwnerQuery
@@ -179,6 +181,8 @@ class Api:
         has_key = route.takes_key and KEY_HEADER in headers
         digest = parse_digest(headers.get(DIGEST_HEADER))
         request.key = parse_key(headers[KEY_HEADER], rights.key_scope, digest) if has_key else None
+        if request.key is not None and WHOLE_HEADER in headers:
+            take_whole(request.key, headers[WHOLE_HEADER])
         if request.key is not None and ORIGIN_HEADER in headers:
             may_consume = "consume" in rights.verbs
             take_origin(request.key, headers[ORIGIN_HEADER], lambda table: may_consume and rights.has_table(table))

@@ -18,6 +18,7 @@ from ..schema.idempotency_header import (
     KEY_HEADER,
     KEY_PATTERN,
     ORIGIN_HEADER,
+    WHOLE_HEADER,
 )
 from .requests import ETAG_PATTERN, Route
 
@@ -50,7 +51,8 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
         "description": "A key writes once to a timeline, by default for 24 hours. A later request with the same "
         "content gets the first answer, and one with other content 422. "
         f"With `;once` after the key, that gets the first answer too, and `{DIFFERED_HEADER}: true`. "
-        f"The Python client adds `{ORIGIN_HEADER}` to a `work.key`, which shows the key's consumer group.",
+        f"The Python client adds `{ORIGIN_HEADER}` to a `work.key`, which shows the key's consumer group, "
+        f"and `{WHOLE_HEADER}` to each batch of `write`, which names the key of the whole call.",
     },
     DIGEST_HEADER: {
         **_TEXT,

@@ -28,6 +28,7 @@ from support.waiting import TIMEOUT_S
 from timetier import Batch, InvalidRequest, ItemExists, KeyReused, Put, Store, Table, VersionConflict
 from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
+from timetier.cluster.client.idempotency import owner_turns
 from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
 from timetier.cluster.client.transport import reads_and_writes
 from timetier.cluster.client.transport.write_requests import aliases_in
@@ -349,6 +350,44 @@ def test_write_never_repeats_a_row_wherever_its_attempts_fail(
                 table.delete_timeline(owner)
             assert len(written) >= (fails_at or 10)
     assert sorted(written) == list(range(10))
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("in_memory", [1, 100])
+@pytest.mark.parametrize("again", ["abacbd", "cdabab", "xyacabbd", "dcbaba", "aabbcd"])
+def test_a_key_that_returns_with_its_rows_in_other_batches_writes_no_owner_again(
+    site: Site, way: str, in_memory: int, again: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rows_of(owners: str) -> list[Put]:
+        return [Put(f"{key} {owner}", owners[:at].count(owner), b"") for at, owner in enumerate(owners)]
+
+    monkeypatch.setattr(bulk_writes, "BATCH_ROWS", 2)
+    monkeypatch.setattr(owner_turns, "OWNERS_IN_MEMORY", in_memory)
+    key = f"import {next(_numbers)}"
+    with site.connect(way) as store:
+        table = store.table("t")
+        assert table.write(rows_of("abacbd"), idempotency_key=key) == 6
+        if again == "aabbcd":  # the first batch of an owner has other content
+            with pytest.raises(KeyReused, match=r"^rows 0 to 1"):
+                table.write(rows_of(again), idempotency_key=key)
+        else:
+            assert table.write(rows_of(again), idempotency_key=key) == len(again)
+        assert [table.timeline(f"{key} {owner}").version for owner in "abcd"] == [2, 2, 1, 1]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_write_and_put_share_their_keys(site: Site, way: str) -> None:
+    key = f"import; {next(_numbers)}"
+    with site.connect(way) as store:
+        table, a, b = store.table("t"), f"{key} a", f"{key} b"
+        assert table.put(a, 1, b"x", idempotency_key=key) == 1
+        assert table.write([(a, 1, b"x"), (b, 1, b"x")], idempotency_key=key) == 2
+        assert table.put(b, 1, b"x", idempotency_key=key) == 1
+        with pytest.raises(KeyReused):
+            table.put(b, 2, b"y", idempotency_key=key)
+        with pytest.raises(KeyReused):
+            table.write([(a, 2, b"y")], idempotency_key=key)
+        assert [table.timeline(owner).version for owner in (a, b)] == [1, 1]
 
 
 @pytest.mark.parametrize("way", WAYS)
