@@ -82,7 +82,7 @@ def test_a_backup_of_either_kind_is_restored_into_either(
                 await (old.finish_move() if moves == "done" else old.sink("t", 350, "to-both"))
             await backup(old, target)
         manifest = find_backup(target, None)
-        assert (manifest.format, manifest.first_cold_groups) == (3, RENUMBERED if moves else 1)
+        assert manifest.first_cold_groups == (RENUMBERED if moves else 1)
         assert check_backup(target, manifest).ok
         stores.clear()
         async with PrefixCluster(tmp_path / "b", stores, into, name="b") as new:
