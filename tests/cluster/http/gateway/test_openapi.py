@@ -54,8 +54,12 @@ include-operation-id = "deleteRange"
 parameters = { "path.owner" = "-", "query.after" = "0", "query.before" = "9" }
 
 [[operations]]
-include-operation-id = ["putItem", "appendItem", "deleteItem", "deleteTimeline", "countItems", "applyBatch"]
+include-operation-id = ["putItem", "appendItem", "deleteItem", "deleteTimeline", "countItems"]
 parameters = { "path.owner" = "-" }
+
+[[operations]]
+include-operation-id = "applyBatch"
+parameters = { "path.owner" = "-", "query.owner" = "batch", "header.Units-Per-Second" = "1000000" }
 
 [[operations]]
 include-operation-id = "eraseOwner"
