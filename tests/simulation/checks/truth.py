@@ -79,7 +79,7 @@ class History:
 
     def items(self, version: int) -> dict[bytes, Row]:
         """Return items by key, as of a version up to `version`. One that a jump has left out is as the last before."""
-        if version < self.jump_to and version not in self.states:
+        if version not in self.states and version < max(self.jump_to, self.version):
             version = max(known for known in self.states if known < version)
         return self.states[version]
 

@@ -181,7 +181,9 @@ class SimWatcher:
 
     def _all_expired(self, owner: str, after: int, last: int) -> bool:
         """Return whether the versions after one, up to another, have nothing but expired items."""
-        entries = map(self._world.checks.truth.of(_timeline(owner)).entries.get, range(after + 1, last + 1))
+        known = self._world.checks.truth.of(_timeline(owner)).entries
+        left_out = [range(entry.jumped_from + 1, at) for at, entry in known.items() if entry.jumped_from is not None]
+        entries = [known.get(at) for at in range(after + 1, last + 1) if not any(at in gap for gap in left_out)]
         return all(
             entry is not None
             and entry.keys is not None
