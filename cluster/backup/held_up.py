@@ -48,7 +48,7 @@ async def require_groups(view: View, carrier: Carrier, groups: Collection[int]) 
 async def unless_held_up(backup: Coroutine[Any, Any, T], view: View, carrier: Carrier) -> T:
     """Return the result of a backup, or raise like `require_no_loss`: it may be the first to meet the damage."""
     try:
-        return await _while_checked(backup, lambda: require_no_loss(view, carrier), _POLL_S)
+        return await while_checked(backup, lambda: require_no_loss(view, carrier), _POLL_S)
     except Unavailable:
         await require_no_loss(view, carrier)
         raise
@@ -58,12 +58,14 @@ async def unless_groups_are_absent(
     work: Coroutine[Any, Any, T], view: View, carrier: Carrier, needed: Callable[[], Collection[int]]
 ) -> T:
     """Return the result of some work, or raise like `require_groups`: the turn of a group may come hours later."""
-    return await _while_checked(work, lambda: require_groups(view, carrier, sorted(needed())), _GROUPS_EVERY_S)
+    return await while_checked(work, lambda: require_groups(view, carrier, sorted(needed())), _GROUPS_EVERY_S)
 
 
-async def _while_checked(
+async def while_checked(
     work: Coroutine[Any, Any, T], check: Callable[[], Coroutine[Any, Any, None]], every_s: float
 ) -> T:
+    """Return the result of some work, unless a check that is repeated meanwhile raises."""
+
     async def keep_checking() -> None:
         while True:
             await asyncio.sleep(every_s)

@@ -15,7 +15,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ..errors import Unavailable
-from ..messages import AskSurvivor, Dump, Dumped, DumpSurvivor, FileList, Files, Message, Survivor
+from ..keys import bucket_of, bucket_prefix, is_system
+from ..messages import AskSurvivor, Dumped, DumpSurvivor, FileList, Files, Message, Survivor, unpack_i64
 from ..placement.rebalancing import moving_buckets, owners_during
 from ..placement.routing import Routing
 from ..placement.topology import Topology
@@ -24,8 +25,7 @@ from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import ask_first
-from .dump import DumpPage, DumpPosition, page_of
-from .format import FORMAT_5
+from .dump import CutLost, DumpPage, DumpPosition, page_of
 
 _ATTEMPTS = 3
 _DUMP_ATTEMPTS = 7  # their pauses outlast the seconds for which a replica doubts the first damage that it meets
@@ -121,23 +121,32 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
 
 
 class LoneDump:
-    """Reads one replica, page by page, in the place of a `GroupDump`. `unreadable`: see `Dumped`."""
+    """Reads one replica, page by page, in the place of a `CutDump`. `unreadable`: see `Dumped`."""
 
     def __init__(self, view: View, replica: LoneReplica, settings: SinkSettings) -> None:
         self.unreadable: set[bytes] = set()
+        self.start = DumpPosition(bucket_prefix(int(replica.buckets.argmax())))
         self._view = view
         self._replica = replica
         self._settings = settings
-
-    def restart(self) -> None:
-        """Do nothing, since nothing is read ahead."""
+        self._links = -1, 0  # the last bucket, and the version of its links
 
     def page(self, position: DumpPosition, known: bytes | None = None) -> Script[DumpPage]:
-        """Return the states from `position` on. Raises Unavailable, ProtocolError."""
-        dump = Dump(position.cursor, self._settings.scan_bytes, position.version, position.row_cursor, known)
-        dump.with_receipts = FORMAT_5.is_open(self._view.routing.topology.cluster_version)
-        view, nodes = self._view, [self._replica.node]
-        query = DumpSurvivor(dump, skips_damage=True)
-        _, answer = yield from ask_first(view, nodes, query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)
+        """Return the states from `position` on. Raises Unavailable, ProtocolError.
+
+        Raises CutLost if a bucket has changed too much: the group still serves, since its replicas are only damaged.
+        """
+        view, node = self._view, self._replica.node
+        query = DumpSurvivor(position.query(view, self._settings, known), skips_damage=True)
+        _, answer = yield from ask_first(view, [node], query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)
         self.unreadable.update(answer.unreadable)
-        return page_of(answer, position)._replace(served=self._replica.buckets)
+        page, states = page_of(answer, position), []
+        for state, version in zip(page.states, unpack_i64(answer.systems), strict=True):
+            if self._replica.buckets[bucket := bucket_of(state.timeline)]:
+                if self._links[0] != bucket:
+                    begins_within = self._links[0] < 0 and position != self.start
+                    self._links = bucket, version if is_system(state.timeline) or begins_within else 0
+                if self._links != (bucket, version) or not answer.whole:
+                    raise CutLost(f"bucket {bucket} has changed on {node} while it was read")
+                states.append(state)
+        return page._replace(states=states)

@@ -64,7 +64,8 @@ class _Activity:
 class Compactions:
     """The flushes and compactions of one node, from `start` on. `waits_for`: text for users, "" if idle.
 
-    `shortages`: how often no piece of a job has fitted on the disk.
+    `shortages`: how often no piece of a job has fitted on the disk. `waits_for_scans_since`: when a job began to wait
+    for replaced files to go; infinite if none does.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class Compactions:
         self.turns = _CompactionTurns(node)
         self.waits_for = ""
         self.shortages = 0
+        self.waits_for_scans_since = math.inf
         self._node = node
         self._life = life
         self._disk = disk
@@ -267,6 +269,13 @@ class Compactions:
         self._require_open(space)
 
     async def _wait_for_old_files(self, space: EngineSpace) -> None:
+        self.waits_for_scans_since = self._node.now()
+        try:
+            await self._poll_old_files(space)
+        finally:
+            self.waits_for_scans_since = math.inf
+
+    async def _poll_old_files(self, space: EngineSpace) -> None:
         old, polls = space.old_files(), 0
         slower = max(1.0, space.table_count() / FEW_TABLES)  # each poll lists all files
         while old:

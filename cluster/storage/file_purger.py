@@ -115,6 +115,15 @@ class FilePurger:
         except OSError as error:
             raise Unavailable(f"can't list the damaged files in {self._node.identity.folder}: {error}") from None
 
+    def waits_for_scans_of(self, began_at: float) -> bool:
+        """Return whether a scan that began then has to end: it holds up a purge, or has held up the sweeps for long."""
+        since = self._compactions.waits_for_scans_since
+        if since == math.inf or since < began_at:
+            return False
+        return self._files.is_asked_for or self._node.now() >= min(
+            since + self._every_s, self._deadline - self._every_s
+        )
+
     def adapt_to_free_space(self) -> None:
         """On a full disk, leave compactions to the jobs, which check that they fit. Before that, see that they will."""
         if (space := self._compactions.space) is not None:

@@ -7,10 +7,10 @@ rule anew in each pass, in this order:
 1. *The head can't arrive any more:* its commit is over, or fenced (`upload.py`).
 2. *It can't reappear:* no lowering of the horizon will uncover it (`fence_lowering`).
 3. *It is absent:* a strong read finds its item without it, for whatever reason, and no `pop` has left a note.
-4. *No backup has it without its parts:* those that are under way read the bucket again (`backup/dump.py`).
 
-A manifest says where a head was put, never that it is absent: a backup has its manifests from a later instant than its
-heads. Readers, watches and datasets hold nothing back: one that misses a part reads the item again (`reading.py`).
+A backup is of one instant, so it has the parts of its heads. A manifest says where a head was put, never that it is
+absent: a backup of 0.8 has its manifests from a later instant than its heads. Readers, watches and datasets hold
+nothing back: one that misses a part reads the item again (`reading.py`).
 
 An upload that has not moved for a while is stopped by fences (see `upload.py`). The clock decides when that happens,
 never whether it is safe. Any number of collectors may run at once, and each may die at any step.
@@ -36,7 +36,7 @@ from ...keys import (
     system_timeline,
     timestamp_floor,
 )
-from ...messages import DELETE, PUT
+from ...messages import CUTS, DELETE, PUT
 from ...placement.bucket_set import BucketSet
 from ...scripting.effects import Script, Sleep
 from ...scripting.view import View
@@ -113,7 +113,7 @@ class Collector:
                 except TimeTierError as error:
                     first_error = first_error or error
                     # If the group takes no write at all, this raises, and spares a time-out for each timeline.
-                    yield from self._warn_backups(one.timeline)
+                    yield from self._touch_bucket(one.timeline)
                     continue
                 if is_dropped:
                     yield from self._wipe_if_empty(one.timeline)
@@ -249,13 +249,13 @@ class Collector:
                     dead += range(value.first, value.first + value.parts)
             if len(kept) < len(manifest.values):
                 garbage.append((replace(manifest, values=tuple(kept)), dead))
-        if garbage:
-            yield from self._warn_backups(timeline)
+        if garbage and not CUTS.is_open(self._view.routing.topology.cluster_version):
+            yield from self._touch_bucket(timeline)  # a backup of 0.8 that has only the heads then reads it again
         for rest, dead in garbage:
             yield from self._delete(timeline, rest, dead)
 
-    def _warn_backups(self, timeline: bytes) -> Script[None]:
-        """Make a backup that has copied the heads, but not yet their parts, read the bucket again."""
+    def _touch_bucket(self, timeline: bytes) -> Script[None]:
+        """Give the system timeline of a bucket a new version."""
         request = WriteRequest(system_timeline(bucket_of(timeline)), bytes((PUT,)), [FENCE_KEY], [b""])
         yield from write_one(self._view, request, self._timeout_s)
 

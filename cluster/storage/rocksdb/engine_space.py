@@ -196,6 +196,10 @@ class EngineSpace:
         tables = {path.name for path in self._folder.glob("*.sst")} - live
         return tables | {path.name for path in self._folder.glob("*.log") if int(path.stem) < oldest_log}
 
+    def pinned_bytes(self) -> int:
+        """Return the size of the replaced tables that scans still keep."""
+        return self._figure("total-sst-files-size") - self._figure("live-sst-files-size")
+
     def _figure(self, name: str) -> int:
         return self._db.property_int_value(f"rocksdb.{name}") or 0
 

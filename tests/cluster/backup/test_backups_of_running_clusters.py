@@ -17,13 +17,10 @@ import pyarrow as pa
 import pyarrow.fs
 import pytest
 from clusters.scripted_cluster import QUICK, Items, ScriptedCluster, named
-from clusters.storage_cluster import topology
 from fakes.memory_files import MemoryFiles
 from support import fast_forward
 from support.backup_checks import check_backup
-from support.client_settings import client_settings
 from support.waiting import wait_for
-from timetier.cluster.backup.dump import DumpPage, DumpPosition, GroupDump
 from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -31,34 +28,18 @@ from timetier.cluster.backup.spool import spool_file
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
-from timetier.cluster.keys import bucket_of, item_key, split_item_key, split_timeline, system_timeline, timeline_key
+from timetier.cluster.keys import bucket_of, item_key, split_item_key, split_timeline
 from timetier.cluster.messages import (
-    Arrived,
-    AskArrived,
-    AskChosen,
-    AskLives,
-    AskVersions,
     Chosen,
     ChosenAll,
-    ChosenList,
-    Dump,
+    DumpCut,
     Dumped,
     FileRead,
-    Lives,
     Message,
-    Open,
     PeerBatch,
     Restore,
-    Settle,
-    TimelineState,
-    Versions,
     encode,
-    failure,
-    pack_i64,
 )
-from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scripting.effects import Sleep
-from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.settings import SinkSettings
 
 pytestmark = pytest.mark.long
@@ -163,17 +144,9 @@ async def sink_on(cluster: ScriptedCluster, stop: asyncio.Event) -> int:
     return runs
 
 
-class KeepsAll(Target):
-    """A place where nobody may remove anything."""
-
-    def remove(self, name: str) -> None:
-        raise Unavailable(f"can't remove {name}: access denied")
-
-
-@pytest.mark.parametrize("kind", [Target, KeepsAll])
-def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_path: Path, kind: type[Target]) -> None:
+def test_a_bucket_that_sinks_while_it_is_read_is_as_at_the_cut(tmp_path: Path) -> None:
     async def body() -> None:
-        target = kind.of(str(tmp_path / "backups"))
+        target = Target.of(str(tmp_path / "backups"))
         async with ScriptedCluster(tmp_path / "a") as old:
             keys = [old.key("t", b"%d" % number) for number in range(2_000)]
             timelines = [key for key in keys if bucket_of(key) == 5][:8]
@@ -183,7 +156,7 @@ def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_p
 
             def sinks_first(handle: Handler) -> Handler:
                 async def handling(message: Message) -> Message | None:
-                    cursor = message.cursor if isinstance(message, Dump) else b""
+                    cursor = message.dump.cursor if isinstance(message, DumpCut) else b""
                     if cursor > min(timelines) and bucket_of(cursor) == 5 and not sunk.is_set():  # not another share's
                         sunk.set()
                         await old.sink("t", 300, "between")
@@ -197,11 +170,8 @@ def test_a_bucket_that_sinks_while_it_is_read_is_read_again_with_its_links(tmp_p
             expected = await old.pages(timelines)
             report = await take(old, target, "one", dataclasses.replace(SMALL, part_bytes=1 << 11))
             assert sunk.is_set()
-            assert report.buckets_again > 0
-            assert report.timelines == len(timelines) + 1, "and that of its links"
+            assert (report.cuts_lost, report.timelines, report.files) == ([], len(timelines), 0)
         assert check_backup(target, find_backup(target, None)).ok
-        parts = len(find_backup(target, None).parts)
-        assert (len(list((tmp_path / "backups" / "one").glob("items-*.arrow"))) > parts) == (kind is KeepsAll)
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             assert await new.pages(timelines) == expected
@@ -336,76 +306,6 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
             assert (version, [value for _, value, _, _ in rows]) == (1, [b"acknowledged"])
 
     asyncio.run(asyncio.wait_for(body(), 600))
-
-
-def first_page(shape: Topology, answer: Callable[[Message], Message]) -> DumpPage:
-    """The first page of a dump whose calls are answered so."""
-    script = GroupDump(View(shape, now=lambda: 0.0, random=Random(1), settings=client_settings()), 0, CALLS).page(
-        DumpPosition(bytes(4))
-    )
-    effect = next(script)
-    at_rest = {AskLives: Lives((0, 1, 1), True, []), AskArrived: Arrived(0, -1, False, 0)}
-
-    def answer_of(message: Message) -> Message:
-        return at_rest.get(type(message)) or answer(message)
-
-    while True:
-        try:
-            effect = script.send(0.0 if isinstance(effect, Sleep) else [answer_of(call.message) for call in effect])
-        except StopIteration as stop:
-            page: DumpPage = stop.value
-            return page
-
-
-def test_a_page_is_compared_with_versions_that_are_no_older_than_its_links() -> None:
-    """Else a link could hold newer rows of a timeline than the backup has, and nobody could read it any more."""
-    shape = topology(cache_nodes=0)
-    late, busy = sorted(timeline_key(b"t", owner, shape.buckets) for owner in (b"3", b"4"))
-    links = system_timeline(bucket_of(busy))
-    keys = sorted([links, late, busy])
-    known = {links: 1, late: 1, busy: 5}
-    # What three replicas in turn have of them, and what is acknowledged when each is asked.
-    rounds = [
-        ({links: 1, busy: 5}, {}),
-        ({links: 2, late: 1, busy: 5}, {links: 2, busy: 7}),
-        ({**known, links: 2, busy: 7}, {}),
-    ]
-
-    def answer(message: Message) -> Message:
-        if isinstance(message, AskChosen):
-            return ChosenList(keys, pack_i64([0] * len(keys)), -1, b"")
-        if isinstance(message, AskVersions):
-            return Versions(pack_i64([known.get(key, 0) for key in message.timelines]), [])
-        assert isinstance(message, Dump)
-        held, news = rounds.pop(0)
-        known.update(news)
-        states = [TimelineState(key, held[key], 0, [], 0, False, [], []) for key in keys if key in held]
-        systems = [held[links] if bucket_of(state.timeline) == bucket_of(links) else 0 for state in states]
-        return Dumped(states, pack_i64(systems), b"")
-
-    page = first_page(shape, answer)
-    assert {state.timeline: state.version for state in page.states} == {links: 2, late: 1, busy: 7}
-
-
-def test_an_entry_that_was_never_chosen_and_could_not_be_settled_at_once_does_not_end_the_backup() -> None:
-    shape = topology(cache_nodes=0)
-    key = timeline_key(b"t", b"3", shape.buckets)
-    opens = [Open(0, (1, (2, 1, 1)))]  # known to one replica, until another entry takes its place
-    asked: list[type[Message]] = []
-
-    def answer(message: Message) -> Message:
-        asked.append(type(message))
-        if isinstance(message, AskChosen):
-            return ChosenList([key], pack_i64([5]), -1, b"")
-        if isinstance(message, AskVersions):
-            return Versions(pack_i64([5]), opens if Settle not in asked else [])
-        if isinstance(message, Settle):
-            return failure(Unavailable("too much is under way"))
-        assert isinstance(message, Dump)
-        return Dumped([TimelineState(key, 5, 0, [], 0, False, [], [])], pack_i64([0]), b"")
-
-    assert [state.version for state in first_page(shape, answer).states] == [5]
-    assert asked.count(Dump) == 2
 
 
 def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -> None:

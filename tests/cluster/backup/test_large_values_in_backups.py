@@ -35,7 +35,7 @@ from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key
-from timetier.cluster.messages import PUT, Dump, Dumped, Message
+from timetier.cluster.messages import PUT, Dump, DumpCut, Message
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
@@ -54,15 +54,15 @@ def in_parts(text: object) -> bytes:
 
 
 class Interrupted(MemoryCarrier):
-    """Lets something happen before each `Dump`."""
+    """Lets something happen before each `DumpCut`."""
 
     def __init__(self, cluster: ClockedCluster, before: BeforeDump) -> None:
         super().__init__(cluster.network, "backup")
         self._before = before
 
     async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-        if isinstance(message, Dump):
-            await self._before(message)
+        if isinstance(message, DumpCut):
+            await self._before(message.dump)
         return await super().call(node, message, timeout_s)
 
 
@@ -88,8 +88,7 @@ async def backed_up(
 
 
 @pytest.mark.parametrize("is_cold", [False, True])
-@pytest.mark.parametrize("lags", [False, True])
-def test_a_value_that_is_collected_between_its_head_and_its_parts(tmp_path: Path, is_cold: bool, lags: bool) -> None:
+def test_a_value_that_is_collected_between_its_head_and_its_parts(tmp_path: Path, is_cold: bool) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await cluster.table.put("a", 1, in_parts("old"))
         if is_cold:
@@ -101,21 +100,8 @@ def test_a_value_that_is_collected_between_its_head_and_its_parts(tmp_path: Path
                 await cluster.table.put("a", 1, left.pop())
                 assert await collect(cluster) == 1
 
-        class Unwarned(Interrupted):
-            """Replicas have the deletion of the parts, but not the collector's warning, until asked for it."""
-
-            links = b""
-
-            async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-                answer = await super().call(node, message, timeout_s)
-                if isinstance(answer, Dumped) and answer.states:
-                    if answer.states[0].timeline == parts_timeline(timeline_of(cluster, "a")):
-                        answer.systems = self.links + answer.systems[8:]
-                    self.links = answer.systems[:8]
-                return answer
-
-        found, report = await backed_up(cluster, (Unwarned if lags else Interrupted)(cluster, before))
-        assert found == {1: in_parts("new")} and report.buckets_again
+        found, report = await backed_up(cluster, Interrupted(cluster, before))
+        assert (found, left, report.cuts_lost) == ({1: in_parts("old")}, [], [])
 
     play(tmp_path, steps)
 
@@ -133,7 +119,7 @@ def test_a_value_that_is_erased_between_its_head_and_its_parts(tmp_path: Path, w
                 assert (await cluster.run(purge)).errors == []
 
         found, report = await backed_up(cluster, Interrupted(cluster, before))
-        assert found == {} and report.buckets_again
+        assert found == {} and "erasure" in report.cuts_lost[0]
 
     play(tmp_path, steps)
 
@@ -151,7 +137,7 @@ def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> Non
                 await drive(Collector(cluster.view, 60).collect(b"t"), cluster.client)
 
             async def before(_node: str, message: Message) -> None:
-                if left and isinstance(message, Dump) and message.cursor == parts_timeline(timeline):
+                if left and isinstance(message, DumpCut) and message.dump.cursor == parts_timeline(timeline):
                     await cluster.move(2)
                     await put_and_collect()
 
@@ -161,54 +147,6 @@ def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> Non
         assert (left, checked.errors, checked.large_values) == ([], [], 1)
 
     fast_forward.run(body())
-
-
-def test_a_backup_outlasts_a_long_run_of_the_collector(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        left = [in_parts(number) for number in range(20)]
-        await cluster.table.put("a", 1, left.pop())
-
-        async def before(dump: Dump) -> None:
-            if left and dump.cursor == parts_timeline(timeline_of(cluster, "a")):
-                await cluster.table.put("a", 1, left.pop())
-                await collect(cluster)
-
-        found, report = await backed_up(cluster, Interrupted(cluster, before))
-        assert found == {1: in_parts(0)} and report.buckets_again > 8
-
-    play(tmp_path, steps)
-
-
-@pytest.mark.parametrize("is_first", [False, True])
-def test_a_replica_that_has_a_head_but_not_its_parts(tmp_path: Path, is_first: bool) -> None:
-    """Its page meets the names and versions that an earlier attempt has asked for."""
-
-    async def steps(cluster: ClockedCluster) -> None:
-        await cluster.table.put("a", 1, b"small" if is_first else in_parts(1))
-        await asyncio.sleep(0.1)
-        main, everything = timeline_of(cluster, "a"), Dump(bytes(4), MIB)
-        old: Any = await cluster.client.call("storage-0-0", everything, 5)
-        await cluster.table.put("a", 2, b"so the first page is stale")
-        dumps = 0
-
-        class Lagging(MemoryCarrier):
-            async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-                nonlocal dumps
-                dumps += isinstance(message, Dump)
-                if not isinstance(message, Dump) or dumps > 3:
-                    return await super().call(node, message, timeout_s)
-                if dumps == 2:
-                    await cluster.table.put("a", 3, in_parts(3))
-                    await asyncio.sleep(0.1)
-                    new: Any = await super().call(node, everything, timeout_s)
-                    old.states[0] = next(state for state in new.states if state.timeline == main)
-                states = [state for state in old.states if state.timeline >= message.cursor]
-                return Dumped(states, bytes(8 * len(states)), b"")
-
-        found, _ = await backed_up(cluster, Lagging(cluster.network, "backup"), BackupSettings())
-        assert found[3] == in_parts(3)
-
-    play(tmp_path, steps)
 
 
 def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path: Path) -> None:
@@ -225,7 +163,7 @@ def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path
                 await asyncio.sleep(0.5)
 
         found, report = await backed_up(cluster, Interrupted(cluster, before))
-        assert (found, report.buckets_again) == ({at: in_parts(at) for at in range(5)}, 0)
+        assert (found, report.cuts_lost) == ({at: in_parts(at) for at in range(5)}, [])
 
     play(tmp_path, steps)
 

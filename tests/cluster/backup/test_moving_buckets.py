@@ -16,7 +16,7 @@ from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import item_key
-from timetier.cluster.messages import AskChosen, AskVersions, Dump, Message
+from timetier.cluster.messages import AskCutRanks, BeginCut, DumpCut, Message
 from timetier.cluster.sink.settings import SinkSettings
 
 OWNERS = [b"owner-%d" % number for number in range(200)]
@@ -31,7 +31,7 @@ async def load(cluster: RebalancingCluster) -> list[bytes]:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("kind", "every"), [(Dump, 7), (AskChosen, 3), (AskVersions, 10)])
+@pytest.mark.parametrize(("kind", "every"), [(DumpCut, 7), (AskCutRanks, 3), (BeginCut, 20)])
 def test_a_backup_has_every_timeline_once_whenever_its_bucket_moves(
     tmp_path: Path, kind: type[Message], every: int
 ) -> None:

@@ -398,7 +398,7 @@ class SimEngine(BatchingEngine):
                     rows[name] = value
         return rows
 
-    def freeze(self) -> FrozenSimEngine:
+    def freeze(self, buckets: int) -> FrozenSimEngine:
         """Return the present rows, for a cut."""
         self.commit()
         return FrozenSimEngine(self)

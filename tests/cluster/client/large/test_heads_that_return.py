@@ -37,7 +37,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.transport.single_calls import write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.keys import bucket_of, is_system, parts_timeline, system_timeline
-from timetier.cluster.messages import APPEND, PUT, Dump, Message, Write
+from timetier.cluster.messages import APPEND, PUT, DumpCut, Message, Write
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
 from timetier.cluster.replica.paxos.expired_writes import ExpiredWrites
 from timetier.cluster.scripting.drive import drive
@@ -189,7 +189,7 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
 
             class Interrupted(MemoryCarrier):
                 async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-                    if isinstance(message, Dump) and message.cursor == parts and await table.count("a"):
+                    if isinstance(message, DumpCut) and message.dump.cursor == parts and await table.count("a"):
                         await table.delete_timeline("a")
                         await collect_until_the_warning()
                     return await super().call(node, message, timeout_s)
