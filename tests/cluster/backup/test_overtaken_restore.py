@@ -27,6 +27,9 @@ class Control:
     def __init__(self, cluster):
         self.cluster = cluster
 
+    async def raise_version_base(self, table, base):
+        self.cluster.change_topology(version_bases={table: base})
+
     async def set_restoring(self, restore, phase):
         if phase != BEGINNING or not self.cluster.topology.restoring:
             self.cluster.change_topology(restoring=Restoring(restore, phase) if phase else None)
