@@ -2,8 +2,9 @@
 
 `timetier erase` leaves a record (`client/erasure_records.py`), and each backup has all records of its cluster.
 So an erasure is later than a backup if the backup lacks its record, whatever was written since, and in whichever
-cluster. An erasure is of all tables, so a record counts for each. The records come from the running cluster, and from
-the folder: its files of records (`erasure_files.py`), and its other backups.
+cluster. The record of an erasure in all tables counts for each table, also for one in which only the backup has the
+owner. That of an erasure in chosen tables counts for its own. The records come from the running cluster, and from the
+folder: its files of records (`erasure_files.py`), and its other backups.
 
 Those in the folder bind the backups of the cluster that has erased, and those of a cluster that it has *replaced*. A
 drill is restored from the same backups as a successor. But it writes none there, or the original goes on.
@@ -41,12 +42,16 @@ _NAMED = 10
 
 
 class SavedTimeline(NamedTuple):
-    """A timeline of a backup. `wiped`: the version up to which it was emptied."""
+    """A timeline of a backup. `wiped`: the version up to which it was emptied.
+
+    `is_erased_in_all`: whether its owner has been erased in all tables since.
+    """
 
     table: str
     owner: bytes
     version: int
     wiped: int
+    is_erased_in_all: bool = False
 
 
 class ErasedSince:
@@ -60,8 +65,8 @@ class ErasedSince:
         self._target = target
         self._manifest = manifest
         self._known = dict(read_erased(target, manifest))
-        self._digests: set[bytes] = set()
-        self._missed: set[tuple[str, bytes]] = set()
+        self._erased: set[bytes] = set()  # see `_scope`
+        self._missed: dict[tuple[str, bytes], bool] = {}  # by table and owner, whether in all tables
         self._version = 0  # of the cluster's records, as last read
         self._files = record_files(target)
         clusters = by_cluster(complete_backups(target, leave_out_damaged=True))
@@ -70,28 +75,40 @@ class ErasedSince:
         own = self._records_of(self._tag)
         if manifest.is_from_survivors:
             add_later(own, self._known.items())
-            self._missed = set(self._missed_by_survivors(own))
+            self._missed = dict(self._missed_by_survivors(own))
         else:
-            self._digests = self._lacking(own)
+            self._erased = self._lacking(own)
         self._add_successors(cluster_tag(cluster_id))
 
     def has(self, table: str, owner: bytes) -> bool:
         """Return whether the backup's items of a timeline have been erased."""
-        return (table, owner) in self._missed or (bool(self._digests) and digest_of(owner) in self._digests)
+        return (table, owner) in self._missed or _covers(self._erased, table, owner)
 
     def ask_cluster(self, view: View) -> Script[None]:
         """Add the records of a running cluster, if they have changed since the last call. Raises Unavailable."""
         version = yield from read_version(view, erased_timeline(view), view.settings.timeout_s)
         if version != self._version:
             records = yield from read_all_records(view)
-            self._digests.update(digest_in(name) for name, value in records.items() if self._known.get(name) != value)
+            self._erased.update(self._scope(*record) for record in records.items() - self._known.items())
             self._version = version
 
     def timelines(self) -> list[SavedTimeline]:
         """Return the backup's timelines of these owners. Blocks."""
-        if not (self._digests or self._missed):
+        if not (self._erased or self._missed):
             return []
-        return [timeline for timeline in self._saved() if self.has(timeline.table, timeline.owner)]
+        return [
+            one._replace(
+                is_erased_in_all=digest_of(one.owner) in self._erased or self._missed.get((one.table, one.owner), False)
+            )
+            for one in self._saved()
+            if self.has(one.table, one.owner)
+        ]
+
+    def _scope(self, name: bytes, value: bytes) -> bytes:
+        """Return what a record that the backup lacks has erased: an owner's digest, or one timeline's `record_id`."""
+        record = decode_record(value)
+        known = decode_record(self._known[name]).last_of_all if name in self._known else 0
+        return digest_in(name) if record.is_of_all_tables or record.last_of_all > known else name
 
     def _records_of(self, tag: str) -> Records:
         """Return a cluster's records in the folder. The latest backup that can be read has those of the others."""
@@ -112,9 +129,9 @@ class ErasedSince:
         return records
 
     def _lacking(self, records: Records) -> set[bytes]:
-        """Return the digests of the owners with a later record than the backup has."""
+        """Return the `_scope` of each record that is later than the backup's."""
         return {
-            digest_in(name)
+            self._scope(name, value)
             for name, value in records.items()
             if name not in self._known or decode_record(value).version > decode_record(self._known[name]).version
         }
@@ -132,16 +149,17 @@ class ErasedSince:
             if self._tag in line:
                 between = origins[: line.index(self._tag) + 1]
                 if tag in own_line or (backups and all(self._has_ended(origin, backups) for origin in between)):
-                    self._digests |= self._lacking(self._records_of(tag))
+                    self._erased |= self._lacking(self._records_of(tag))
                 elif all(self._has_ended(origin, []) for origin in between):
                     doubtful |= self._lacking(self._records_of(tag))
             elif not origins and self._seems_replaced_by(backups):
-                self._digests |= self._lacking(self._records_of(tag))
-        doubtful -= self._digests
-        if doubtful and (owners := sorted({one.owner for one in self._saved() if digest_of(one.owner) in doubtful})):
+                self._erased |= self._lacking(self._records_of(tag))
+        doubtful -= self._erased
+        saved = (one for one in self._saved() if _covers(doubtful, one.table, one.owner))
+        if doubtful and (owners := sorted({one.owner for one in saved if not self.has(one.table, one.owner)})):
             self.warnings.append(
                 "a cluster that was restored from these backups has written none there, so it counts as a drill. If it "
-                f"was none, run `timetier erase` for its {describe_owners(owners)}"
+                f"was none, run `timetier erase`, with the same tables as there, for its {describe_owners(owners)}"
             )
 
     def _seems_replaced_by(self, backups: list[Manifest]) -> bool:
@@ -156,30 +174,35 @@ class ErasedSince:
         last_us = max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
         return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
 
-    def _missed_by_survivors(self, records: Records) -> Iterator[tuple[str, bytes]]:
+    def _missed_by_survivors(self, records: Records) -> Iterator[tuple[tuple[str, bytes], bool]]:
         for timeline in self._saved() if records else ():
             record = records.get(record_id(timeline.table, timeline.owner))
             if record is not None and timeline.wiped < decode_record(record).version - 1:
-                yield timeline.table, timeline.owner
+                yield (timeline.table, timeline.owner), decode_record(record).is_of_all_tables
 
     def _saved(self) -> Iterator[SavedTimeline]:
         for part in self._manifest.parts:
             timelines = read_timelines(self._target.read(part.timelines), part.timelines.name)
-            for row in timelines.select([*SavedTimeline._fields, "before"]).to_pylist():
+            for row in timelines.select(["table", "owner", "version", "wiped", "before"]).to_pylist():
                 if not row.pop("before") and is_of_users(row["table"]):
                     yield SavedTimeline(**row)
+
+
+def _covers(scopes: set[bytes], table: str, owner: bytes) -> bool:
+    return bool(scopes) and (digest_of(owner) in scopes or record_id(table, owner) in scopes)
 
 
 @dataclass(slots=True)
 class ErasedAgain:
     """The owners whose timelines are `empty` now, and those that were left alone as `written` since the restore.
 
-    `deletions`: how many timelines this run has deleted.
+    `deletions`: how many timelines this run has deleted. `tables`: of the owners that were erased in chosen tables.
     """
 
     empty: list[bytes] = field(default_factory=list)
     written: list[bytes] = field(default_factory=list)
     deletions: int = 0
+    tables: dict[bytes, list[str]] = field(default_factory=dict)
 
     def describe(self) -> list[str]:
         """Return what to tell the operator."""
@@ -190,7 +213,9 @@ class ErasedAgain:
                 "for erase_within"
             )
         if self.written:
-            names = ", ".join(map(owner_text, self.written))
+            names = ", ".join(
+                " --table ".join([owner_text(owner), *self.tables.get(owner, ())]) for owner in self.written
+            )
             lines.append(f"erased since the backup, but written to since the restore: run `timetier erase` for {names}")
         return lines
 
@@ -213,7 +238,9 @@ def erase_again(view: View, timelines: Iterable[SavedTimeline]) -> Script[Erased
                 raise pages.errors[0]
             if not (pages.items[0] or pages.more[0]):
                 versions[saved.table] = pages.versions[0]
-        yield from await_recalls(view, (yield from recall_work(view, owner, versions)))
+        if not (of_all := any(saved.is_erased_in_all for saved in its_timelines)):
+            result.tables[owner] = sorted(saved.table for saved in its_timelines)
+        yield from await_recalls(view, (yield from recall_work(view, owner, versions, of_all_tables=of_all)))
         (result.empty if len(versions) == len(its_timelines) else result.written).append(owner)
     return result
 

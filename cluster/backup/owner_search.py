@@ -15,7 +15,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from ..errors import TimeTierError
-from ..keys import is_internal
+from ..keys import is_internal, main_table
 from .erasure_files import ERASED_FOLDER
 from .format import COLD_FOLDER, MANIFEST, PART_NAME, WRITER_PREFIX, decode_cold_files, decode_manifest, timelines_in
 from .leases import BACKUP, is_lease, leases_in
@@ -38,9 +38,12 @@ class OwnerSearch:
     unchecked: list[str] = field(default_factory=list)
 
 
-def search_owner(target: Target, owner: bytes) -> OwnerSearch:
-    """Search a folder of backups, one above such folders, or the folder of a single backup."""
-    searcher = _Searcher(target, owner)
+def search_owner(target: Target, owner: bytes, tables: Collection[str] | None = None) -> OwnerSearch:
+    """Search a folder of backups, one above such folders, or the folder of a single backup.
+
+    With `tables`, the owner's timelines in other tables don't count. In a stray cold file any table counts.
+    """
+    searcher = _Searcher(target, owner, tables)
     searcher.search_folder("")
     result = searcher.result
     if not (result.read or result.found or result.unchecked):
@@ -49,10 +52,11 @@ def search_owner(target: Target, owner: bytes) -> OwnerSearch:
 
 
 class _Searcher:
-    def __init__(self, target: Target, owner: bytes) -> None:
+    def __init__(self, target: Target, owner: bytes, tables: Collection[str] | None) -> None:
         self.result = OwnerSearch(target.uri)
         self._target = target
         self._owner = owner
+        self._tables = tables
         self._covered: set[str] = set()  # files for which the result has an answer
 
     def search_folder(self, folder: str) -> None:
@@ -96,7 +100,7 @@ class _Searcher:
         manifest = decode_manifest(b"".join(target.raw_pieces(path)), path)
         lists, cold_list = [here(part.timelines) for part in manifest.parts], here(manifest.cold_files)
         has_owner = any(
-            one["owner"] == self._owner and not is_internal(one["table"])
+            one["owner"] == self._owner and self._counts(one["table"])
             for file in lists
             for one in timelines_in(target.read(file), file.name)
         )
@@ -106,6 +110,9 @@ class _Searcher:
         self._covered.update(here(part.items).name for part in manifest.parts)
         self._covered.update(here(file).name for file in manifest.saved_groups.files)  # they have no names
         return has_owner
+
+    def _counts(self, table: str) -> bool:
+        return not is_internal(table) and (self._tables is None or main_table(table) in self._tables)
 
     def _search_stray_file(self, path: str) -> None:
         try:

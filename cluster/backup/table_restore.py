@@ -271,7 +271,8 @@ class _TableRestore:
         for at, one in enumerate(group):
             one.version, has_items = pages.versions[at], bool(pages.items[at])
             is_deleted = one.owner in deleted or (one.version > 0 and not (has_items or pages.more[at]))
-            has_backup, is_erased = bool(one.chunk), self.erased.has(choice.table, one.owner)
+            has_backup = bool(one.chunk)
+            is_erased = any(self.erased.has(table, one.owner) for table in (choice.table, self.report.into))
             if refused := self._refused(one, floors[one.key]):
                 if not is_erased or self._note_erased(one):
                     self.items_refused += refused

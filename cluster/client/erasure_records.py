@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
+from typing import Annotated
 
 import msgspec
 
@@ -33,6 +34,7 @@ from .transport.single_calls import read_stored, read_version, write_one
 from .transport.write_requests import WriteRequest
 
 RECORDS_IN_FOLDERS = Gate(7)
+CHOSEN_TABLES = Gate(7)  # a restore by an earlier release takes each record for one of all tables
 OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
 THE_ROUTER = "the Router"  # among the places that lack them
 
@@ -42,11 +44,25 @@ HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
 
 
-class ErasedOwner(msgspec.Struct, array_like=True):
-    """The `version` that has emptied a timeline, and the names of the `groups` that its table had then."""
+class ErasedOwner(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The `version` that has emptied a timeline, and the names of the `groups` that its table had then.
+
+    `earlier_of_all`: None if the owner was erased in all tables. After an erasure in chosen tables, it is the version
+    of this timeline's last erasure in all tables, or 0: this record has replaced that one's.
+    """
 
     version: int
     groups: list[str]
+    earlier_of_all: Annotated[int | None, CHOSEN_TABLES] = None
+
+    @property
+    def is_of_all_tables(self) -> bool:
+        return self.earlier_of_all is None
+
+    @property
+    def last_of_all(self) -> int:
+        """The version of the timeline's last erasure in all tables; 0 if there was none."""
+        return self.version if self.earlier_of_all is None else self.earlier_of_all
 
 
 decode_record = msgspec.msgpack.Decoder(ErasedOwner).decode
@@ -84,11 +100,14 @@ def _keep_later(
     timeout_s, conflicts = view.settings.timeout_s, 0
     while True:
         found = yield from read_stored(view, [timeline], [key], timeout_s)
-        if (item := found.items[0]) is not None and (stored := decode_record(item.value)).version > erased.version:
+        stored = None if (item := found.items[0]) is None else decode_record(item.value)
+        if stored is not None and stored.version > erased.version:
             # After a restore from survivors, a record may be ahead of its owner's timeline. That one is the earlier.
             reached = yield from read_version(view, owners_timeline, timeout_s)
             if stored.version <= reached:
                 return stored
+        if stored is not None and not erased.is_of_all_tables:
+            erased = msgspec.structs.replace(erased, earlier_of_all=max(erased.last_of_all, stored.last_of_all))
         value = msgspec.msgpack.encode(erased)
         request = WriteRequest(timeline, bytes((PUT,)), [key], [value], found.versions[0], by_item=True)
         with suppress(VersionConflict):

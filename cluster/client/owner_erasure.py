@@ -1,34 +1,70 @@
-"""Deletes an owner in all tables, and leaves the records that keep it deleted: `erase_owner` and `timetier erase`."""
+"""Deletes an owner in all or in chosen tables, and leaves the records that keep it deleted.
+
+`erase_owner` and `timetier erase` are made of this.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
-from ..errors import Corrupt, OutcomeUnknown, Unavailable
+from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
 from ..keys import owner_text, timeline_key
 from ..scripting.drive import drive
-from .arguments import wipe_request
+from .arguments import table_bytes, wipe_request
 from .catalog.owner_tables import tables_of_owner
+from .catalog.table_drop import require_table
 from .consumers.group_erasure import await_recalls, recall_work
+from .erasure_records import CHOSEN_TABLES
 from .spans import TimelineSpan
 from .store_interface import TableStore
+from .types import Erasure
 
 _COUNTING_S = 10.0
 
 
-async def erase_owner(store: TableStore, owner: bytes) -> dict[str, int | None]:
+def checked_tables(tables: Iterable[str] | None) -> list[str] | None:
+    """Return the names of the tables to erase from, or None for all tables. Raises InvalidRequest."""
+    if tables is None:
+        return None
+    if isinstance(tables, str | bytes) or not isinstance(tables, Iterable):
+        raise InvalidRequest(f"tables={tables!r}: pass a list of names, such as tables=['profiles']")
+    if not (names := sorted({table_bytes(name).decode() for name in tables})):
+        raise InvalidRequest("tables is empty: name the tables to erase from, or leave it out to erase from all")
+    return names
+
+
+async def erase_owner(store: TableStore, owner: bytes, tables: Collection[str] | None) -> Erasure:
     """See `TableStore.erase_owner`."""
-    found = await find_owner(store, owner, {})
+    found = await plan_erasure(store, owner, tables)
     try:
-        await delete_owner(store, owner, found)
+        await delete_owner(store, owner, found, of_all_tables=tables is None)
     except (Unavailable, OutcomeUnknown) as error:
         message = f"the owner {owner_text(owner)} may be erased in part, so repeat the call: {error.message}"
         raise OutcomeUnknown(message, **error.fields) from None
     return found
 
 
-async def find_owner(store: TableStore, owner: bytes, deleted: Mapping[str, int]) -> dict[str, int | None]:
+async def plan_erasure(
+    store: TableStore, owner: bytes, tables: Collection[str] | None, deleted: Mapping[str, int] | None = None
+) -> Erasure:
+    """Count what an erasure in these tables would delete, and what it would keep. Raises InvalidRequest.
+
+    `deleted`: the versions that `delete_owner` has returned. Timelines that are still at these are left out.
+    """
+    if tables is not None and not CHOSEN_TABLES.is_open(store.view.routing.topology.cluster_version):
+        raise InvalidRequest("an erasure in chosen tables needs a finished upgrade: `timetier upgrade --finish`")
+    found = await _count_items(store, owner, deleted or {})
+    if tables is None:
+        return Erasure(found)
+    for table in tables:
+        if deleted is None and table not in found:  # with a misspelt name, the erasure would succeed and leave the data
+            await drive(require_table(store.view, table), store.carrier)
+    kept = {table: items for table, items in found.items() if table not in tables and items != 0}
+    return Erasure({table: items for table, items in found.items() if table in tables}, kept)
+
+
+async def _count_items(store: TableStore, owner: bytes, deleted: Mapping[str, int]) -> dict[str, int | None]:
     """Count the owner's items by table, except where its timeline is still at the version in `deleted`."""
     found: dict[str, int | None] = {}
     for table, version in (await drive(tables_of_owner(store.view, owner), store.carrier)).items():
@@ -40,15 +76,21 @@ async def find_owner(store: TableStore, owner: bytes, deleted: Mapping[str, int]
 
 
 async def delete_owner(
-    store: TableStore, owner: bytes, tables: Iterable[str], on_wait: Callable[[float], object] = lambda _: None
+    store: TableStore,
+    owner: bytes,
+    tables: Iterable[str],
+    on_wait: Callable[[float], object] = lambda _: None,
+    *,
+    of_all_tables: bool,
 ) -> dict[str, int]:
     """Delete the owner's timelines, also in tables that are no longer configured. Return their versions.
 
     It returns when no worker of a consumer group can hand out their items any more. `on_wait`: is told for how many
-    seconds at most it waits for that.
+    seconds at most it waits for that. `of_all_tables`: see `recall_work`.
     """
     versions = {name: await store.write_one(wipe_request(name.encode(), store.buckets, owner, None)) for name in tables}
-    if versions and (recalls := await drive(recall_work(store.view, owner, versions), store.carrier)):
+    recalling = recall_work(store.view, owner, versions, of_all_tables=of_all_tables)
+    if versions and (recalls := await drive(recalling, store.carrier)):
         on_wait(max(end_s for recall in recalls for end_s in recall.ends_s.values()) - store.view.now())
         await drive(await_recalls(store.view, recalls), store.carrier)
     return versions

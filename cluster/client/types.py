@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
@@ -110,3 +110,15 @@ def to_pages(results: PageResults) -> list[Page[Any]]:
             for items, more in zip(results.items, results.more, strict=True)
         ]
     return list(map(_new_page, zip(results.items, results.versions, tokens, strict=True)))
+
+
+class Erasure(dict[str, int | None]):
+    """A dict with the number of items that `erase_owner` has found in each table that it has erased from.
+
+    `kept` is a dict of the same kind for the other tables in which the owner still has items. A number is None if the
+    items could not be counted.
+    """
+
+    def __init__(self, erased: Mapping[str, int | None], kept: Mapping[str, int | None] | None = None) -> None:
+        super().__init__(erased)
+        self.kept = dict(kept or {})

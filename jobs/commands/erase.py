@@ -1,4 +1,4 @@
-"""The command that answers an erasure request: it deletes an owner in all tables, purges, and looks at the backups."""
+"""The command that answers an erasure request: it deletes an owner, purges, and looks at the backups."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ class _Result:
     backups. `backups_uri`, `backups`: the first of these, and what was found there. `backups_error`: of any.
     `kept_files`: by storage node, the damaged files that it keeps, and that may have the items.
     `unrecorded`: by folder of backups, why it has not got the record of the erasure yet.
+    `tables`: those that were chosen, if any. `kept`: like `items`, for the others in which the owner has items.
     """
 
     items: dict[str, int | None]
@@ -42,24 +43,34 @@ class _Result:
     searches: list[OwnerSearch] = field(default_factory=list)
     kept_files: dict[str, list[str]] = field(default_factory=dict)
     unrecorded: dict[str, str] = field(default_factory=dict)
+    tables: list[str] | None = None
+    kept: dict[str, int | None] = field(default_factory=dict)
 
 
 @click.command()
 @click.argument("owner")
+@click.option("--table", "chosen", metavar="NAME", multiple=True, help="Erase from this table only. Can be repeated.")
 @click.option(
     "--backups", metavar="URI", help="Folder of backups to search and to leave the record in, besides backup.uri."
 )
 @click.option("--no-purge", is_flag=True, help="Leave the bytes to a later purge, or to erase_within.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
-def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: ClusterOptions) -> int:
-    """Erase an owner's data from all tables and files.
+def erase(
+    owner: str, chosen: tuple[str, ...], backups: str | None, no_purge: bool, yes: bool, cluster: ClusterOptions
+) -> int:
+    """Erase an owner's data from all or chosen tables, and from their files.
 
     Deletes the timeline of OWNER in every table, leaves a record in each folder of backups that keeps it out of
     restores, purges as `timetier sink --purge` does, and names the backups that may still have the data. It first shows
     what it has found, and asks. The exit status is 1 if no table ever had this owner, the purge fails, the owner was
     written meanwhile, a node keeps a damaged file, or anything could not be checked. Repeating it is safe.
+
+    With --table, the owner's items in other tables stay, also in restores, and the command names those tables.
     """
+    from ...cluster.client.owner_erasure import checked_tables
+
+    tables = checked_tables(chosen or None)
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(
             f"this would delete the data of {owner!r} for ever: with --json, or without a terminal, it requires --yes"
@@ -70,24 +81,26 @@ def erase(owner: str, backups: str | None, no_purge: bool, yes: bool, cluster: C
     loss, kept_files = run_async(_find_damage(cluster.namespace))
     if loss:
         note(f"timetier: no purge is possible: {one_line(loss)}")
-    result, config = run_async(_find(cluster.namespace, name, {}))
+    result, config = run_async(_find(cluster.namespace, name, tables))
     result.kept_files = kept_files
     uris = [uri for uri in (backups, config.backup.uri) if uri is not None]
     if not result.items:
-        _search_backups(name, uris, result)
-        said = f"nothing was erased: no table of the cluster names the owner {owner!r}. Check the name"
-        raise InvalidRequest("; ".join([said, *result.unchecked, *_backup_lines(result)]))
+        _search_backups(name, tables, uris, result)
+        which = "no table of the cluster" if tables is None else "none of these tables"
+        said = f"nothing was erased: {which} names the owner {owner!r}. Check the name"
+        raise InvalidRequest("; ".join([said, *_kept_lines(owner, result), *result.unchecked, *_backup_lines(result)]))
     if not yes:
-        note(f"{owner!r} has {_items_text(result.items)}")
+        staying = f" (its {_items_text(result.kept)} will stay)" if result.kept else ""
+        note(f"{owner!r} has {_items_text(result.items)}{staying}")
         click.confirm("erase them for ever?", abort=True, err=True)
-    versions = run_async(_delete(cluster.namespace, name, list(result.items)))
+    versions = run_async(_delete(cluster.namespace, name, list(result.items), of_all_tables=tables is None))
     result.unrecorded = run_async(_leave_records(cluster.namespace, backups))
     if loss and not no_purge:
         result.obstacles = [loss]
     elif not no_purge:
         _purge(cluster.namespace, result)
-    _search_backups(name, uris, result)
-    result.unchecked = _look_again(cluster.namespace, name, versions)
+    _search_backups(name, tables, uris, result)
+    result.unchecked = _look_again(cluster.namespace, name, tables, versions)
     show(asdict(result), _text(owner, result, config), as_json=cluster.as_json)
     return 1 if result.obstacles or result.backups_error or result.unchecked or result.kept_files else 0
 
@@ -104,13 +117,16 @@ async def _find_damage(namespace: str) -> tuple[str, dict[str, list[str]]]:
         return await drive(lasting_loss(topology), store.carrier), await drive(find_kept_files(topology), store.carrier)
 
 
-async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[_Result, Config]:
-    """Count the owner's items, except in the tables whose timelines are still at the versions in `deleted`."""
+async def _find(
+    namespace: str, owner: bytes, tables: list[str] | None, deleted: dict[str, int] | None = None
+) -> tuple[_Result, Config]:
+    """Count the owner's items. After the deletion, skip the timelines that are still at the versions in `deleted`."""
     from ...actors.client.connection import connect_async
-    from ...cluster.client.owner_erasure import find_owner
+    from ...cluster.client.owner_erasure import plan_erasure
 
     async with await connect_async(namespace=namespace) as store:
-        result = _Result(await find_owner(store, owner, deleted))
+        found = await plan_erasure(store, owner, tables, deleted)
+        result = _Result(dict(found), tables=tables, kept=found.kept)
         outdated = (await store.router_call("status")).get("outdated_folders", {})
         if nodes := sorted({node for some in outdated.values() for node in some}):
             result.unchecked.append(
@@ -119,7 +135,7 @@ async def _find(namespace: str, owner: bytes, deleted: dict[str, int]) -> tuple[
         return result, store.config
 
 
-async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, int]:
+async def _delete(namespace: str, owner: bytes, tables: list[str], *, of_all_tables: bool) -> dict[str, int]:
     from ...actors.client.connection import connect_async
     from ...cluster.client.owner_erasure import delete_owner
 
@@ -128,7 +144,7 @@ async def _delete(namespace: str, owner: bytes, tables: list[str]) -> dict[str, 
         note(f"waiting for the workers of consumer groups to drop what they have read: at most {most}")
 
     async with await connect_async(namespace=namespace) as store:
-        return await delete_owner(store, owner, tables, on_wait)
+        return await delete_owner(store, owner, tables, on_wait, of_all_tables=of_all_tables)
 
 
 async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
@@ -152,10 +168,10 @@ async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
         return {uri: why for uri, why in here.items() if uri in lacking or uri == named}
 
 
-def _look_again(namespace: str, owner: bytes, deleted: dict[str, int]) -> list[str]:
+def _look_again(namespace: str, owner: bytes, tables: list[str] | None, deleted: dict[str, int]) -> list[str]:
     """Return `_Result.unchecked`. A purge takes long, and an application may still write for the owner."""
     try:
-        found, _ = run_async(_find(namespace, owner, deleted))
+        found, _ = run_async(_find(namespace, owner, tables, deleted))
     except TimeTierError as error:
         return [f"whether the owner was written again could not be checked: {error.message}"]
     if written := {table: items for table, items in found.items.items() if items != 0}:
@@ -180,14 +196,14 @@ def _purge(namespace: str, result: _Result) -> None:
         result.obstacles = reasons or [f"the run {run['id']} of the sink has ended as {run['state']}"]
 
 
-def _search_backups(owner: bytes, uris: list[str], result: _Result) -> None:
+def _search_backups(owner: bytes, tables: list[str] | None, uris: list[str], result: _Result) -> None:
     from ...cluster.backup.owner_search import OwnerSearch, search_owner
     from ...cluster.backup.redacted_uri import RedactedUri
     from ...cluster.backup.target import Target
 
     for uri in dict.fromkeys(uris):
         try:
-            result.searches.append(search_owner(Target.of(uri), owner))
+            result.searches.append(search_owner(Target.of(uri), owner, tables))
         except TimeTierError as error:
             result.searches.append(OwnerSearch(RedactedUri(uri).shown, unchecked=[error.message]))
     if result.searches:
@@ -218,8 +234,12 @@ def _text(owner: str, result: _Result, config: Config) -> str:
         lines += [f"  {obstacle}" for obstacle in result.obstacles]
     else:
         lines.append("no read returns these items; files keep them until `timetier sink --purge`, or erase_within")
-    lines += describe_kept(result.kept_files) + describe_lacking(result.unrecorded)
+    lines += _kept_lines(owner, result) + describe_kept(result.kept_files) + describe_lacking(result.unrecorded)
     return "\n".join(map(one_line, [*lines, *result.unchecked, *_backup_lines(result)]))
+
+
+def _kept_lines(owner: str, result: _Result) -> list[str]:
+    return [f"{owner!r} still has {_items_text(result.kept)}"] if result.kept else []
 
 
 def _backup_lines(result: _Result) -> list[str]:
@@ -233,5 +253,6 @@ def _backup_lines(result: _Result) -> list[str]:
         if len(search.unchecked) > _MOST_LINES:
             lines.append(f"  and {len(search.unchecked) - _MOST_LINES:,} more, which --json lists")
         if not (search.found or search.unchecked):
-            lines.append(f"no backup in {search.uri} has this owner ({formatting.count(search.read, 'backup')} read)")
+            what = "this owner in these tables" if result.tables else "this owner"
+            lines.append(f"no backup in {search.uri} has {what} ({formatting.count(search.read, 'backup')} read)")
     return lines

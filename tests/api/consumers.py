@@ -34,11 +34,12 @@ class Consumers(Writes):
         super()._note_sink(table)
         self._expired_below[table] = max(self._expired_below.get(table, LEAST), self.model.horizons[table])
 
-    def erase_owner(self, owner: Owner) -> None:
+    def erase_owner(self, owner: Owner, tables: list[str] | None = None) -> None:
         """The name is not given to a group that is created later, so it can't clear the copy of a dropped table."""
-        super().erase_owner(owner)
+        super().erase_owner(owner, tables)
         for place in [place for place in self._copies if place[1] == raw(owner) and place not in self._done]:
-            del self._copies[place]
+            if tables is None or place[0] in tables:
+                del self._copies[place]
 
     def backup(self) -> None:
         super().backup()

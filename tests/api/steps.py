@@ -217,7 +217,7 @@ class Steps:
         if self._once_in(12):
             return step("drop_table", table)
         if self._once_in(12):
-            return step("erase_owner", owner)
+            return step("erase_owner", owner, choice([None, None, [table], [table, choice(TABLES)]]))
         match choice(
             ["span", "span", "span", "span", "newest", "each", "each", "one", "many", "all", "edge", "edge", "gaps"]
         ):

@@ -89,6 +89,16 @@ def test_an_erased_owner_can_be_written_after_a_horizon_was_lowered() -> None:
 
 
 @both_ways
+def test_an_erasure_in_chosen_tables_leaves_the_others(over_http: bool) -> None:
+    with checked(over_http=over_http) as api:
+        for table in ("plain", "short"):
+            api.write(table, [("a", NOW_US, b"x")])
+        api.erase_owner("a", ["plain", "unlisted"])
+        api.erase_owner("a", ["plain", "expiring"])
+        api.erase_owner("a")
+
+
+@both_ways
 def test_deleted_items_give_an_append_no_time(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.put_run("plain", "a", 1_000 * NOW_US, 1, 150)

@@ -154,11 +154,17 @@ class Writes(BadValues, Horizons):
         if version is not None:
             assert version == self.model.write(table, owner, span=self.model.timeline(table, owner).rows)
 
-    def erase_owner(self, owner: Owner) -> None:
-        tables = [table for (table, its), one in self.model.timelines.items() if its == raw(owner) and one.version]
-        found = self.store.erase_owner(owner)
-        assert found == {table: len(self.model.items(table, owner)) for table in tables}
-        for table in tables:
+    def erase_owner(self, owner: Owner, tables: list[str] | None = None) -> None:
+        written = [place for place, one in self.model.timelines.items() if one.version]
+        if set(tables or ()) - {table for table, _ in written} - POLICIES.keys():
+            with pytest.raises(InvalidRequest, match="there is no table"):
+                self.store.erase_owner(owner, tables=tables)
+            return
+        counts = {table: len(self.model.items(table, owner)) for table, its in written if its == raw(owner)}
+        found = self.store.erase_owner(owner, tables=tables)
+        assert found == {table: items for table, items in counts.items() if tables is None or table in tables}
+        assert found.kept == {table: items for table, items in counts.items() if items and table not in found}
+        for table in found:
             timeline = self.model.timeline(table, owner)
             timeline.erased_at = self.model.write(table, owner, span=timeline.rows)
 

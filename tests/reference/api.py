@@ -124,6 +124,8 @@ def _properties(kind: type, prefix: str) -> list[str]:
 def _fields(kind: type) -> str:
     if kind is timetier.OnceKey:
         return "OnceKey(key)"
+    if kind is timetier.Erasure:
+        return "Erasure(erased, kept)"
     defaults = getattr(kind, "_field_defaults", {})
     fields = ", ".join(f"{name}={defaults[name]!r}" if name in defaults else name for name in kind.__annotations__)
     return f"{kind.__name__}({fields})"

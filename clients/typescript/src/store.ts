@@ -1,9 +1,20 @@
 // The entry point: tables, and tokens for end users.
 
 import { text, type Codec } from "./codecs.js";
+import { invalid, refuseOthers } from "./errors.js";
 import { Table } from "./table.js";
 import { Transport } from "./transport.js";
-import type { Address, CallOptions, ConnectOptions, Link, LinkOptions, Name, TokenOptions } from "./types.js";
+import type {
+  Address,
+  CallOptions,
+  ConnectOptions,
+  Erasure,
+  ItemsByTable,
+  Link,
+  LinkOptions,
+  Name,
+  TokenOptions,
+} from "./types.js";
 import { fieldsOf, ownersOf } from "./wire.js";
 
 /** Return the store behind a gateway's URL, which may be relative in a browser. It sends nothing yet. */
@@ -43,9 +54,21 @@ export class Store {
    * Delete an owner in all tables, and keep it out of restores and consumer groups. The token must be for all tables.
    * Returns how many items each of the owner's tables had, null where they could not be counted. Repeating it is safe.
    */
-  async eraseOwner(owner: Name, { signal }: CallOptions = {}): Promise<Record<string, number | null>> {
-    type Erased = { items: Record<string, number | null> };
-    return (await this.transport.write<Erased>("DELETE", "/owners/-", { signal, owner })).items;
+  eraseOwner(owner: Name, options?: CallOptions & { tables?: undefined }): Promise<ItemsByTable>;
+  /**
+   * Erase an owner from these `tables` only, which are all that the token needs. Returns their counts as `items`, and
+   * as `kept` those of the token's other tables in which the owner still has items.
+   */
+  eraseOwner(owner: Name, options: CallOptions & { tables: readonly string[] }): Promise<Erasure>;
+  async eraseOwner(owner: Name, options: CallOptions & { tables?: readonly string[] } = {}) {
+    const { signal, tables, ...others } = options;
+    if (Array.isArray(options)) throw invalid("pass the tables as an option: { tables: [...] }");
+    refuseOthers(others); // with a misspelt option, it would erase from all tables
+    if (tables !== undefined && !(Array.isArray(tables) && tables.length)) {
+      throw invalid("tables: pass an array of one or more names, or leave it out to erase from all tables");
+    }
+    const { items, kept } = await this.transport.write<Erasure>("DELETE", "/owners/-", { signal, owner, table: tables });
+    return tables ? { items, kept } : items;
   }
 
   /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */

@@ -216,3 +216,12 @@ export type Change<V> = { owner: Name; version: number; isLast: boolean } & (
   | { kind: "clear" }
   | { kind: "restart" }
 );
+
+/** How many items an owner has or had in each table; null where they could not be counted. */
+export type ItemsByTable = Record<string, number | null>;
+
+/** The `items` that were erased from chosen tables, and those that are `kept` in other tables. */
+export interface Erasure {
+  items: ItemsByTable;
+  kept: ItemsByTable;
+}

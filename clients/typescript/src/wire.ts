@@ -81,8 +81,9 @@ export function segmentOf(name: string): string {
 }
 
 export function queryOf(options: object): string {
-  const pairs = entriesOf(options).map(([name, value]) => {
-    return `${name}=${quoted(isBytes(value) ? value : String(value))}`;
+  const pairs = entriesOf(options).flatMap(([name, value]) => {
+    const values: unknown[] = name === "table" && Array.isArray(value) ? value : [value];
+    return values.map((one) => `${name}=${quoted(isBytes(one) ? one : String(one))}`);
   });
   return pairs.length ? `?${pairs.join("&")}` : "";
 }

@@ -78,6 +78,16 @@ test("an owner is erased in all tables, also a second time", async () => {
   assert.equal(await table.count(owner), 0);
 });
 
+test("an erasure in chosen tables names the others", async () => {
+  const owner = `customer ${Math.random()}`;
+  for (const name of ["t", "chat"]) await store.table(name).append(owner, "{}");
+  for (const options of [{ tables: [] }, { tables: "t" }, { table: "t" }, ["t"], { tables: ["t", "nots"] }]) {
+    await assert.rejects(store.eraseOwner(owner, options as object), { code: "invalid_request" });
+  }
+  assert.deepEqual(await store.eraseOwner(owner, { tables: ["t"] }), { items: { t: 1 }, kept: { chat: 1 } });
+  assert.deepEqual(await store.eraseOwner(owner, { tables: ["t", "chat"] }), { items: { t: 0, chat: 1 }, kept: {} });
+});
+
 test("a value that can't be decoded fails only where it is read", async () => {
   const typed = store.table("t", json<{ n: number }>());
   await typed.append("json", { n: 1 });

@@ -39,12 +39,17 @@ class Recall(NamedTuple):
     records: Sequence[bytes] = ()
 
 
-def recall_work(view: View, owner: bytes, versions: Mapping[str, int]) -> Script[list[Recall]]:
-    """Begin, once the owner's timelines were deleted, as these `versions` by table. Raises the store's errors."""
+def recall_work(
+    view: View, owner: bytes, versions: Mapping[str, int], *, of_all_tables: bool = True
+) -> Script[list[Recall]]:
+    """Begin, once the owner's timelines were deleted, as these `versions` by table. Raises the store's errors.
+
+    `of_all_tables`: whether restores are to keep the owner out of the other tables too.
+    """
     listed, recalls = (yield from list_groups(view)), []
     for table, version in versions.items():
         names = [name for its_table, name in listed if its_table == table]
-        yield from record_erasure(view, table, owner, ErasedOwner(version, names))
+        yield from record_erasure(view, table, owner, ErasedOwner(version, names, None if of_all_tables else 0))
     for table, name in (yield from list_groups(view)):  # again: a new group may have read before the record was there
         if table in versions:
             group = Group(view, table, name)

@@ -152,11 +152,11 @@ def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
     (record,) = (yield from read_stored(view, [erased_timeline(view)], [key], timeout_s)).items
     if record is None:
         return False
-    erased_version = decode_record(record.value).version
+    erased = decode_record(record.value)
 
     def is_erased(item: Item) -> bool:
         # After a restore from survivors, the record's version may have been given to a later write.
-        return item.version < erased_version and item.written_us <= record.written_us
+        return item.version < erased.version and item.written_us <= record.written_us
 
     for conflicts in range(1, _MOST_CONFLICTS + 1):
         version, old, has_others = yield from _sort_out(view, timeline, is_erased)
@@ -170,7 +170,8 @@ def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
                     version = yield from write_one(view, request, timeout_s)
                 return True
             version = yield from write_one(view, wipe_of(timeline, version), timeout_s)
-            yield from await_recalls(view, (yield from recall_work(view, owner, {table.decode(): version})))
+            recalling = recall_work(view, owner, {table.decode(): version}, of_all_tables=erased.is_of_all_tables)
+            yield from await_recalls(view, (yield from recalling))
             return True
         yield Sleep(view.back_off_s(conflicts))
     raise Unavailable("it has items that were erased, and keeps being written: stop that")

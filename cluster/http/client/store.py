@@ -27,6 +27,7 @@ from ...client.changes import BaseWatch
 from ...client.feeds import FeedQuery, MergedItems
 from ...client.group_calls import GroupCalls, checked_group
 from ...client.keyed_writes import IdempotencyKey
+from ...client.owner_erasure import checked_tables
 from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
@@ -34,7 +35,7 @@ from ...client.table import AsyncTable
 from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...client.transport.write_requests import WriteRequest
 from ...client.typed.codec import codec_of
-from ...client.types import IssuedLink, IssuedToken, Page
+from ...client.types import Erasure, IssuedLink, IssuedToken, Page
 from ...client.warned import Warned, pass_on
 from ...client.watch_marks import WatchMark
 from ...errors import (
@@ -201,12 +202,13 @@ class RemoteStore(TableStore):
         await self._read_policies()
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
 
-    async def erase_owner(self, owner: Identifier) -> dict[str, int | None]:
+    async def erase_owner(self, owner: Identifier, *, tables: Iterable[str] | None = None) -> Erasure:
         path = f"/v1/owners/-?owner={quote(owner_bytes(owner), safe='')}"
+        path += "".join(f"&table={name}" for name in checked_tables(tables) or ())
         erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop")
         for warning in erased.warnings or ():
             logging.getLogger(__name__).warning("%s", warning.message)
-        return erased.items
+        return Erasure(erased.items, erased.kept or {})
 
     async def issue_token(
         self,

@@ -12,13 +12,13 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ...client import owner_erasure
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.columns import has_head
 from ...client.idempotency.call_digests import with_digest
 from ...client.large.whole_values import joined_bytes
+from ...client.owner_erasure import checked_tables
 from ...client.spans import TimelineSpan, version_if_short
 from ...client.table import unit_of, unless_refused
 from ...client.transport.read_requests import ReadQueries
@@ -26,7 +26,6 @@ from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page, to_pages
 from ...errors import (
     Corrupt,
-    Forbidden,
     InvalidRequest,
     TooLarge,
     Unavailable,
@@ -48,7 +47,7 @@ from .counted_reads import ReadReservation, bytes_of, counted_table, page_bytes,
 from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
-from .rights import ALL_TABLES, DerivedRights
+from .rights import DerivedRights
 from .time_checks import check_appended, check_times
 from .value_checks import check_value
 
@@ -110,17 +109,17 @@ async def drop_table(request: Request) -> types.DroppedTable:
 
 
 async def erase_owner(request: Request) -> types.ErasedOwner:
-    """Delete an owner in all tables, and keep it out of restores and consumer groups.
+    """Delete an owner in all tables, or in each `table`, and keep it out of their restores and consumer groups.
 
-    The token must be for all tables. Repeating the request is safe, and finishes its work after a failure.
+    The token must be for all those tables. Repeating the request is safe, and finishes its work after a failure.
     """
-    if ALL_TABLES not in request.rights.tables:
-        raise Forbidden(f"{request.rights.title} is not for all tables, and so can't erase an owner")
+    tables = checked_tables([name.decode(errors="replace") for name in request.query.table] or None)
     async with scan_slot(request.call):
-        found = await owner_erasure.erase_owner(request.store, request.owner)
+        found = await scoped.erase_owner(request.store, request.rights, request.owner, tables)
+    erased = types.ErasedOwner(dict(found), UNSET if tables is None else found.kept)
     if found and await request.store.spread_erasures():  # the names of the folders are for operators
-        return types.ErasedOwner(found, [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)])
-    return types.ErasedOwner(found)
+        erased.warnings = [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)]
+    return erased
 
 
 async def list_owners(request: Request) -> types.OwnersPage:

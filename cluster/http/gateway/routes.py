@@ -49,7 +49,7 @@ ROUTES = (
           body=t.RevokeBody, revokes=True),
     Route("POST", "/links", "issueLink", "issue", issue_link, t.IssuedLink, body=t.LinkBody),
     Route("GET", "/links/{link}", "getLink", None, get_link, bytes, conditional=True),
-    Route("DELETE", "/owners/{owner}", "eraseOwner", "delete", h.erase_owner, t.ErasedOwner, query=t.OwnerQuery),
+    Route("DELETE", "/owners/{owner}", "eraseOwner", "delete", h.erase_owner, t.ErasedOwner, query=t.EraseQuery),
     Route("GET", "/tables", "listTables", "list", h.list_tables, t.Tables),
     Route("DELETE", _TABLE, "dropTable", "delete", h.drop_table, t.DroppedTable),
     Route("GET", _TABLE + "/owners", "listOwners", "list", h.list_owners, t.OwnersPage, query=t.OwnersQuery),

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
+from ...client import owner_erasure
 from ...client.arguments import checked_limit, table_bytes, timeline_of
 from ...client.catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
 from ...client.catalog.table_drop import DroppedTable
 from ...client.catalog.table_listing import TableFacts
 from ...client.catalog.table_listing import list_tables as list_named_tables
-from ...errors import InvalidRequest
+from ...client.types import Erasure
+from ...errors import Forbidden, InvalidRequest
 from ...keys import owner_bytes, owner_text
 from ...scripting.drive import drive
 from .rights import ALL_TABLES, Rights
@@ -43,17 +47,35 @@ async def list_tables(store: AsyncStore, rights: Rights) -> list[TableFacts]:
     return [one for one in facts if one.policy is not None]
 
 
+@contextmanager
+def _hiding_other_tables(rights: Rights) -> Iterator[None]:
+    """The store's message about an unknown table suggests other tables."""
+    try:
+        yield
+    except InvalidRequest as error:
+        if ALL_TABLES not in rights.tables and error.fields.get("reason") == "no table":
+            raise InvalidRequest(error.message.partition(":")[0]) from None
+        raise
+
+
+async def erase_owner(store: AsyncStore, rights: Rights, owner: bytes, tables: list[str] | None) -> Erasure:
+    """Erase an owner whom the token may delete. The result names only the token's tables."""
+    if tables is None and ALL_TABLES not in rights.tables:
+        raise Forbidden(f"{rights.title} is not for all tables, and so can't erase an owner in all: name the tables")
+    for table in tables or ():
+        rights.require(table, "delete")
+    with _hiding_other_tables(rights):
+        found = await owner_erasure.erase_owner(store, owner, tables)
+    return Erasure(found, {table: items for table, items in found.kept.items() if rights.has_table(table)})
+
+
 async def drop_table(store: AsyncStore, rights: Rights, name: str, key: str | None = None) -> DroppedTable:
     """Drop a table, which takes the right to delete for all its owners."""
     rights.require(name, "delete")
     if not rights.has_all_owners:
         raise rights.refusal("a whole table")
-    try:
+    with _hiding_other_tables(rights):
         return await store.drop_table(name, idempotency_key=key)
-    except InvalidRequest as error:
-        if ALL_TABLES not in rights.tables and error.fields.get("reason") == "no table":
-            raise InvalidRequest(f"there is no table {name!r}") from None  # the store's message suggests other tables
-        raise
 
 
 async def list_owners(

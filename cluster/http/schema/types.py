@@ -60,6 +60,10 @@ class OwnerQuery(Strict):
     owner: Annotated[bytes, Meta(description="The owner, if the path has `-` in its place.")] | UnsetType = UNSET
 
 
+class EraseQuery(OwnerQuery):
+    table: Annotated[list[bytes], MANY, Meta(description="Erase from these tables only.")] = []
+
+
 class ItemQuery(OwnerQuery):
     id: bytes | UnsetType = UNSET
 
@@ -562,9 +566,13 @@ class Tables(Struct):
 
 
 class ErasedOwner(Struct):
-    """How many `items` were found in each table in which the owner has or had a timeline; null if uncounted."""
+    """How many `items` were found in each table in which a timeline of the owner was erased; null if uncounted.
+
+    `kept`, if tables were chosen: the same for the token's other tables in which the owner still has items.
+    """
 
     items: dict[str, int | None]
+    kept: dict[str, int | None] | UnsetType = UNSET
     warnings: Warnings = UNSET
 
 

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from timetier import Expired, OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
+from timetier import Erasure, Expired, OutcomeUnknown, OwnerFacts, Put, Table, Unavailable
 
 from ..settings import EXPIRING, IDLE, IDLE_AFTER_S, KEEP_LAST, PRIVATE, RETENTION_S, SHORT, SINK_BEFORE
 from .context import Context, expect, expect_error
@@ -69,11 +69,18 @@ def erased_owner(context: Context) -> None:
         context.retry(table.put_many, [(owner, 1, b"old"), (owner, SINK_BEFORE, b"new")])
     if context.random.random() < 0.5:
         context.wait_for_sink()
-    found = None
-    while found is None:
-        with suppress(OutcomeUnknown):
-            found = context.retry(context.store.erase_owner, owner)
-    expect(sorted(found), sorted(table.name for table in tables), f"tables of {owner}")
+
+    def erase(**chosen: list[str]) -> Erasure:
+        while True:
+            with suppress(OutcomeUnknown):
+                return context.retry(context.store.erase_owner, owner, **chosen)
+
+    if context.random.random() < 0.5:
+        first, spared = context.random.sample(tables, 2)
+        found = erase(tables=[first.name])
+        expect((list(found), list(found.kept)), ([first.name], [spared.name]), f"tables of {owner}")
+        expect([context.retry(one.count, owner) for one in (first, spared)], [0, 2], f"items of {owner}")
+    expect(sorted(erase()), sorted(table.name for table in tables), f"tables of {owner}")
     for table in tables:
         expect(context.retry(table.timeline, owner).items, [], f"items of {owner} after its erasure")
 
