@@ -102,6 +102,11 @@ class LocalChecked(Checked):
         self.store.set_policy(table, retention=self.model.policy(table).retention / 1_000 or None)
         self.sink(table)
 
+    def drop_table(self, table: str) -> None:
+        """This store has a Router, which also drops the policy that was set."""
+        super().drop_table(table)
+        self.model.policies.pop(table, None)
+
     def restart(self, tier: str = "") -> None:
         self.close()
 
