@@ -7,13 +7,16 @@ call that returns with other rows for an owner, or with its rows in other batche
 
 from __future__ import annotations
 
-import sqlite3
 from collections import Counter
 from collections.abc import Set
+from typing import TYPE_CHECKING
 
 from xxhash import xxh3_128_digest
 
 from ...errors import Unavailable
+
+if TYPE_CHECKING:
+    import sqlite3
 
 OWNERS_IN_MEMORY = 500_000  # about 60 MB
 
@@ -33,22 +36,24 @@ class OwnerTurns:
             counts.update(owners)
             return turns
         counts.update(turns.keys())
-        try:
-            return turns | self._take_from_file(owners - turns.keys())
-        except sqlite3.Error as error:
-            raise Unavailable(f"no room for a temporary file of the owners ({error}): set TMPDIR") from None
+        return turns | self._take_from_file(owners - turns.keys())
 
     def _take_from_file(self, owners: Set[bytes]) -> dict[bytes, int]:
-        if self._file is None:
-            self._file = sqlite3.connect("", check_same_thread=False)
-            self._file.execute("PRAGMA journal_mode = OFF")
-            self._file.execute("CREATE TABLE turns (owner BLOB PRIMARY KEY, turn INTEGER) WITHOUT ROWID")
+        import sqlite3  # few calls get here, and each program would pay for the import
+
         count = "INSERT INTO turns VALUES (?, 0) ON CONFLICT (owner) DO UPDATE SET turn = turn + 1"
         read = "SELECT turn FROM turns WHERE owner = ?"
         hashes = {owner: (xxh3_128_digest(owner),) for owner in owners}
-        with self._file as file:
-            file.executemany(count, hashes.values())
-            return {owner: turn for owner, one in hashes.items() if (turn := file.execute(read, one).fetchone()[0])}
+        try:
+            if self._file is None:
+                self._file = sqlite3.connect("", check_same_thread=False)
+                self._file.execute("PRAGMA journal_mode = OFF")
+                self._file.execute("CREATE TABLE turns (owner BLOB PRIMARY KEY, turn INTEGER) WITHOUT ROWID")
+            with self._file as file:
+                file.executemany(count, hashes.values())
+                return {owner: turn for owner, one in hashes.items() if (turn := file.execute(read, one).fetchone()[0])}
+        except sqlite3.Error as error:
+            raise Unavailable(f"can't count the owners in a temporary file ({error}): set TMPDIR") from None
 
     def close(self) -> None:
         """Remove the file."""
