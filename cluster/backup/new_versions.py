@@ -1,6 +1,7 @@
-"""Gives a table a base of versions before it gets items from another cluster (`timelines/version_bases.py`).
+"""What a restore does, beside setting a base, to give no version twice (`timelines/version_bases.py`).
 
-In the backup's own cluster a table's timelines simply go on. In another one they would count from 1 again.
+A doubtful state gets a version of its own. And a table gets a base before it gets items from another cluster, where its
+timelines would count from 1 again.
 """
 
 from __future__ import annotations
@@ -9,11 +10,16 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from ..carriers.base import CallError, Carrier
 from ..errors import Unavailable
-from ..messages import AskRestore, RestoreFacts
+from ..keys import table_in
+from ..messages import AskRestore, RestoreFacts, TimelineState
+from ..replica.state.rows import VERSION_BYTES
 from ..scripting.view import View
-from ..timelines.version_bases import VersionBases, require_jumps, unused_version
+from ..timelines.request_stamps import last_stamp
+from ..timelines.version_bases import VersionBases, has_public_versions, require_jumps, unused_version
 from .format import Manifest
 
 RaiseBase = Callable[[str, int], Awaitable[None]]
@@ -22,6 +28,17 @@ RaiseBase = Callable[[str, int], Awaitable[None]]
 _CALL_TIMEOUT_S = 10.0
 _MAX_WAIT_S = 60.0
 _PAUSE_S = 0.1
+
+
+def with_own_version(state: TimelineState, manifest: Manifest) -> TimelineState:
+    """Return a piece of a doubtful state under a version that no cluster has given, the same in each restore."""
+    if not has_public_versions(table_in(state.timeline)):
+        return state
+    version = unused_version(state.version, manifest.began_us)
+    old, new = state.version.to_bytes(VERSION_BYTES), version.to_bytes(VERSION_BYTES)
+    names = [name[:-VERSION_BYTES] + new if name.endswith(old) else name for name in state.row_keys]
+    forgotten = max(state.forgotten, last_stamp(one for _, ids in state.request_ids for one in ids))
+    return replace(state, version=version, row_keys=names, request_ids=[], forgotten=forgotten)  # a log has no gaps
 
 
 class NewVersions:
@@ -58,7 +75,7 @@ class NewVersions:
                 facts = await self._carrier.call(node, AskRestore(), _CALL_TIMEOUT_S)
             except (CallError, Unavailable):
                 return
-            if isinstance(facts, RestoreFacts):
+            if not isinstance(facts, RestoreFacts) or facts.epoch >= epoch:
                 return
             if self._view.now() > ends_s:
                 raise Unavailable(f"{node} gets no updates from the Router: run the same command again")

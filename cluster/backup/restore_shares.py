@@ -26,6 +26,7 @@ from ..scripting.shares import Site
 from .cold_files import SMALL_FILE_BYTES, ColdTier, RateLimiter, copy_each, rate_limiter
 from .format import BackupPart, ColdFile, Manifest
 from .link_rewriter import LinkRewriter
+from .new_versions import with_own_version
 from .reader import ColdSource, read_part
 from .restore_calls import Replicas, RestoreSettings, require_under_way
 from .state_sender import StateSender
@@ -194,7 +195,7 @@ class _GroupRestore:
                 state.request_ids = self._recent_request_ids(state)
             if state.receipts and state.timeline in self.order.erased:  # no deletion reaches a popped item
                 state.receipts = without_popped(state.receipts)
-        return states
+        return [with_own_version(state, self.manifest) if state.is_doubtful else state for state in states]
 
     def _ids_since_us(self) -> int:
         """Return the time before which request ids are left out.

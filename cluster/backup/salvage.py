@@ -9,6 +9,8 @@ A survivor may lag, and by another amount on each timeline. What a restored clus
 | a timeline below the version that a link needs | never answered, as no peer has more | raised to that version |
 | an owner that only a link knows | the same | a timeline, if a block has its name; else it leaves the link |
 | the head of a large value without all its parts | `Corrupt` for each page with it | deleted |
+
+A timeline whose items may differ from those of its version is marked as doubtful: see `new_versions.py`.
 """
 
 from __future__ import annotations
@@ -88,6 +90,7 @@ class Salvage:
         self._lost_rows: Counter[tuple[str, bytes]] = Counter()  # by file and table
         self._buckets: set[int] = set()  # whose links or versions have to change
         self._raised: dict[bytes, int] = {}
+        self._incomplete: set[bytes] = set()  # timelines that may lack items of their version
         self._added: dict[bytes, list[TimelineState]] = {}  # by the timeline that they follow
         self._nameless: dict[int, set[int]] = {}  # hashes of owners, by bucket
         self._with_large_values: set[bytes] = set()  # tables
@@ -105,6 +108,8 @@ class Salvage:
         if unlinked.windows:
             self._replace_parts(unlinked.added_to(self._states(), self._gone))
         behind = "" if earlier is None or not self._is_behind(earlier) else earlier.name
+        self._incomplete.update(unreadable)
+        self._buckets.update(map(bucket_of, unreadable))
         with closing(self._source):
             for bucket, of_bucket in groupby(self._states(), lambda state: bucket_of(state.timeline)):
                 self._inspect(bucket, of_bucket)
@@ -180,13 +185,13 @@ class Salvage:
 
     def _is_behind(self, earlier: Manifest) -> bool:
         """Return whether another backup has more writes of some bucket: then a survivor has lagged since before it."""
-        surplus = np.zeros(self._manifest.buckets, np.int64)
+        surplus = np.zeros(self._manifest.buckets, object)  # sums of versions that have jumped exceed 64 bits
         for manifest, sign in ((earlier, 1), (self._manifest, -1)):
             for part in manifest.parts:
                 with suppress(Corrupt):
                     found = read_timelines(self._target.read(part.timelines), part.timelines.name)
                     versions = found["version"].to_numpy() * (found["before"].to_numpy() == 0)
-                    np.add.at(surplus, found["bucket"].to_numpy(), sign * versions)
+                    np.add.at(surplus, found["bucket"].to_numpy(), (sign * versions).astype(object))
         return bool((surplus > 0).any())
 
     # ------------------------------------------------------------ links
@@ -207,6 +212,7 @@ class Salvage:
                 if block.file in self._gone:
                     self._lost_rows[block.file, link.table] += block.rows
                     self._buckets.add(bucket)
+                    self._incomplete.update(held[owner][0] for owner in link.owner_hashes().tolist() if owner in held)
         links = [kept for link in links if (kept := self._without_gone(link))]
         needed = _needed_versions(links)
         raised = {key: needed[owner] for owner, (key, version) in held.items() if needed.get(owner, 0) > version}
@@ -217,7 +223,7 @@ class Salvage:
             named, keys = self._names_in_blocks(links, unknown), [key for key, _ in held.values()]
             self._nameless[bucket] = unknown - set(named.values())
             for key, owner_hash in sorted(named.items()):
-                state = TimelineState(key, needed[owner_hash], 0, [], 0, False, [], [])
+                state = TimelineState(key, needed[owner_hash], 0, [], 0, False, [], [], is_doubtful=True)
                 self._added.setdefault(keys[bisect_left(keys, key) - 1], []).append(state)
 
     def _without_gone(self, link: Link) -> Link | None:
@@ -249,6 +255,8 @@ class Salvage:
                     state.rows[at] = self._mended_row(link, state.rows[at])
         if version := self._raised.get(state.timeline):
             state.version, state.request_ids = version, []  # a log has no gaps
+        if version or state.timeline in self._incomplete:
+            _doubt(state)
         yield state
         if not state.more:
             yield from self._added.get(state.timeline, ())
@@ -279,6 +287,7 @@ class Salvage:
         """Add an entry with tombstones, each in the piece where it belongs: the heads may be in blocks."""
         if (keys := self._broken.get(state.timeline)) is not None:  # the greatest first
             state.version, state.request_ids = state.version + 1, []
+            _doubt(state)
             rows = {name[:-VERSION_BYTES]: (name, row) for name, row in zip(state.row_keys, state.rows, strict=True)}
             tombstone = encode_row(self._manifest.ended_us, DELETE, b"")
             while keys and (not state.more or keys[-1] <= max(state.row_keys[-1:], default=b"")):
@@ -289,6 +298,11 @@ class Salvage:
             state.before = self._rows_before if state.before else 0
             self._rows_before = state.after
         yield state
+
+
+def _doubt(state: TimelineState) -> None:
+    """Record that the cluster has had other items at a state's version, and that no later backup may reuse it."""
+    state.is_doubtful, state.fingerprint = True, b""
 
 
 def _needed_versions(links: list[Link]) -> dict[int, int]:

@@ -229,6 +229,7 @@ class UnlinkedFiles:
         state = replace(first, row_keys=[], rows=[], more=False, fingerprint=b"", receipts=first.receipts and b"")
         if (highest or 0) > first.version:
             state.version, state.request_ids = highest, []  # a log has no gaps
+            state.is_doubtful = True
         for (saved,) in rows.execute("SELECT saved FROM receipts ORDER BY rowid"):
             yield (piece := replace(state, more=True, receipts=saved))
             state = replace(state, request_ids=[], before=piece.after, row_keys=[], rows=[])

@@ -53,4 +53,6 @@ class RestoreGate:
         """Return the state of the restore at this node."""
         restoring = topology.restoring
         restore, phase = (restoring.restore, restoring.phase) if restoring is not None else ("", "")
-        return RestoreFacts(restore, phase, replica.restores.marker.restore, replica.restores.is_empty())
+        return RestoreFacts(
+            restore, phase, replica.restores.marker.restore, replica.restores.is_empty(), topology.epoch
+        )

@@ -27,6 +27,11 @@ Jump = tuple[int, int]
 """The version of a timeline before an entry, and the version that the entry gives it."""
 
 
+def has_public_versions(table: bytes) -> bool:
+    """Return whether programs see the versions of a table. Others never jump."""
+    return bool(table) and not is_internal(table) and not is_parts_table(table)
+
+
 def unused_version(known: int, now_us: int) -> int:
     """Return a version that no timeline has had, and that is above `known`.
 
@@ -61,8 +66,8 @@ class VersionBases:
         self._bases = {table.encode(): base for table, base in bases.items()}
 
     def of_table(self, table: bytes) -> int:
-        """Return the base of a table; 0 for links and for tables whose versions no program sees."""
-        if not table or is_internal(table) or is_parts_table(table):
+        """Return the base of a table, 0 for none."""
+        if not has_public_versions(table):
             return 0
         return max(self._bases.get(table, 0), self._bases.get(ALL_TABLES.encode(), 0))
 

@@ -6,13 +6,16 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from clusters.scripted_cluster import ScriptedCluster
+from clusters.scripted_cluster import QUICK, ScriptedCluster
 from timetier import VersionConflict
+from timetier.cluster.backup import cut_dump
 from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.keys import item_key
+from timetier.cluster.timelines.version_bases import LEAST_BASE
 
 pytestmark = pytest.mark.medium
 
@@ -47,5 +50,31 @@ def test_a_table_or_an_owner_goes_on_above_the_versions_of_its_first_cluster(tmp
             assert await other.put(saved, {ITEM: b"new"}, if_version=base + 1) == base + 2
             await restore_into(other, target, TableChoice("t", owner, overwrite=True))
             assert other.topology.version_bases == {"t": base}
+
+    asyncio.run(main())
+
+
+def test_a_doubtful_state_comes_back_under_a_version_of_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    best_of = cut_dump._best_of
+    monkeypatch.setattr(
+        cut_dump, "_best_of", lambda *given: [one._replace(is_doubtful=True) for one in best_of(*given)]
+    )
+
+    async def main() -> None:
+        target = Target.of(str(tmp_path / "backups"))
+        async with ScriptedCluster(tmp_path / "a", name="a") as first:
+            key = first.key("t", b"owner")
+            for at in (1, 2):
+                await first.put(key, {item_key(at): b"value"})
+            await take_backup(first.view, first.client, target, "one")
+        async with ScriptedCluster(tmp_path / "b", name="b") as other:
+            await restore_backup(other.view, other.client, other, target, find_backup(target, "one"), settings=QUICK)
+            version, rows = (await other.pages([key]))[key][:2]
+            assert version > LEAST_BASE and [row[2] for row in rows] == [version, 1]
+            with pytest.raises(VersionConflict):
+                await other.put(key, {ITEM: b"stale"}, if_version=2)
+            assert await other.put(key, {ITEM: b"new"}, if_version=version) > version
 
     asyncio.run(main())
