@@ -31,7 +31,8 @@ from .cold_copies import Copies, Earlier, NamedFile, copy_files, find_files, fin
 from .cold_files import RateLimiter
 from .cut import Cut, GroupCut, end_cut, renew_cut, take_cut
 from .dump import CutLost
-from .format import BackupPart, SavedGroups
+from .erased_names import Erased, find_erased
+from .format import FORMAT_5, BackupPart, SavedGroups
 from .group_dump import GroupsWriter
 from .held_up import unless_groups_are_absent, while_checked
 from .order import BackupOrder
@@ -134,7 +135,12 @@ class Copying:
             self.writer.next_number,
         )
         self.consumers = await groups.write()
-        return await self.runner.results(await self._bucket_shares(cut, named))
+        erased: Erased = {}
+        # Survivors may have links and timelines of different times. An earlier release would give versions twice.
+        is_whole = not order.settings.from_survivors and FORMAT_5.is_open(self.view.routing.topology.cluster_version)
+        if self.consumers is not None and is_whole:
+            erased = await asyncio.to_thread(find_erased, order.target, self.consumers)
+        return await self.runner.results(await self._bucket_shares(cut, named, erased))
 
     # ------------------------------------------------------------ cold files
 
@@ -177,7 +183,7 @@ class Copying:
 
     # ------------------------------------------------------------ buckets
 
-    async def _bucket_shares(self, cut: Cut, named: _Named) -> list[Share[BucketsRead]]:
+    async def _bucket_shares(self, cut: Cut, named: _Named, erased: Erased) -> list[Share[BucketsRead]]:
         topology, copies, target = self.view.routing.topology, self.copies, self.order.target
         sources: list[tuple[int, int, str, GroupCut | LoneReplica]] = [
             (lone.group, -1, lone.node, lone) for lone in self.survey.lone
@@ -198,7 +204,7 @@ class Copying:
             names = copies.files if is_lone else named[group]
             stored = {name: copies.files[name] for name in names if name in copies.files}
             earlier = self.earlier_files if is_lone else Earlier({}, {})
-            share = BucketShare(source, replica, parts, stored, copies.gone, earlier, self.writer, self.survey)
+            share = BucketShare(source, replica, parts, stored, copies.gone, earlier, self.writer, self.survey, erased)
             update = partial(self._note_progress, (group, replica), int(source.buckets.sum()), progress.of_share())
             shares.append(
                 Share(f"backup of {node}", partial(read_buckets, self.order, share), [node], self.needs, update)

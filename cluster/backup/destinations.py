@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import ClassVar, TypeVar
+from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
@@ -38,8 +38,8 @@ T = TypeVar("T")
 MOST_FOLDERS = 256  # beyond that, those with the oldest backups are forgotten
 _MOST_ORIGINS = 64
 _KEY = item_key(0, b"folders")
-_ADDRESSES_KEY = item_key(0, b"addresses")
-_ORIGINS_KEY = item_key(0, b"origins")
+_ADDRESSES_KEY: Annotated[bytes, RECORDS_IN_FOLDERS] = item_key(0, b"addresses")
+_ORIGINS_KEY: Annotated[bytes, RECORDS_IN_FOLDERS] = item_key(0, b"origins")
 
 
 class LastBackup(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from timetier.cluster.client.keyed_writes import OnceKey
 from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown, VersionConflict
 
 from .cluster import Shape
-from .model import parts_of
+from .model import parts_of, raw
 from .writes import Writes
 
 _NEVER_REACHED = 10**9  # a version
@@ -94,10 +94,17 @@ class Keys(Writes):
         saved = {id(one) for one in self._keyed_at_backup}
         lost = [one.make for one in self.keyed if id(one) not in saved and _has_tag(one.make)]
         super().restore(**changes)
-        self.keyed = [one for one in self._keyed_at_backup if not self._has_lost_its_item(one)]
+        kept = [one for one in self._keyed_at_backup if not self._may_be_left_out(one)]
+        self.keyed = [one for one in kept if not self._has_lost_its_item(one)]
         for make in lost:
             with pytest.raises(VersionConflict):
                 self._with_other_content(make, if_version=_NEVER_REACHED)
+
+    def _may_be_left_out(self, call: _Keyed) -> bool:
+        """Keys go with the timeline of an erased owner. A call for several owners may have had that one."""
+        table, _, whose = call.make.args[:3]
+        owners = {owner for its_table, owner in self.left_out if its_table == table}
+        return raw(whose) in owners if isinstance(whose, str | bytes) else bool(owners)
 
     def _has_lost_its_item(self, call: _Keyed) -> bool:
         table, method, owner = call.make.args[:3]

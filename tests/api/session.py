@@ -276,6 +276,11 @@ class Session:
         self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
         self.model.base = self.client.view.routing.topology.version_bases[""]
         assert self.model.base > max(lost, default=0), "a version may be given twice"
+        self.left_out = set()
+        for (table, owner), one in list(self.model.timelines.items()):
+            if one.erased_at == one.version and not self.store.table(table).timeline(owner).version:
+                self.left_out.add((table, owner))  # a backup keeps only those of erased owners that it needs
+                del self.model.timelines[table, owner]
         self._may_lag = False
 
     def _target(self) -> Target:
