@@ -20,8 +20,6 @@ from ..simulation.histories.history import Operation, Seen, key_of, text_of
 from .chain import ANSWERS, GROUP, QUESTIONS, Link, link_name, narrow_by_chain
 from .settings import TABLE
 
-_FRESH_VERSIONS = 10**15  # from here on, a version in a backup stands for an entry that may not have been chosen
-
 
 @dataclass(frozen=True)
 class ReadBackup:
@@ -59,8 +57,7 @@ def read_backup(folder: Path, name: str, began_at: float, ended_at: float) -> Re
             for timeline in timelines:
                 (_, table, owner), its = split_timeline(timeline), tuple(_items_of(items, timeline))
                 if table == TABLE.encode():
-                    version = versions[timeline]
-                    shared[owner.decode()] = BackedUp(version if version < _FRESH_VERSIONS else None, its)
+                    shared[owner.decode()] = BackedUp(versions[timeline], its)
                 elif its:
                     links.add(link_name(table.decode(), owner.decode()))
                     asked.append(owner)

@@ -18,6 +18,7 @@ from unittest import mock
 import msgspec
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.restore_calls import RestoreSettings
+from timetier.cluster.errors import Expired
 from timetier.cluster.keys import is_system, item_key, split_item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, Message, Restore, TimelineState
 from timetier.cluster.placement.topology import BEGINNING, Restoring, Topology
@@ -26,6 +27,7 @@ from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.version_bases import with_base
 from timetier.cluster.version import CLUSTER_VERSION
 
+from .checks.restored_versions import check_versions
 from .checks.truth import Row
 from .environment.loop import SimLoop
 from .environment.object_store import SimObjectStore
@@ -69,6 +71,9 @@ class RestoredWorld(World):
         placements = tuple(msgspec.structs.replace(one, groups=self._cold_groups) for one in topology.cold_placements)
         changes = {"cold_groups": self._cold_groups, "cold_placements": placements, "cluster_version": CLUSTER_VERSION}
         return msgspec.structs.replace(topology, **changes)
+
+    def topology_changes(self) -> bool:
+        return True  # with the phases of the restore
 
     def _note(self, guarantee: str, how: str) -> None:
         self._has_failed = True
@@ -130,6 +135,7 @@ class RestoredWorld(World):
 
     def _go_on(self) -> None:
         self._do("writer", self._change)
+        check_versions(self._original.checks.truth, self.checks.truth, self.report)
         for number, purge in enumerate((False, False, True)):  # the second merges what the first has sunk
             self._jobs.run_sink(f"sink-restored-{number}", purge=purge)
             self._wait(lambda: not self._jobs.running, "the sink does not end")
@@ -197,9 +203,15 @@ class RestoredWorld(World):
             self._original.counters["items read after a restore"] += len(found)
 
     async def _change(self, store: Any, random: Random, _: Callable[[], None]) -> None:
-        """Delete restored items in all ways, and add late ones, in windows that can be merged."""
+        """Delete restored items in all ways, and add late ones, in windows that can be merged.
+
+        The first write of each timeline is conditional on its restored version.
+        """
         table, window_us = store.table(TABLE), self.plan.shape.window_us
         for owner in self.plan.shape.owners:
+            timeline = timeline_key(TABLE.encode(), owner.encode(), BUCKETS)
+            now_us, version = self.wall_us("writer"), self.checks.truth.of(timeline).version
+            await table.put(owner, now_us, b"first after the restore", if_version=version)
             if keys := sorted(self._live_items(owner)):
                 timestamp, item_id = split_item_key(random.choice(keys))
                 way = random.choice(["item", "item", "range", "timeline"])
@@ -209,8 +221,8 @@ class RestoredWorld(World):
                     await table.delete_range(owner, before=(timestamp, item_id))
                 else:
                     await table.delete_timeline(owner)
-            horizon = self.checks.expiry.accepted_horizon(timeline_key(TABLE.encode(), owner.encode(), BUCKETS))
-            await table.put(owner, max(horizon, BASE_US - random.randrange(12 * window_us)), b"after the restore")
+            with suppress(Expired):
+                await table.put(owner, BASE_US - random.randrange(12 * window_us), b"after the restore")
         await asyncio.sleep(self.plan.shape.cold_after_us / 1e6)
 
     def _live_items(self, owner: str) -> dict[bytes, Row]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from .histories.cuts import BackedUp, Instant, as_reads, narrow
 from .histories.history import Done, Get, Item, Operation, Refused, Seen, Unknown, Write, delete, put, wipe
 from .histories.linearizability import check_history
@@ -50,12 +48,11 @@ def test_a_later_write_counts_although_its_value_is_gone():
     assert verdict(history, y=has(2)) == "no cut"
 
 
-@pytest.mark.parametrize("version", [3, None], ids=["its version", "a fresh version"])
-def test_it_may_have_a_write_in_flight_that_was_refused_but_no_other_difference(version):
+def test_it_may_have_a_write_in_flight_that_was_refused_but_no_other_difference():
     history = [write("x", put(1, "a"), Done(1), 0, 0.1), write("x", put(2, "b"), Done(2), 0.2, 0.3)]
     history += [write("x", delete(2), Refused(), 2, 6), write("x", put(3, "c"), Done(3), 2, 5)]
-    assert verdict(history, x=has(version, a=1)) == "cut"
-    assert verdict(history, x=has(version)) == "wrong items"
+    assert verdict(history, x=has(3, a=1)) == "cut"
+    assert verdict(history, x=has(3)) == "wrong items"
 
 
 def test_it_may_not_have_that_write_in_place_of_one_that_was_acknowledged():

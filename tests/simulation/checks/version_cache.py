@@ -42,7 +42,7 @@ class VersionCacheChecks:
             notes_timeline(BUCKETS),
             *(
                 timeline_key(b"_timetier", name, BUCKETS)
-                for name in (b"prefixes", b"chunks", b"drops", b"erased", b"leases")
+                for name in (b"prefixes", b"chunks", b"drops", b"dropped", b"backups", b"erased", b"leases")
             ),
         ]
         own += [

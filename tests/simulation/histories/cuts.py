@@ -45,9 +45,9 @@ class Instant:
 
 
 class BackedUp(NamedTuple):
-    """A timeline in a backup. `version`: None if it has none of the history's. `items`: newest first."""
+    """A timeline in a backup. `items`: newest first."""
 
-    version: int | None = 0
+    version: int = 0
     items: tuple[Seen, ...] = ()
 
 
@@ -56,11 +56,11 @@ def narrow(instant: Instant, history: Iterable[Operation], backup: Mapping[str, 
     values = {item.value for timeline in backup.values() for item in timeline.items}
     for one in history:
         version, known = backup.get(one.timeline, BackedUp()).version, _known_version(one)
-        if version is not None and known > version and one.returned_at is not None:
+        if known > version and one.returned_at is not None:
             instant.lacks(f"version {known} of {one.timeline}", one.returned_at)
         if isinstance(write := one.arguments, Write):
             # A write with `keep_last` that finds nothing to delete answers with the version of another one.
-            is_earlier = isinstance(one.result, Done) and not write.keep_last and 0 < known < (version or 0)
+            is_earlier = isinstance(one.result, Done) and not write.keep_last and 0 < known < version
             if is_earlier or any(mutation.value and mutation.value in values for mutation in write.mutations):
                 instant.has(f"the {one.kind} {one.number} of {one.client} in {one.timeline}", one.called_at)
 
@@ -74,7 +74,7 @@ def as_reads(instant: Instant, history: Iterable[Operation], backup: Mapping[str
         version, items = backup.get(name, BackedUp())
         earlier = (one for one in operations if _has_returned(one, instant.earliest))
         reads: list[tuple[Get | ReadPage, Item | Page]]
-        if version is not None and max(map(_known_version, earlier), default=0) >= version:
+        if max(map(_known_version, earlier), default=0) >= version:
             reads = [(ReadPage(None, len(items) + 1), Page(items, False))]
         else:  # its last version may never have been chosen
             found = {item.key: item for item in items}

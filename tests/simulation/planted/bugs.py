@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from . import (
+    backups,
     calls,
     clocks,
     consensus,
@@ -17,6 +18,20 @@ from . import (
     sink,
 )
 
-_TABLES = consensus, reads, recovery, sink, deletion, rebalancing, calls, objects, clocks, keys, large_values, consumers
+_TABLES = (
+    consensus,
+    reads,
+    recovery,
+    sink,
+    deletion,
+    rebalancing,
+    calls,
+    objects,
+    clocks,
+    keys,
+    large_values,
+    consumers,
+    backups,
+)
 BUGS = [bug for table in _TABLES for bug in table.BUGS]
 BY_NAME = {bug.name: bug for bug in BUGS}

@@ -85,7 +85,7 @@ class _Hesitant:
     def begin(self, node: str, message: Message, timeout_s: float, then: Then) -> None:
         pause_s = 0.0
         if isinstance(message, BeginCut):
-            pause_s = self._random.uniform(0.0, 0.05)
+            pause_s = self._random.uniform(0.0, 0.3 if self._random.random() < 0.05 else 0.05)  # or outlasts a hold
         elif isinstance(message, DumpCut) and self._random.random() < 0.05:
             pause_s = self._random.uniform(0.0, 0.6)
         asyncio.get_running_loop().call_later(pause_s, self._carrier.begin, node, message, timeout_s, then)
