@@ -353,7 +353,8 @@ def describe_losses(manifest: Manifest) -> list[str]:
     if not isinstance(losses := manifest.losses, Losses):
         return []
     lines = [
-        f"storage group {group} was read from {node} alone, and may lack its last writes and deletions"
+        f"storage group {group} was read from {node} alone, and may lack its last writes and deletions: the backup is "
+        "not of one instant"
         for group, node in losses.survivors.items()
     ]
     if losses.behind:

@@ -11,6 +11,7 @@ Read `service.py` first, which dispatches the messages, then `steps.py` (one bat
 - The return of a replica that has lost its data: `rejoin/`. What voting replicas do for it: `file_donor.py`, and
   afterwards `copy_check.py`.
 - Finding, cutting out and healing damage: `damage/`. The files that were cut out: `set_aside.py`.
+- The rows that it keeps for a backup: `cut_keeper.py`.
 - Whether its settings still fit its data: `capacity.py`.
 - Reasons to reject a request: `pending_requests.py`, `disk_space.py`, `restore_gate.py`, `stall_detector.py`,
   `paused_tables.py`.

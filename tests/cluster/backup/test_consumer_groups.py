@@ -10,7 +10,7 @@ import pytest
 import timetier
 from support.backup_checks import check_backup
 from timetier import Unavailable, VersionConflict
-from timetier.cluster.backup import restore, table_restore, take
+from timetier.cluster.backup import copying, restore, table_restore, take
 from timetier.cluster.backup.owner_search import search_owner
 from timetier.cluster.backup.reader import find_backup, read_group_rows
 from timetier.cluster.backup.target import Target
@@ -18,6 +18,7 @@ from timetier.cluster.client.consumers.groups import list_groups
 from timetier.cluster.client.consumers.lag import measure_groups
 from timetier.cluster.client.group_calls import Progress
 from timetier.cluster.client.sync_store import run_script
+from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
 
@@ -73,7 +74,7 @@ def test_a_restored_group_gets_the_deletions_that_were_waiting_and_no_others(old
 
 
 def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), take._BackupRun._take_shares
+    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), copying.Copying._copy_from
     table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])
     assert command(old, "backup", tmp_path) == 0
     assert command(old, "erase", "erased", "--yes", "--no-purge") == 0
@@ -82,13 +83,12 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
     old.sink(before=START + DAY_US, by_event_time=True)
     assert command(old, "backup", tmp_path) == 0
 
-    async def beside_a_worker(run: Any, lease: Any) -> None:
-        answer_all(old)  # its answer is in the backup, and its position is not
-        table.append("waits", b"3")
-        await take_all(run, lease)
-        answer_all(old)
+    async def beside_a_worker(run: Any, cut: Any) -> Any:
+        answer_all(old)  # neither its answers nor its position are in the backup
+        return await take_all(run, cut)
 
-    monkeypatch.setattr(take._BackupRun, "_take_shares", beside_a_worker)
+    table.append("waits", b"3")
+    monkeypatch.setattr(copying.Copying, "_copy_from", beside_a_worker)
     assert command(old, "backup", tmp_path, "--keep", 1) == 0
     manifest = find_backup(target, None)
     files, (saved,) = manifest.saved_groups.files, manifest.saved_groups.groups
@@ -116,6 +116,20 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
 
     (tmp_path / files[0].name).write_bytes(bytes(files[0].size))
     assert files[0].name in check_backup(target, manifest).errors[0]
+
+
+def test_positions_are_read_in_pages(old: Any, tmp_path: Path) -> None:
+    old.table("t").put_many([(f"owner-{number}", START, b"1") for number in range(300)])
+    for work in old.table("t").consume("g", drain=True, timeout_s=120):
+        work.done()
+    target, store, found = Target.of(str(tmp_path)), old._store, []
+    for name, scan_bytes in ("whole", 1 << 20), ("pages", 200):
+        settings = take.BackupSettings(calls=SinkSettings(scan_bytes=scan_bytes))
+        old.run(take.take_backup(store.view, store.carrier, target, name, settings=settings))
+        found.append(
+            [row for file in find_backup(target, name).saved_groups.files for row in read_group_rows(target, file)]
+        )
+    assert found[0] == found[1] and len(found[0]) == 300
 
 
 def test_a_restored_table_has_its_order_and_its_groups(

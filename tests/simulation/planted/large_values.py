@@ -59,12 +59,6 @@ BUGS = [
         [Edit("Collector._locate", "keys.get(value.first, UNKNOWN_PLACE)", "keys.get(value.first, NO_ITEM_KEY)")],
     ),
     _bug(
-        "collector does not warn backups",
-        "a backup that has read a head reads the bucket again if its parts go",
-        [Edit("Collector._collect_stopped", "if garbage:", "if False:")],
-        plans="backups",
-    ),
-    _bug(
         "collector ignores a horizon reset",
         "a head that is hidden by a horizon keeps its parts while a reset may uncover it",
         [Edit("Collector._collect_stopped", "yield from fence_lowering(self._view, main, self._timeout_s)", "pass")],

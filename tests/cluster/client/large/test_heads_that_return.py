@@ -14,12 +14,10 @@ from clusters.large_values import TIMEOUT_S, collect, parts_and_manifests, timel
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.storage_cluster import DAY_US
 from fakes.client_model import PATIENT, FixedSource
-from fakes.memory_network import MemoryCarrier
 from msgspec.structs import replace
 from support import fast_forward
 from support.backup_checks import check_backup
 from timetier import Appended, Batch, Unavailable
-from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.table_restore import TableChoice, restore_table
@@ -34,16 +32,15 @@ from timetier.cluster.client.large.manifests import Stage, decode_manifest
 from timetier.cluster.client.large.upload import write_large
 from timetier.cluster.client.spans import TimelineSpan, read_span
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.single_calls import write_one
+from timetier.cluster.client.transport.single_calls import read_stored, write_one
 from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.keys import bucket_of, is_system, parts_timeline, system_timeline
-from timetier.cluster.messages import APPEND, PUT, DumpCut, Message, Write
+from timetier.cluster.messages import APPEND, DELETE, ERASE, PUT, Message, Write
 from timetier.cluster.replica.paxos.appends import append_id, unique_id
 from timetier.cluster.replica.paxos.expired_writes import ExpiredWrites
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.scripting.health.speed_watch import SpeedWatch
-from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 
@@ -69,6 +66,13 @@ class Stepped:
         def is_next() -> bool:
             calls = self._effect if isinstance(self._effect, list) else []
             return any(isinstance(call.message, Write) and key in call.message.keys for call in calls)
+
+        return self.until(is_next)
+
+    def until_it_deletes(self) -> Script[None]:
+        def is_next() -> bool:
+            calls = self._effect if isinstance(self._effect, list) else []
+            return any(isinstance(call.message, Write) and {DELETE, ERASE} & {*call.message.kinds} for call in calls)
 
         return self.until(is_next)
 
@@ -164,8 +168,11 @@ async def values_after_a_collection(cluster: ScriptedCluster, table: str = "t") 
 def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_restore(
     tmp_path: Path, release: str, is_incremental: bool
 ) -> None:
-    """Its writer has died before it recorded the place, and a collector searches for it between two pages."""
-    target, row_by_row = Target.of(str(tmp_path / "backups")), BackupSettings(calls=SinkSettings(scan_bytes=1))
+    """Its writer has died before it recorded the place, and a collector has searched for it in vain.
+
+    A backup of an earlier release may have that manifest beside the head, which it had read before the deletion.
+    """
+    target = Target.of(str(tmp_path / "backups"))
 
     async def body() -> None:
         async with ScriptedCluster(tmp_path / "old") as old, client_of(old) as store:
@@ -177,9 +184,9 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
                 await old.sink("t", 100, "run")
                 await take_backup(old.view, old.client, target, "before")
 
-            async def collect_until_the_warning() -> None:
+            async def collect_until_the_deletion() -> None:
                 collector = Stepped(Collector(old.view, TIMEOUT_S, abandoned_s=-1).collect(b"t"))
-                await drive(collector.until_it_writes(FENCE_KEY), old.client)
+                await drive(collector.until_it_deletes(), old.client)
                 page = await drive(read_span(old.view, TimelineSpan(parts, b"", b""), 9, TIMEOUT_S), old.client)
                 manifest = decode_manifest(page.items[-1].value)
                 assert manifest.stage == Stage.SETTLED
@@ -187,14 +194,12 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
                     noted = replace(manifest, values=(manifest.values[0]._replace(key=NO_ITEM_KEY),))
                     await drive(write_one(old.view, noted.put(parts), TIMEOUT_S), old.client)
 
-            class Interrupted(MemoryCarrier):
-                async def call(self, node: str, message: Message, timeout_s: float) -> Message:
-                    if isinstance(message, DumpCut) and message.dump.cursor == parts and await table.count("a"):
-                        await table.delete_timeline("a")
-                        await collect_until_the_warning()
-                    return await super().call(node, message, timeout_s)
-
-            report = await take_backup(old.view, Interrupted(old.network, "backup"), target, "one", settings=row_by_row)
+            (head,) = (await drive(read_stored(old.view, [request.timeline], request.appended, 9), old.client)).items
+            await table.delete_timeline("a")
+            await collect_until_the_deletion()
+            await old.put(request.timeline, {request.appended[0]: head.value})
+            report = await take_backup(old.view, old.client, target, "one")
+            await table.delete_timeline("a")
             backup = find_backup(target, "one")
             assert (check_backup(target, backup).large_values, bool(report.files_kept)) == (1, is_incremental)
             assert await values_after_a_collection(old) == []
