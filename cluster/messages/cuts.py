@@ -39,12 +39,13 @@ class CutHeld(Message):
     """The state of a replica at a cut.
 
     `buckets`: a bitmap of those of which it has all its votes. `sealed`: those of them that it has just stopped to
-    serve. `placed`, `since`: its `Handover.version` and `Handover.since`.
+    serve. `groups`: how many take part in that move. `placed`, `since`: its `Handover.version` and `Handover.since`.
     """
 
     gate: ClassVar[Gate] = CUTS
     buckets: bytes
     sealed: list[int]
+    groups: int
     placed: int
     since: int
     incarnations: list[int]
