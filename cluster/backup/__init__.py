@@ -12,6 +12,7 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `format.py` | content of a backup: manifest, parts with timelines and items, list of cold files |
 | `columns.py` | converts between a replica's rows and the columns of a part (pure) |
 | `dump.py` | timelines of one storage group at a strong snapshot (script) |
+| `open_jumps.py` | gives an open entry the version that it jumps to (pure) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
 | `take.py`, `order.py` | takes a backup, in shares |
 | `bucket_reader.py`, `cold_copies.py` | these shares: buckets into parts, and cold files |

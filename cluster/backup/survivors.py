@@ -26,6 +26,7 @@ from ..scripting.view import View
 from ..sink.settings import SinkSettings
 from ..sink.storage_calls import ask_first
 from .dump import CutLost, DumpPage, DumpPosition, page_of
+from .open_jumps import with_jump
 
 _ATTEMPTS = 3
 _DUMP_ATTEMPTS = 7  # their pauses outlast the seconds for which a replica doubts the first damage that it meets
@@ -148,5 +149,5 @@ class LoneDump:
                     self._links = bucket, version if is_system(state.timeline) or begins_within else 0
                 if self._links != (bucket, version) or not answer.whole:
                     raise CutLost(f"bucket {bucket} has changed on {node} while it was read")
-                states.append(state)
+                states.append(with_jump(state))
         return page._replace(states=states)
