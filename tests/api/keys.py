@@ -25,7 +25,7 @@ class _Keyed(NamedTuple):
 
 def _has_tag(make: partial[Any]) -> bool:
     """Return whether other content under the key of a call is refused."""
-    return make.args[1] != "write" and not isinstance(make.keywords["idempotency_key"], OnceKey)
+    return not isinstance(make.keywords["idempotency_key"], OnceKey)
 
 
 class Keys(Writes):
@@ -63,12 +63,12 @@ class Keys(Writes):
             return
         with pytest.raises(KeyReused):
             self._with_other_content(make)
-        if not (method.endswith("_many") or method == "pop" or make.keywords.get("if_absent")):
+        if not (method.endswith("_many") or method in ("pop", "write") or make.keywords.get("if_absent")):
             assert make(if_version=if_version) == answer
 
     def _with_other_content(self, make: partial[Any], **options: Any) -> None:
         table, method, first = make.args[:3]
-        owner, key = first[0][0] if method.endswith("_many") else first, make.keywords["idempotency_key"]
+        owner, key = first[0][0] if method.endswith(("_many", "write")) else first, make.keywords["idempotency_key"]
         super()._call(table, "delete", owner, 0, id="never", idempotency_key=key, **options)
 
     def drop_table(self, table: str) -> None:

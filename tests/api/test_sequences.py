@@ -69,7 +69,9 @@ def test_changes_tell_of_written_rows_and_of_a_timeline_that_is_emptied_after_it
         cursor = api.changes("plain", None, ["a", "b"])
         api.sink("plain", GREATEST)
         api.delete_timeline("plain", "a")
-        api.write("plain", [("c", NOW_US, b"", b"id")])
+        api.with_key("import", "write", "plain", [("c", NOW_US, b"", b"id")])
+        api.repeat(0)
+        api.reuse(0, 0)
         api.changes("plain", cursor, ["a", "c"])
 
 

@@ -123,7 +123,8 @@ class Writes(BadValues, Horizons):
             puts[raw(owner)][key_of(table, timestamp, *rest)] = value
         taken = {owner: its for owner, its in puts.items() if not self._is_too_old(table, its)}
         with nullcontext() if taken == puts else pytest.raises(Expired):
-            assert self.store.table(table).write(Put(*item) if len(item) == 4 else item for item in items) == len(items)
+            rows = [Put(*item) if len(item) == 4 else item for item in items]
+            assert self._call(table, "write", rows if self._key else iter(rows)) == len(items)
         for owner, its in taken.items():
             self.model.write(table, owner, its)
 
