@@ -11,10 +11,11 @@ Start with `format.py`, then `take.py` or `restore.py`.
 | `redacted_uri.py` | the backup URI without its credentials (pure) |
 | `format.py` | content of a backup: manifest, parts with timelines and items, list of cold files |
 | `columns.py` | converts between a replica's rows and the columns of a part (pure) |
-| `dump.py` | timelines of one storage group at a strong snapshot (script) |
+| `cut.py` | takes the state of all storage groups at one instant (script) |
+| `cut_dump.py`, `dump.py` | read the timelines of one group from it, in pages (script) |
 | `open_jumps.py` | gives an open entry the version that it jumps to (pure) |
 | `cold_files.py` | copies cold files out of a cluster, and into one, verified on the way |
-| `take.py`, `order.py` | takes a backup, in shares |
+| `take.py`, `copying.py`, `order.py` | takes a backup, in shares |
 | `bucket_reader.py`, `cold_copies.py` | these shares: buckets into parts, and cold files |
 | `part_index.py` | finds the parts that have some buckets |
 | `group_dump.py`, `group_restore.py` | consumer groups, into a backup and out of it |

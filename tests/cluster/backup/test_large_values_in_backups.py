@@ -119,7 +119,7 @@ def test_a_value_that_is_erased_between_its_head_and_its_parts(tmp_path: Path, w
                 assert (await cluster.run(purge)).errors == []
 
         found, report = await backed_up(cluster, Interrupted(cluster, before))
-        assert found == {} and "erasure" in report.cuts_lost[0]
+        assert (found, report.cuts_lost) == ({1: in_parts(1)}, []), "the cut keeps no file, only a write buffer"
 
     play(tmp_path, steps)
 

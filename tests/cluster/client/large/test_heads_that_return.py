@@ -69,10 +69,11 @@ class Stepped:
 
         return self.until(is_next)
 
-    def until_it_deletes(self) -> Script[None]:
+    def until_it_deletes(self, timeline: bytes) -> Script[None]:
         def is_next() -> bool:
             calls = self._effect if isinstance(self._effect, list) else []
-            return any(isinstance(call.message, Write) and {DELETE, ERASE} & {*call.message.kinds} for call in calls)
+            writes = [call.message for call in calls if isinstance(call.message, Write)]
+            return any(timeline in one.timelines and {DELETE, ERASE} & {*one.kinds} for one in writes)
 
         return self.until(is_next)
 
@@ -186,7 +187,7 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
 
             async def collect_until_the_deletion() -> None:
                 collector = Stepped(Collector(old.view, TIMEOUT_S, abandoned_s=-1).collect(b"t"))
-                await drive(collector.until_it_deletes(), old.client)
+                await drive(collector.until_it_deletes(parts), old.client)
                 page = await drive(read_span(old.view, TimelineSpan(parts, b"", b""), 9, TIMEOUT_S), old.client)
                 manifest = decode_manifest(page.items[-1].value)
                 assert manifest.stage == Stage.SETTLED
