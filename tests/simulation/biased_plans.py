@@ -223,13 +223,13 @@ def backups(seed: int) -> Plan:
 def cuts(seed: int) -> Plan:
     """Backups while the owners of two groups are written without a pause, and replicas lag. One of them is restored.
 
-    In turn: nothing else, consumers, rival proposals, and moves of buckets.
+    In turn: a power failure at the end, which leaves entries open; consumers; rival proposals; moves of buckets.
     """
-    random, kind = stream(seed, "cuts"), ("plain", "consumers", "rivals", "moves")[seed % 4]
+    random, kind = stream(seed, "cuts"), ("power", "consumers", "rivals", "moves")[seed % 4]
     owners = (*_movers(random), *(f"room{number}" for number in random.sample(range(100), 2)))
     shape = replace(_plain(seed, random), owners=owners, clients=6, duration_s=0.6, disk_high_s=0.0005, restores=True)
     shape = replace(shape, has_consumers=kind == "consumers", grows=kind == "moves")
-    shape = replace(shape, groups=2 if kind in ("plain", "consumers") else 1)
+    shape = replace(shape, groups=2 if kind in ("power", "consumers") else 1)
     planned = _operations(random, shape, 120, {"put": 10, "put_if": 1, "delete": 2, "get": 1, "page": 2})
     operations = [replace(one, owners=(random.choice(owners),)) for one in planned]
     clients = [f"client-{number}" for number in range(shape.clients)]
@@ -242,6 +242,8 @@ def cuts(seed: int) -> Plan:
         faults.append(Fault(0, random.uniform(0.0, 0.3), "scale", amount=2.0))
     last_s = 2.0 if shape.has_consumers else shape.duration_s - 0.1
     faults += [Fault(0, random.uniform(0.05, last_s), "backup") for _ in range(3)]
+    if kind == "power":
+        faults += [Fault(0, shape.duration_s + 0.005, "crash all"), Fault(0, shape.duration_s + 0.01, "backup")]
     return Plan(seed, shape, operations, _numbered(faults))
 
 

@@ -28,7 +28,7 @@ from timetier.cluster.timelines.version_bases import with_base
 from timetier.cluster.version import CLUSTER_VERSION
 
 from .checks.restored_versions import check_versions
-from .checks.truth import Row
+from .checks.truth import History, Row
 from .environment.loop import SimLoop
 from .environment.object_store import SimObjectStore
 from .plan import BASE_US, BUCKETS, TABLE, URLS, Plan, stream
@@ -44,6 +44,14 @@ INTERRUPTED_SHARE = 0.5
 
 class _Interrupted(Exception):
     """The operator has stopped the restore."""
+
+
+def _renumber_last(history: History, version: int) -> None:
+    """Give another version to the last entry, as a restore does unless that is known to be chosen."""
+    entry = history.entries.pop(history.version)
+    history.states.popitem()
+    history.entries[version] = replace(entry, request_ids=(), jumped_from=history.version)
+    history.advance()
 
 
 class RestoredWorld(World):
@@ -98,7 +106,10 @@ class RestoredWorld(World):
         """Take over a timeline's history. Links are taken from the message, since they may name other files now."""
         timelines = self.checks.truth.timelines
         if not self.checks.truth.of(state.timeline).version:
-            timelines[state.timeline] = self._backup.histories[state.timeline].up_to(state.version)
+            timelines[state.timeline] = history = self._backup.histories[state.timeline].up_to(state.version)
+            if state.version > history.version:
+                _renumber_last(history, state.version)
+                self._original.counters["doubtful versions in restores"] += 1
         if is_system(state.timeline):
             items = timelines[state.timeline].items(state.version)
             for name, row in zip(state.row_keys, state.rows, strict=True):
