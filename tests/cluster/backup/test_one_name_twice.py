@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 from clusters.many_groups import play
@@ -30,12 +31,15 @@ def test_of_two_backups_with_one_name_the_first_to_finish_stays_whole(tmp_path, 
     def parts():
         return {path.name: path.read_bytes() for path in folder.glob("*.arrow")}
 
+    def has_more_than(count, _message):
+        return len(parts()) > count
+
     async def steps(cluster):
         runs = []
         for number in range(2):
             await cluster.table.put_many([(owner, number, b"value") for owner in OWNERS])
             before = parts()
-            carrier = PausingCarrier(cluster, f"command-{number}", lambda _, known=before: len(parts()) > len(known))
+            carrier = PausingCarrier(cluster, f"command-{number}", partial(has_more_than, len(before)))
             taking = take_backup(cluster.store.view, carrier, target, "nightly", settings=BackupSettings(part_bytes=1))
             runs.append((carrier, asyncio.create_task(taking)))
             await carrier.has_paused.wait()
