@@ -146,4 +146,10 @@ BUGS = [
         plans="batches",
         schedule="test_a_condition_on_an_item_survives_the_loss_of_its_entry",
     ),
+    Bug(
+        "open entry backed up without its key",
+        "a backup has the receipt of an entry that is only accepted",
+        [Edit("read_receipts", "record is not None and any_keyed(record.request_ids)", "False")],
+        plans="keyed cuts",
+    ),
 ]
