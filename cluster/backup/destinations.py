@@ -110,7 +110,7 @@ def note_folder(view: View, target: Target) -> Script[None]:
         if "://" not in uri:
             uri = target.path  # it is absolute
         access = Access.to(uri)
-        folder = KnownFolder(uri, access.server, bool(access.settings))
+        folder = KnownFolder(uri, access.server, bool(access.settings) or target.names_credentials)
 
         def with_it(folders: _Addresses) -> _Addresses:
             return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}

@@ -77,7 +77,7 @@ class ErasedSince:
             add_later(own, self._known.items())
             self._missed = dict(self._missed_by_survivors(own))
         else:
-            self._erased = self._lacking(own)
+            self._erased = self._lacking(own) and self._lacking(self._without_applied(own))
         self._add_successors(cluster_tag(cluster_id))
 
     def has(self, table: str, owner: bytes) -> bool:
@@ -173,6 +173,15 @@ class ErasedSince:
         times_us = [backup.began_us for backup in self._backups.get(tag, ())]
         last_us = max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
         return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
+
+    def _without_applied(self, records: Records) -> Records:
+        """Leave out the erasures that the backup's timelines have had. Its cluster may have lost their records."""
+        left = dict(records)
+        for timeline in self._saved():
+            name = record_id(timeline.table, timeline.owner) if timeline.wiped else b""
+            if name in left and timeline.wiped >= decode_record(left[name]).version - 1:
+                del left[name]
+        return left
 
     def _missed_by_survivors(self, records: Records) -> Iterator[tuple[tuple[str, bytes], bool]]:
         for timeline in self._saved() if records else ():

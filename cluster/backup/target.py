@@ -69,6 +69,7 @@ class Target:
         self.path = path.rstrip("/")
         self._name = RedactedUri(uri or path)
         self.uri = self._name.shown
+        self.names_credentials = self._name.usable != (uri or path)
         self._origin: tuple[str, Sequence[ObjectPrefix]] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:

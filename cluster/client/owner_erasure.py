@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import Protocol
 
 from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
 from ..keys import owner_text, timeline_key
@@ -94,6 +95,15 @@ async def delete_owner(
         on_wait(max(end_s for recall in recalls for end_s in recall.ends_s.values()) - store.view.now())
         await drive(await_recalls(store.view, recalls), store.carrier)
     return versions
+
+
+class _Spreading(Protocol):
+    async def _spread_erasures(self) -> dict[str, str]: ...
+
+
+async def spread_erasures(store: _Spreading) -> dict[str, str]:
+    """Have the Router write the records of erasures to the folders of backups. Return why some still lack them."""
+    return await store._spread_erasures()
 
 
 async def if_quick(counting: Awaitable[int]) -> int | None:

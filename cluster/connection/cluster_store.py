@@ -123,7 +123,7 @@ class ClusterStore(AsyncStore):
         await self.router_call("unset_table", name, keep_unit)
         await self.refresh_topology()  # so that this store no longer lists the table
 
-    async def spread_erasures(self) -> dict[str, str]:
+    async def _spread_erasures(self) -> dict[str, str]:
         if not RECORDS_IN_FOLDERS.is_open(self.view.routing.topology.cluster_version):
             return {}
         try:

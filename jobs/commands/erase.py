@@ -153,9 +153,10 @@ async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
     from ...cluster.backup.erasure_folders import RecordFolders
     from ...cluster.backup.redacted_uri import RedactedUri
     from ...cluster.client.erasure_records import OUTSIDE_S, THE_ROUTER
+    from ...cluster.client.owner_erasure import spread_erasures
 
     async with await connect_async(namespace=namespace) as store:
-        lacking = await store.spread_erasures()
+        lacking = await spread_erasures(store)
         if not lacking and given is None:
             return {}
         try:

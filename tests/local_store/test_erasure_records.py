@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import shutil
 import threading
 import time
@@ -12,9 +13,12 @@ from pathlib import Path
 import msgspec
 import pytest
 import timetier
+from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
 from timetier.cluster.backup import erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
+from timetier.cluster.client.erasure_records import erased_timeline
+from timetier.cluster.client.transport.write_requests import wipe_of
 from timetier.cluster.router import erasure_keeper
 from timetier.cluster.router.erasure_keeper import ErasureKeeper
 
@@ -125,6 +129,35 @@ def test_a_folder_that_hangs_holds_up_no_erasure_and_no_other_folder(monkeypatch
         is_back.set()
         store.erase_owner("bob")
     assert restored("hangs")[0] == []
+
+
+def test_the_command_reaches_a_bucket_whose_credentials_the_router_lacks(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
+        monkeypatch.setenv(name, "/dev/null")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with object_store() as bucket:
+        uri = bucket.uri("b")
+        with filled("a") as store:
+            run(f"backup {uri}", "a")
+            store.erase_owner("erin")
+            assert "has no credentials" in caplog.text and SECRET not in caplog.text
+            assert LACKS not in run(f"erase erin --yes --no-purge --backups {uri}", "a")
+        assert restored(uri)[0] == ["bob"]
+
+
+def test_a_record_that_the_cluster_has_lost_does_not_bind_what_was_written_after_the_erasure() -> None:
+    with filled("a") as store:
+        run("backup b --name before", "a")
+        store.erase_owner("erin")
+        store.table("chats").append("erin", b"new account")
+        client = store._store
+        store.run(client.write_one(wipe_of(erased_timeline(client.view), -1)))
+        run("backup b --name after", "a")
+    assert [restored(f"b --name {name}")[0] for name in ("before", "after")] == [["bob"], ["bob", "erin"]]
 
 
 def test_an_erasure_in_a_drill_never_binds_production() -> None:

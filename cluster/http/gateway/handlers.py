@@ -18,7 +18,7 @@ from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.columns import has_head
 from ...client.idempotency.call_digests import with_digest
 from ...client.large.whole_values import joined_bytes
-from ...client.owner_erasure import checked_tables
+from ...client.owner_erasure import checked_tables, spread_erasures
 from ...client.spans import TimelineSpan, version_if_short
 from ...client.table import unit_of, unless_refused
 from ...client.transport.read_requests import ReadQueries
@@ -117,7 +117,7 @@ async def erase_owner(request: Request) -> types.ErasedOwner:
     async with scan_slot(request.call):
         found = await scoped.erase_owner(request.store, request.rights, request.owner, tables)
     erased = types.ErasedOwner(dict(found), UNSET if tables is None else found.kept)
-    if found and await request.store.spread_erasures():  # the names of the folders are for operators
+    if found and await spread_erasures(request.store):  # the names of the folders are for operators
         erased.warnings = [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)]
     return erased
 

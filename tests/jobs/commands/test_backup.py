@@ -198,3 +198,7 @@ def test_scheduled_backups_are_pruned_and_a_deleted_timeline_comes_back(
         assert shell.run(SCHEDULED, *command, "--owner", OWNERS[0], "--undelete")["items"] == ITEMS
         assert [item[:3] for item in store.table("moments").iterate(OWNERS[0])] == expected
         assert shell.run(SCHEDULED, *command, "--as", "copy")["restored"] == len(OWNERS)
+        store.erase_owner(OWNERS[1])
+        assert list(folder.glob("_erased/*.arrow")), "the Router has written the record before the call returns"
+        assert shell.run(SCHEDULED, "backup", "others", "--from-survivors")["warnings"][1:] == []
+        assert list(tmp_path.glob("others/_erased/*.arrow")), "from the Router's own folder"
