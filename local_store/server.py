@@ -154,7 +154,8 @@ class LocalServer:
         own: list[Callable[..., Any]] = [self.hello, self.start_sink, self.follow_schedule, self.advance_clock]
         own += [self.gateway, self.running_gateway, self.hand_over]
         erasures = ErasureKeeper(state, self._scripting)
-        methods = self._router.methods() | {"spread_erasures": erasures.spread, "erasure_records": erasures.records}
+        methods = self._router.methods()
+        methods["spread_erasures"], methods["erasure_records"] = erasures.spread, erasures.records
         calls = SocketServer(socket, methods | {method.__name__: method for method in own})
         stack.push_async_callback(calls.stop)
         await calls.start()

@@ -184,7 +184,8 @@ def _records_since(view: View, since: int, version: int) -> Script[Records]:
     timeline = erased_timeline(view)
     if since and (log := (yield from read_entries(view, [Place(b"", timeline, since)]))[0].get(timeline)):
         entries = [[key] for key in log.puts.keys] if log.puts else [entry.keys for entry in log.entries]
-        if log.outcome == OK and since + len(entries) >= version and (keys := [key for its in entries for key in its]):
+        keys = [key for its in entries for key in its if key]
+        if log.outcome == OK and since + len(entries) >= version and keys:
             found = yield from read_stored(view, [timeline] * len(keys), keys, view.settings.timeout_s)
             return {item.id: item.value for item in found.items if item is not None}
     return (yield from read_all_records(view))

@@ -15,7 +15,7 @@ import pytest
 import timetier
 from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
-from timetier.cluster.backup import erasure_folders
+from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
 from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.client.transport.write_requests import wipe_of
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.medium
 LACKS = "has not got the record"
 
 
-def filled(folder: str) -> timetier.Store:
+def filled(folder: str) -> timetier.LocalStore:
     store = opened(folder)
     store.table("chats").append_many([("erin", b"secret"), ("bob", b"hello")])
     return store
@@ -110,7 +110,7 @@ def test_a_folder_that_is_away_is_named_and_gets_the_record_later(
 
 
 def test_a_folder_that_hangs_holds_up_no_erasure_and_no_other_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_back, listed, hung = threading.Event(), erasure_folders.record_files, []
+    is_back, listed, hung = threading.Event(), erasure_files.record_files, []
 
     def hanging(target):
         if target.path.endswith("hangs"):
@@ -136,8 +136,7 @@ def test_the_command_reaches_a_bucket_whose_credentials_the_router_lacks(
 ) -> None:
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
-    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
-        monkeypatch.setenv(name, "/dev/null")
+    monkeypatch.setenv("HOME", str(Path.cwd()))  # without a profile
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     with object_store() as bucket:
         uri = bucket.uri("b")

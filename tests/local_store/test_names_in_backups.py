@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import pyarrow.feather
 import pytest
@@ -28,7 +29,7 @@ def files_with_the_name(backup: str) -> list[str]:
     return found
 
 
-def next_work(store: timetier.Store, group: str, count: int) -> dict[str, list]:
+def next_work(store: timetier.Store, group: str, count: int) -> dict[Any, list[Any]]:
     with store.table("chats").consume(group, timeout_s=60) as consumer:
         given = {}
         for work in islice(consumer, count):

@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,7 +21,7 @@ from timetier.cluster.backup.reader import read_manifest
 from timetier.cluster.backup.redacted_uri import RedactedUri
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.erasure_records import ErasedOwner, record_erasure, record_id
+from timetier.cluster.client.erasure_records import ErasedOwner, read_all_records, record_erasure, record_id
 from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
 
@@ -30,9 +31,9 @@ pytestmark = pytest.mark.medium
 def test_erasures_add_files_from_the_log_until_one_replaces_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    target, scans, read_all = Target.of(str(tmp_path / "b")), [], erasure_folders.read_all_records
+    target, scans = Target.of(str(tmp_path / "b")), Mock(wraps=read_all_records)
     monkeypatch.setattr(erasure_files, "MOST_FILES", 4)
-    monkeypatch.setattr(erasure_folders, "read_all_records", lambda view: scans.append(1) or read_all(view))
+    monkeypatch.setattr(erasure_folders, "read_all_records", scans)
 
     async def body() -> None:
         async with ScriptedCluster(tmp_path / "c") as cluster:
@@ -46,7 +47,7 @@ def test_erasures_add_files_from_the_log_until_one_replaces_them(
                 await asyncio.sleep(0.05)  # until each replica knows that it is chosen
                 await asyncio.gather(folder.update(view, carrier), folder.update(view, carrier))
                 counts.append(len(record_files(target)[tag]))
-            assert counts == [1, 2, 3, 4, 4 + 1, 1, 2] and len(scans) < len(owners)
+            assert counts == [1, 2, 3, 4, 4 + 1, 1, 2] and scans.call_count < len(owners)
             assert set(read_records(target, tag)[0]) == {record_id("t", owner) for owner in owners}
 
     asyncio.run(asyncio.wait_for(body(), 120))

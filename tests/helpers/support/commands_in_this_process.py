@@ -25,7 +25,7 @@ def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"timetier.{module}.is_connected", lambda: False)
 
 
-def opened(folder: str) -> timetier.Store:
+def opened(folder: str) -> timetier.LocalStore:
     return local_in_this_process(folder, config=SMALL)
 
 
