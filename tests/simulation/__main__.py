@@ -56,6 +56,7 @@ COVERAGE = (
     "entries in backups that were not chosen",
     "positions in backups",
     "restores",
+    "doubtful versions in restores",
     "items read after a restore",
     "windows merged after a restore",
     "windows in several files",

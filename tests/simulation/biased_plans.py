@@ -229,19 +229,20 @@ def cuts(seed: int) -> Plan:
     owners = (*_movers(random), *(f"room{number}" for number in random.sample(range(100), 2)))
     shape = replace(_plain(seed, random), owners=owners, clients=6, duration_s=0.6, disk_high_s=0.0005, restores=True)
     shape = replace(shape, has_consumers=kind == "consumers", grows=kind == "moves")
-    shape = replace(shape, groups=2 if kind in ("power", "consumers") else 1)
+    shape = replace(shape, groups=2 if kind in ("power", "consumers") else 1, attempt_timeout_s=0.03)
     planned = _operations(random, shape, 120, {"put": 10, "put_if": 1, "delete": 2, "get": 1, "page": 2})
     operations = [replace(one, owners=(random.choice(owners),)) for one in planned]
     clients = [f"client-{number}" for number in range(shape.clients)]
-    if kind == "rivals":
-        faults = _split_views(random, shape, [0.0, 0.005, 0.03], clients)
+    last_s = 2.0 if shape.has_consumers else shape.duration_s - 0.1
+    faults = [Fault(0, random.uniform(0.05, last_s), "backup") for _ in range(3)]
+    if kind == "rivals":  # what replicas propose just before a cut stays their secret, and most of it loses
+        links = list(permutations(shape.storage_nodes(), 2))
+        faults += [Fault(0, one.at_s - 0.02, "one-way cut", *link, 0.1) for one in faults for link in links]
     else:
         kinds = ["slow link", "slow link", "one-way cut", "crash"]
-        faults = [_fault(random, 0, random.choice(kinds), shape, clients) for _ in range(6)]
+        faults += [_fault(random, 0, random.choice(kinds), shape, clients) for _ in range(6)]
     if shape.grows:
         faults.append(Fault(0, random.uniform(0.0, 0.3), "scale", amount=2.0))
-    last_s = 2.0 if shape.has_consumers else shape.duration_s - 0.1
-    faults += [Fault(0, random.uniform(0.05, last_s), "backup") for _ in range(3)]
     if kind == "power":
         faults += [Fault(0, shape.duration_s + 0.005, "crash all"), Fault(0, shape.duration_s + 0.01, "backup")]
     return Plan(seed, shape, operations, _numbered(faults))
