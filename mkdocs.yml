@@ -49,6 +49,7 @@ nav:
       - Web servers and task queues: guide/web-servers.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
+      - Keeping a ledger: guide/ledger.md
       - Getting data in and out: guide/data.md
       - LangGraph and OpenAI Agents: guide/integrations.md
       - Deployment: guide/deployment.md

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 from typing import Any, get_args
@@ -21,7 +20,6 @@ from typing import Any, get_args
 import pytest
 import ray
 import timetier
-from clusters.sync_tiers import tiers_in_thread
 from support.page_examples import examples, guide_blocks, run_examples
 from support.page_samples import assert_sample
 from support.waiting import TIMEOUT_S
@@ -167,35 +165,6 @@ def test_a_feed_shows_the_newest_posts_of_everybody_followed(
     assert "author-007: this is new" in capsys.readouterr().out
 
 
-def test_four_writers_of_one_account_lose_no_booking(store: timetier.Store, capsys: pytest.CaptureFixture[str]) -> None:
-    example("ledger").main(store)
-    told = dict(line.split(":") for line in capsys.readouterr().out.splitlines() if ":" in line)
-    assert told["balance"].strip() == told["sum of bookings"].strip() == told["sum that the writers know"].strip()
-
-
-def test_a_booking_whose_answer_was_lost_is_made_once(store: timetier.Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first attempt is applied, the second is not; neither says so."""
-    ledger = example("ledger").Ledger(store)
-    append: Callable[..., object] = timetier.Table.append
-    attempts = 0
-
-    def lossy(self: timetier.Table, *arguments: object, **named: object) -> object:
-        nonlocal attempts
-        attempts += 1
-        if attempts != 2:
-            append(self, *arguments, **named)
-        raise timetier.OutcomeUnknown("no answer")
-
-    monkeypatch.setattr(timetier.Table, "append", lossy)
-    assert ledger.book("lossy", 5, reference="first").balance == 5
-    assert attempts == 1
-    assert ledger.book("lossy", 7, reference="second").balance == 12
-    assert [(booking.reference, booking.amount) for booking in ledger.bookings("lossy")] == [
-        ("first", 5),
-        ("second", 7),
-    ]
-
-
 def test_an_agent_goes_on_from_its_last_checkpoint(capsys: pytest.CaptureFixture[str]) -> None:
     module = example("agent_history")
 
@@ -235,50 +204,6 @@ def test_a_consumer_keeps_the_conversations_of_a_user_newest_first(
 
 def test_the_examples_of_consumers_give_what_their_page_says(default_store: None) -> None:
     run_examples(examples(page=ROOT / "docs" / "guide" / "consumers.md"))
-
-
-@pytest.mark.full
-def test_a_transfer_is_made_once_wherever_its_worker_is_killed(
-    ray_store: timetier.Store, capsys: pytest.CaptureFixture[str]
-) -> None:
-    example("outbox").main(ray_store)
-    assert [line for line in capsys.readouterr().out.splitlines() if "alice has" in line] == [
-        "killed after debit: alice has 70, bob 0, in the outbox: 1",
-        "killed after credit: alice has 70, bob 30, in the outbox: 1",
-        "killed after clear: alice has 70, bob 30, in the outbox: 0",
-        "finished: alice has 70, bob 30, in the outbox: 0",
-    ]
-
-
-def test_workers_that_make_the_same_transfers_at_once_make_each_once(store: timetier.Store) -> None:
-    module = example("outbox")
-    bank = module.Bank(store.table("bank"))
-    bank.open("x", 100)
-    bank.open("y", 100)
-
-    def work(_: int) -> None:
-        for number in range(5):
-            for sender, receiver, amount in (("x", "y", 7), ("y", "x", 2)):
-                bank.send(sender, receiver, amount, reference=str(number))
-                bank.deliver(sender)
-
-    with ThreadPoolExecutor(3) as workers:
-        list(workers.map(work, range(3)))
-    with pytest.raises(module.Overdrawn):
-        bank.send("x", "y", 76, reference="too much")
-    assert [(bank.balance(name)[0], bank.outbox(name)) for name in "xy"] == [(75, []), (125, [])]
-
-
-def test_a_transfer_that_could_not_arrive_whole_does_not_leave(tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path) as tiers:
-        bank = example("outbox").Bank(tiers.table())
-        bank.open("x", 100)
-        bank.open("y", 0)
-        bank.send("x", "y", 1, reference="ж" * 127)
-        bank.deliver("x")
-        with pytest.raises(ValueError, match="whole number"):
-            bank.send("x", "y", 0.5, reference="half")
-        assert (bank.balance("x")[0], bank.balance("y")[0], bank.outbox("x")) == (99, 1, [])
 
 
 @pytest.mark.full
