@@ -36,6 +36,7 @@ from ..cluster.sink.storage_calls import tables_in_use
 from ..cluster.status.backups import EMPTY
 
 _NICENESS = 10  # a backup must not take processor time from readers
+_MOST_NOTES = 3
 _MB = 1_000_000
 _RECORDS_S = 120.0
 
@@ -90,7 +91,14 @@ async def run_backup(
             progress(now)
 
         settings = BackupSettings(copy_cold=copy_cold, bytes_per_s=(mb_per_s or 0) * _MB, check_kept=config.check_kept)
-        runner = await store.runner(note)
+        notes: list[str] = []
+
+        def note_of_tasks(text: str) -> None:
+            note(text)
+            if run:  # nobody reads along, so the status is to show it
+                notes.append(text)
+
+        runner = await store.runner(note_of_tasks)
         taking = take_backup(
             store.view, store.carrier, target, name, settings=settings, progress=report_progress, runner=runner
         )
@@ -116,6 +124,7 @@ async def run_backup(
             else:
                 report.removed, report.cold_files_removed = pruned.removed, pruned.cold_files_removed
                 report.warnings += pruned.warnings
+        report.warnings += notes[:_MOST_NOTES]
         reports.finish(report)
         return report
 

@@ -190,6 +190,12 @@ async def run_sink(
         expects_long_stops=not store.is_in_ray,
     )
     last: list[SinkProgress] = []
+    notes: list[str] = []
+
+    def note(text: str) -> None:
+        warn(text)
+        notes.append(text)  # whoever has started the run sees its report, and not its log
+
     if absent is None:
         absent = await drive(find_absent(store.view, settings), store.carrier)
     reporter = asyncio.create_task(_report_periodically(store, run, last))
@@ -197,7 +203,7 @@ async def run_sink(
         present = [group for group in range(store.view.routing.topology.storage_groups) if group not in absent]
         failures = await drive(lower_horizons(store.view, present), store.carrier)
         report = await sink_in_shares(
-            await store.runner(warn),
+            await store.runner(note),
             tasks,
             run=name_for_files(run),
             now_us=now_us,
@@ -206,6 +212,7 @@ async def run_sink(
             absent=absent,
             progress=last.append,
         )
+        report.warnings = [text[:_REPORTED_ERROR_CHARS] for text in notes[:_REPORTED_ERRORS]]
         for failure in failures:
             report.add_error(failure)
         if not absent:  # it needs all links

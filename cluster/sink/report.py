@@ -66,6 +66,7 @@ class SinkReport:
     seconds: float = 0.0
     step_seconds: dict[str, float] = field(default_factory=dict)  # time spent in each step
     errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)  # about its tasks
     waits_for_store: str = ""  # the URL of the object store that the first error is about, if it is about one
 
     def add_error(self, text: str) -> None:

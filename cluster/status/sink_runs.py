@@ -64,6 +64,7 @@ class SinkFigures(TypedDict, total=False):
     seconds: float
     step_seconds: dict[str, float]
     errors: list[str]
+    warnings: list[str]
     waits_for_store: str
 
 

@@ -174,6 +174,7 @@ def report_text(found: SinkResult) -> str:
         lines.append(f"paused by rate limits: {found['waited_s']:,.1f} s")
     if found.get("fenced"):
         lines.append(f"stopped because the run {found['fenced']} took over")
+    lines += [f"warning: {warning}" for warning in found.get("warnings") or ()]
     return "\n".join([*lines, *_erasure_lines(found), *(f"error: {error}" for error in found.get("errors") or ())])
 
 

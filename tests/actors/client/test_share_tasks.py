@@ -29,6 +29,7 @@ from timetier.cluster.errors import Corrupt
 from timetier.cluster.scripting.shares import Runner, Share, TaskLost
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command
+from timetier.jobs.commands.sink import report_text
 from timetier.tests.helpers.on_ray import sample_shares
 
 NAMESPACE, OTHER = "test-share-tasks", "test-share-tasks-restored"
@@ -183,6 +184,18 @@ def test_the_warnings_of_tasks_reach_the_operator_and_a_slow_task_is_not_stuck(
 
     (warning,) = with_runner(steps)
     assert re.fullmatch(r"the task `trial` on \S+: the store throttles", warning)
+
+
+def test_the_report_of_a_sink_says_what_has_become_of_its_tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields[:-1]))
+
+    async def sink() -> Any:
+        async with await connect_async(namespace=NAMESPACE) as store:
+            options: dict[str, Any] = {"by_event_time": False, "check_files": False, "purge": False, "warn": print}
+            return await sink_once(store, f"run-{time.time_ns()}", ("t",), None, **options)
+
+    found: Any = {"id": "run", "state": "succeeded", **asyncio.run(sink()).to_dict()}
+    assert re.search(r"warning: tasks on \S+ can't do their share", report_text(found))
 
 
 def command(*words: object, namespace: str = NAMESPACE) -> Any:
