@@ -303,7 +303,8 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             version, rows = (await new.pages([timeline]))[timeline]
-            assert (version, [value for _, value, _, _ in rows]) == (1, [b"acknowledged"])
+            assert [value for _, value, _, _ in rows] == [b"acknowledged"]
+            assert version > 1, "for all that the backup knows, another write might have got version 1"
 
     asyncio.run(asyncio.wait_for(body(), 600))
 

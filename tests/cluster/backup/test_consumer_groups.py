@@ -118,6 +118,7 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
     assert files[0].name in check_backup(target, manifest).errors[0]
 
 
+@pytest.mark.full
 def test_positions_are_read_in_pages(old: Any, tmp_path: Path) -> None:
     old.table("t").put_many([(f"owner-{number}", START, b"1") for number in range(300)])
     for work in old.table("t").consume("g", drain=True, timeout_s=120):
