@@ -121,7 +121,7 @@ async def _back_up_and_restore(folder: Path, data: Posts) -> dict[str, float]:
         restore = await _cpu_s(_restore(group, target, find_backup(target, "first")))
         for owner in data.names[:: max(1, data.owners // 20)]:
             version = await group.store.table(TABLE).put(owner, _BASE_US - 1, b"new", if_version=data.per_owner)
-            if version != data.per_owner + 1:
+            if version <= data.per_owner:
                 raise RuntimeError(f"{owner} was restored with another version")
     return {"backup": backup, "restore": restore}
 

@@ -274,7 +274,7 @@ class Session:
         self._begin(self.cluster.shape._replace(**changes))
         manifest = find_backup(self._target(), f"b{self._backups}")
         self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
-        self.model.base = self.client.view.routing.topology.version_bases[""]
+        self.model.base = self.loop.run(self._version_base())
         assert self.model.base > max(lost, default=0), "a version may be given twice"
         self.left_out = set()
         for (table, owner), one in list(self.model.timelines.items()):
@@ -282,6 +282,11 @@ class Session:
                 self.left_out.add((table, owner))  # a backup keeps only those of erased owners that it needs
                 del self.model.timelines[table, owner]
         self._may_lag = False
+
+    async def _version_base(self) -> int:
+        while not (bases := self.client.view.routing.topology.version_bases):
+            await asyncio.sleep(0.01)  # until the client's poll has it
+        return bases[""]
 
     def _target(self) -> Target:
         return Target.of(str(self._folder / "backups"))

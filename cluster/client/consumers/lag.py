@@ -12,6 +12,7 @@ from ...scripting.bucket_ownership import await_move
 from ...scripting.effects import Script
 from ...scripting.view import View
 from ...status.consumers import GroupLag, unmeasured
+from ...timelines.version_bases import VersionBases
 from ..catalog.table_changes import earliest_of, read_changes
 from ..group_calls import MOST_AT_ONCE, Noted
 from ..spans import TimelineSpan, read_span
@@ -71,6 +72,7 @@ class _Measurement:
         self._view, self._positions, self._membership, self._lag = view, group.positions, membership, lag
         self._behind: dict[bytes, int] = {}  # by owner: the version that it has to reach
         self._has_jump = False
+        self._base = VersionBases(view.routing.topology.version_bases).of_table(group.table.encode())
         self._since_us = float("inf")
         self._budget = MOST_OWNERS
 
@@ -136,7 +138,9 @@ class _Measurement:
                 raise Unavailable(min(problems.values()))
 
     def _versions_between(self, low: int, high: int) -> int:
-        """Return how many versions follow `low` up to `high`. Across a jump, only the last one is known to exist."""
+        """Return how many versions follow `low` up to `high`. Of an unknown jump, only the last one counts."""
+        if low < self._base < high < self._base + _LEAST_JUMP:
+            return high - self._base  # it has jumped after a restore
         if high < _JUMPED_VERSION or high - low < _LEAST_JUMP:
             return high - low
         self._has_jump = True
@@ -162,7 +166,7 @@ class _Measurement:
                 page = yield from read_span(self._view, span, _SPAN_COST, self._view.settings.timeout_s)
                 written = {item.version: item.written_us for item in page.items if item.version > place.position}
                 self._since_us = min([self._since_us, *written.values()])
-                if place.position + 1 in written:
+                if max(place.position, self._base) + 1 in written:
                     return
                 self._spend(_SPAN_COST)
                 if page.next is None or (page.items and page.items[-1].timestamp > last):

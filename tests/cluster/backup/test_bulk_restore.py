@@ -117,7 +117,10 @@ def test_old_ids_cost_no_rows_and_no_retry_is_applied_twice(backup: Any, tmp_pat
             assert not rows_of(new, LOG)
             assert (await write(new, RETRIED, FIRST_ATTEMPT))[0] != OK
             assert await new.pages(KEYS, limit=1_000) == backup[1]
-            assert await write(new, RETRIED, stamp_at(time.time() + 5) + b"a new call") == (OK, 2)
+            assert await write(new, RETRIED, stamp_at(time.time() + 5) + b"a new call") == (
+                OK,
+                new.topology.version_bases[""] + 1,
+            )
 
             core = core_of(new)
             core.trim_queue.hurry()
@@ -156,7 +159,7 @@ def test_what_was_known_of_the_empty_cluster_ends_and_a_changed_row_is_found(bac
             await new.ready()
             assert not core_of(new).journal.reaches(position)
             assert core_of(new).journal.reaches(core_of(new).journal.end())
-            assert await new.put(PLAIN, {item_key(2): b"more"}, if_version=1) == 2
+            assert await new.put(PLAIN, {item_key(2): b"more"}, if_version=1) > 1
             assert (await new.verify()).ok
 
     fast_forward.run(body())

@@ -165,7 +165,7 @@ def test_no_position_of_a_consumer_group_lies_beyond_what_has_survived(tmp_path:
 
     async def after(cluster: ClockedCluster) -> None:
         (owner,) = owners_of_the_lost(cluster, 1)
-        assert await cluster.table.put(owner, 3, b"new") == 2
+        assert await cluster.table.put(owner, 3, b"new") > 2
         assert await handed_out(cluster) == [b"new"]
 
     disaster(tmp_path, before, after, ROW_BY_ROW)
@@ -349,7 +349,7 @@ def test_items_come_from_the_files_that_the_sink_wrote_while_the_survivor_was_aw
         for _ in range(2):
             assert [await cluster.values(owner) for owner in owners + unknown] == expected
             assert (await cluster.sink(before=100)).errors == []
-        assert await cluster.table.put("c", 3, b"new") == 2
+        assert await cluster.table.put("c", 3, b"new") > 2
 
     losses = disaster(tmp_path, before, after, settings)
     assert sum(file["rows"] for file in losses["unlinked_files"]) == 10
