@@ -274,7 +274,7 @@ class Session:
         self._begin(self.cluster.shape._replace(**changes))
         manifest = find_backup(self._target(), f"b{self._backups}")
         self.loop.run(restore_backup(self.client.view, self.client.carrier, self.cluster, self._target(), manifest))
-        self.model.base = self.loop.run(self._version_base())
+        self.model.base = self._version_base()
         assert self.model.base > max(lost, default=0), "a version may be given twice"
         self.left_out = set()
         for (table, owner), one in list(self.model.timelines.items()):
@@ -283,9 +283,9 @@ class Session:
                 del self.model.timelines[table, owner]
         self._may_lag = False
 
-    async def _version_base(self) -> int:
+    def _version_base(self) -> int:
         while not (bases := self.client.view.routing.topology.version_bases):
-            await asyncio.sleep(0.01)  # until the client's poll has it
+            self.loop.run(asyncio.sleep(0.01))  # until the client's poll has it
         return bases[""]
 
     def _target(self) -> Target:

@@ -237,8 +237,8 @@ def test_a_restore_of_a_table_joins_chunks(api: Upgraded, owner: str | None) -> 
     versions = set()
     for _ in range(2):
         restore = restore_table(api.client.view, api.client.carrier, target, find_backup(target, None), choice)
-        (warning,) = api.loop.run(restore).warnings
-        assert "lacks some of its chunks" in warning and (api.stored("o") == [LARGE, b"small"]) is True
+        (error,) = api.loop.run(restore).errors
+        assert "lacks some of its chunks" in error and (api.stored("o") == [LARGE, b"small"]) is True
         versions.add(api.table.timeline("o").version)
     assert len(versions) == 1
 

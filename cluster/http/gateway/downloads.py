@@ -47,7 +47,7 @@ async def item_response(
         if is_in_chunks(item.id, item.value):
             await store.whole_values.join([(timeline, item)])  # converts it
             continue
-        if (known := await request.unchanged_since(item.version, version, _base_of(request, timeline))) is not None:
+        if (known := request.unchanged_since(item.version, version, _base_of(request, timeline))) is not None:
             return not_modified(known)
         if (response := await _value_response(request, timeline, item, version)) is not None:
             return response

@@ -152,7 +152,7 @@ async def get_page(request: Request) -> types.Page | web.StreamResponse:
         request.owner, limit=query.limit, oldest_first=query.oldest_first, **_span(query)
     )
     # Items expire without a new version, so the reader may have some that are gone.
-    known = await request.unchanged_since(page.version, page.version)
+    known = request.unchanged_since(page.version, page.version)
     if known is not None and not request.table.policy.retention:
         return not_modified(page.version)
     result = results.page(page)

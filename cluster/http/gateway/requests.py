@@ -135,7 +135,7 @@ class Request:
         since = getattr(self.query, "unchanged_since", None)
         return Condition(since, f"unchanged_since={since}") if isinstance(since, int) else None
 
-    async def unchanged_since(self, oldest: int, version: int, base: int = 0) -> int | None:
+    def unchanged_since(self, oldest: int, version: int, base: int = 0) -> int | None:
         """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""
         headers, same = self.call.request.headers, SameAt(oldest, version, base)
         return unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), same)

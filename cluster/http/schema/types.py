@@ -33,7 +33,6 @@ MAX_TOKEN_LIFE_S = 86_400  # of a derived token
 
 VERSION_HEADER, WRITTEN_HEADER = "Item-Version", "Item-Written-Us"  # metadata sent with a raw value
 TIMESTAMP_HEADER = "Item-Timestamp"
-CLUSTER_HEADER = "Versions-Of"  # of a request: the id of the cluster that has issued the versions in its conditions
 UNIT_HEADER = "Units-Per-Second"  # of a request: the unit that its numbers are known to be in
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms

@@ -417,6 +417,7 @@ def test_each_of_the_stores_own_timelines_has_its_mend() -> None:
         source = path.read_text()
         found.update(name.encode() for name in re.findall(r'timeline_in_bucket\(b"(\w+)', source))
         if 'b"_timetier"' in source and path.name not in ("dependents.py", "bucket_timelines.py"):
-            (name,) = re.findall(r'(?:b"_timetier"|timeline_key\(_TABLE), b"(\w+)|^_OWNER\b.* = b"(\w+)', source, re.M)
-            found.add("".join(name).encode())
+            names = re.findall(r'(?:b"_timetier"|timeline_key\(_TABLE), b"(\w+)|^_OWNER\b.* = b"(\w+)', source, re.M)
+            assert names, path
+            found.update("".join(name).encode() for name in names)
     assert found == set(OWN_TIMELINES)

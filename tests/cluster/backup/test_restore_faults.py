@@ -148,7 +148,7 @@ def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple
             timeline = next(iter(expected))
             assert await send(new, write_of(timeline)) == (0, 3)
             await expect_whole(new, expected)
-            assert await send(new, write_of(timeline, b"another request!")) == (0, expected[timeline][0] + 1)
+            assert await send(new, write_of(timeline, b"another request!")) == (0, new.topology.version_bases[""] + 1)
 
     asyncio.run(asyncio.wait_for(body(), 600))
 

@@ -18,8 +18,10 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
+from timetier.cluster.client.consumers.lag import measure_groups
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.scripting.drive import drive
 
 OWNERS = ["saved", "not in the backup"]
 
@@ -129,7 +131,7 @@ def test_watches_and_consumers_go_on_from_the_versions_of_the_backup(tmp_path: P
                 await work.done()
             await back_up(cluster, tmp_path, "first")
             saved = await follow(table, None, 0)
-        async with opened(tmp_path, "restored", "first") as (_, table), table.watch(OWNERS[0]) as running:
+        async with opened(tmp_path, "restored", "first") as (cluster, table), table.watch(OWNERS[0]) as running:
             assert await versions_in(table) == [2, 0]
             assert not [work async for work in table.consume("g", drain=True)]
             await write(table, "new", 2)
@@ -137,6 +139,8 @@ def test_watches_and_consumers_go_on_from_the_versions_of_the_backup(tmp_path: P
             version = await table.delete(OWNERS[0], 0, id="saved")
             told = [await anext(running) for _ in range(3)]
             assert [(one.kind, version - one.version) for one in told] == [("put", 2), ("put", 1), ("delete", 0)]
+            (lag,) = await drive(measure_groups(cluster.view), cluster.client)
+            assert (lag["owners"], lag["versions"], lag["is_exact"]) == (2, 5, True)
             done = {}
             async for work in table.consume("g", drain=True):
                 assert not work.missed_deletions

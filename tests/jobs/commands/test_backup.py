@@ -145,9 +145,9 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         version = expected["commits", OWNERS[4]][0]
         with pytest.raises(VersionConflict):
             table.put(OWNERS[4], 99, b"no", if_version=version + 1)
-        assert table.put(OWNERS[4], 99, b"yes", if_version=version) == version + 1
-        with table.watch(OWNERS[4], after=version) as changes:
-            assert next(changes).kind == "restart", "the version may be of the lost cluster"
+        assert table.put(OWNERS[4], 99, b"yes", if_version=version) > 10**15
+        with table.watch(OWNERS[4], after=version + 1) as changes:
+            assert next(changes).kind == "restart", "only the lost cluster can have given this version"
         assert shell.run(NEW, "restore", "--trust-versions") == {"versions_trusted": True}
         with table.watch(OWNERS[4], after=version) as changes:
             assert next(changes).value == b"yes"
