@@ -29,6 +29,7 @@ from timetier.cluster.messages import (
     AskHorizons,
     Chosen,
     ChosenAll,
+    Message,
     PeerBatch,
     Written,
     unpack_i64,
@@ -147,7 +148,7 @@ def test_a_replica_that_has_just_started_hides_no_write(tmp_path: Path) -> None:
     """It has missed a retention, a sink and the end of that retention. Its peers vote, but tell it nothing."""
 
     async def steps(cluster: ClockedCluster) -> None:
-        def keep_behind(node: str, message: object) -> None:
+        def keep_behind(node: str, message: Message) -> None:
             withhold(node, message)
             if isinstance(message, AskHorizons):
                 raise Unavailable("too busy")
