@@ -239,8 +239,10 @@ def cuts(seed: int) -> Plan:
         links = list(permutations(shape.storage_nodes(), 2))
         faults += [Fault(0, one.at_s - 0.02, "one-way cut", *link, 0.1) for one in faults for link in links]
     else:
-        kinds = ["slow link", "slow link", "one-way cut", "crash"]
-        faults += [_fault(random, 0, random.choice(kinds), shape, clients) for _ in range(6)]
+        for backup, group in product(faults[:2], range(shape.groups)):
+            *peers, lagging = random.sample([f"storage-{group}-{replica}" for replica in range(3)], 3)
+            faults += [Fault(0, max(0.0, backup.at_s - 0.1), "slow link", peer, lagging, 0.2, 0.2) for peer in peers]
+        faults += [_fault(random, 0, other, shape, clients) for other in ("one-way cut", "crash")]
     if shape.grows:
         faults.append(Fault(0, random.uniform(0.0, 0.3), "scale", amount=2.0))
     if kind == "power":
@@ -545,7 +547,8 @@ def upgrades(seed: int) -> Plan:
         Fault(len(plan.faults) + index, (index + 1) * step_s, kind, node, lasts_s=step_s / 4)
         for index, (kind, node) in enumerate(steps)
     ]
-    return replace(plan, shape=replace(shape, upgrades=True), faults=[*plan.faults, *rolling])
+    faults = [fault for fault in plan.faults if fault.kind != "backup"]  # a cut also asks nodes that can't take part
+    return replace(plan, shape=replace(shape, upgrades=True), faults=[*faults, *rolling])
 
 
 def time_bounds(seed: int) -> Plan:
