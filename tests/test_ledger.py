@@ -261,7 +261,7 @@ def test_the_sum_of_money_holds_through_killed_workers_and_a_backup_under_load(r
         ledger.run_worker(drain=True, takeover_s=2, timeout_s=TIMEOUT_S)
         assert sum(history(ledger, account)[-1].balance for account in accounts) == 8_000
 
-    killed = []
+    killed: list[int] = []
     with local(recipe, tmp_path / "data") as store, ThreadPoolExecutor(3) as threads:
         ledger = recipe.Ledger(store)
         opened(ledger, **dict.fromkeys(accounts, 1_000))

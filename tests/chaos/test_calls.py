@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pyarrow.dataset as ds
 import pytest
-from timetier import Change, OnceKey, Store, Table, Work
+from timetier import Change, Erasure, OnceKey, Store, Table, Work
 
 from ..helpers.support.copies import apply_change
 from .calls import Calls, public_calls
@@ -59,7 +59,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (consumers.answering_workers, Work, "key", lambda key: OnceKey(uuid4()), "answers in"),
     (tables.list_and_drop, Table, "owners", lambda page: page._replace(next=None), "owners of"),
     (tables.list_and_drop, Store, "tables", lambda found: [one._replace(policy=None) for one in found], "policy of"),
-    (tables.erased_owner, Store, "erase_owner", lambda found: {}, "tables of"),
+    (tables.erased_owner, Store, "erase_owner", lambda found: Erasure({}), "tables of"),
     (tables.copy_and_append, Table, "append", lambda place: place._replace(id=b"same"), "has replaced"),
     (tables.idle_timelines, Table, "count", lambda count: count + 1, "which is in use"),
     (tables.expiring_items, Table, "timeline", lambda page: page._replace(items=page.items[:1]), "expired early"),
