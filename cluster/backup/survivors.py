@@ -122,14 +122,18 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
 
 
 class LoneDump:
-    """Reads one replica, page by page, in the place of a `CutDump`. `unreadable`: see `Dumped`."""
+    """Reads one replica, page by page, in the place of a `CutDump`. `unreadable`: see `Dumped`.
 
-    def __init__(self, view: View, replica: LoneReplica, settings: SinkSettings) -> None:
+    `follows_links`: False for internal timelines, which never sink.
+    """
+
+    def __init__(self, view: View, replica: LoneReplica, settings: SinkSettings, *, follows_links: bool = True) -> None:
         self.unreadable: set[bytes] = set()
         self.start = DumpPosition(bucket_prefix(int(replica.buckets.argmax())))
         self._view = view
         self._replica = replica
         self._settings = settings
+        self._follows_links = follows_links
         self._links = -1, 0  # the last bucket, and the version of its links
 
     def page(self, position: DumpPosition, known: bytes | None = None) -> Script[DumpPage]:
@@ -145,9 +149,8 @@ class LoneDump:
         for state, version in zip(page.states, unpack_i64(answer.systems), strict=True):
             if self._replica.buckets[bucket := bucket_of(state.timeline)]:
                 if self._links[0] != bucket:
-                    begins_within = self._links[0] < 0 and position != self.start
-                    self._links = bucket, version if is_system(state.timeline) or begins_within else 0
-                if self._links != (bucket, version) or not answer.whole:
+                    self._links = bucket, version if is_system(state.timeline) else 0
+                if (self._follows_links and self._links != (bucket, version)) or not answer.whole:
                     raise CutLost(f"bucket {bucket} has changed on {node} while it was read")
                 states.append(with_jump(state))
         return page._replace(states=states)

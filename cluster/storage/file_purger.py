@@ -117,12 +117,12 @@ class FilePurger:
 
     def waits_for_scans_of(self, began_at: float) -> bool:
         """Return whether a scan that began then has to end: it holds up a purge, or has held up the sweeps for long."""
-        since = self._compactions.waits_for_scans_since
-        if since == math.inf or since < began_at:
+        since, now = self._compactions.waits_for_scans_since, self._node.now()
+        if not began_at <= since <= now:
             return False
-        return self._files.is_asked_for or self._node.now() >= min(
-            since + self._every_s, self._deadline - self._every_s
-        )
+        is_urgent = self._files.is_asked_for or now >= self._deadline - self._every_s
+        is_sweeping = self._shortages != math.inf  # a round that waits for something else would gain nothing
+        return (is_urgent and is_sweeping) or now >= since + self._every_s
 
     def adapt_to_free_space(self) -> None:
         """On a full disk, leave compactions to the jobs, which check that they fit. Before that, see that they will."""

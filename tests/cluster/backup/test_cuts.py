@@ -34,6 +34,7 @@ from timetier.cluster.messages import (
     FileRead,
     Pong,
     PrepareCut,
+    Purge,
     ResumeFlushes,
     raise_failure,
 )
@@ -378,6 +379,22 @@ def test_a_cut_ends_when_it_has_held_up_the_rounds_of_erasure_for_long(tmp_path:
         await asyncio.sleep(8)
         assert "erasure" in (await cluster.run(renew_cut(cut)))[0]
         assert cluster.storage["storage-0-0"].counters.totals["purges"]
+
+    play(tmp_path, steps, storage_replicas=1)
+
+
+def test_a_purge_that_waits_for_something_else_ends_no_cut(tmp_path: Path) -> None:
+    async def steps(cluster):
+        compact(cluster)
+        purger = cluster.storage["storage-0-0"]._purger
+        cut = await cluster.run(take_cut(cluster.store.view, all_buckets(cluster)))
+        await cluster.table.delete_timeline(OWNERS[0])
+        replica_of(cluster, "storage-0-0").core.isolate(timeline_key(b"t", b"any", 256), KeyError("a bug"))
+        await cluster.client.call("storage-0-0", Purge(b"ticket"), 1)
+        await asyncio.sleep(2)
+        purger._compactions.ask_for_sweep(0)  # any job that replaces files
+        await asyncio.sleep(5)
+        assert "old files" in purger._compactions.waits_for and not await cluster.run(renew_cut(cut))
 
     play(tmp_path, steps, storage_replicas=1)
 
