@@ -14,6 +14,8 @@ from timetier.cluster.timelines.version_bases import ALL_TABLES
 
 from . import runner
 from .biased_plans import PLANS
+from .checks.truth import History
+from .histories.linearizability import check_history
 from .plan import BUCKETS, TABLE
 from .world import World
 
@@ -35,7 +37,7 @@ def renumbered(part, places):
 
 
 def run_with_jumps(plans, seed, monkeypatch):
-    start_all, check_history, histories = World.start_all, runner.check_history, {}
+    start_all, histories = World.start_all, dict[str, History]()
 
     def raise_base(world, left):
         highest = max(max(history.entries, default=0) for history in histories.values())

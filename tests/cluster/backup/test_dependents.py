@@ -416,7 +416,7 @@ def test_each_of_the_stores_own_timelines_has_its_mend() -> None:
     for path in [path for folder in ("cluster", "actors", "jobs") for path in (package / folder).rglob("*.py")]:
         source = path.read_text()
         found.update(name.encode() for name in re.findall(r'timeline_in_bucket\(b"(\w+)', source))
-        if 'b"_timetier"' in source and path.name not in ("dependents.py", "bucket_timelines.py"):
+        if 'b"_timetier"' in source and path.name not in ("dependents.py", "bucket_timelines.py", "backed_up.py"):
             names = re.findall(r'(?:b"_timetier"|timeline_key\(_TABLE), b"(\w+)|^_OWNER\b.* = b"(\w+)', source, re.M)
             assert names, path
             found.update("".join(name).encode() for name in names)

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from groups.replica_group import ReplicaGroup, key_of, write_message
 from timetier.cluster.keys import item_key
-from timetier.cluster.messages import CONFLICT, OK, STALE, AskVersions, WatchChanges, pack_i64, unpack_i64
+from timetier.cluster.messages import (
+    CONFLICT,
+    OK,
+    STALE,
+    AskVersions,
+    Versions,
+    WatchChanges,
+    WatchedChanges,
+    pack_i64,
+    unpack_i64,
+)
 from timetier.cluster.replica.state.rows import log_entry, log_key, prefix_end, rows_prefix, version_of
 from timetier.cluster.scripting.votes import PROVEN, Votes
 from timetier.cluster.timelines.version_bases import ALL_TABLES, LEAST_BASE, VersionBases
@@ -58,6 +68,7 @@ def test_an_open_jump_proves_no_version_and_is_completed_by_a_replica_without_th
     votes = Votes(3)
     for peer in (1, 2):
         answer = group.call(peer, AskVersions([ALICE]))
+        assert isinstance(answer, Versions)
         votes.add(str(peer), unpack_i64(answer.chosen)[0], answer.opens[0].ballot)
     assert votes.verdict().state != PROVEN
     assert put(group, 1, 4, seen=2) == (OK, FIRST + 1)
@@ -70,7 +81,9 @@ def test_only_a_watcher_at_the_version_before_a_jump_follows_it() -> None:
 
     def told(version: int, *, follows_jumps: bool = True) -> object:
         request = WatchChanges(b"w" * 16, True, [ALICE], pack_i64([version]), 1_000, follows_jumps)
-        (changes,) = group.call(0, request).timelines
+        answer = group.call(0, request)
+        assert isinstance(answer, WatchedChanges)
+        (changes,) = answer.timelines
         return [(entry.jumped_from, entry.version, entry.keys) for entry in changes.entries] or changes.outcome
 
     assert told(2) == [(2, FIRST, [item_key(3)])]
