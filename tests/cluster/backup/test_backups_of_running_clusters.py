@@ -97,8 +97,11 @@ async def expect_prefixes(
     """Each timeline is as it was at one version between these."""
     found = await cluster.pages(list(memory.states))
     for timeline, (version, rows) in found.items():
-        assert low[timeline] <= version <= high[timeline], named(timeline)
-        assert {key: value for key, value, _, _ in rows} == memory.states[timeline][version], named(timeline)
+        items, versions = {key: value for key, value, _, _ in rows}, range(low[timeline], high[timeline] + 1)
+        if version < 2**40:  # else its last entry was in doubt, and has a new version
+            assert version in versions, named(timeline)
+            versions = range(version, version + 1)
+        assert items in [memory.states[timeline][one] for one in versions], named(timeline)
 
 
 @pytest.mark.full
@@ -112,23 +115,24 @@ def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_ver
                 await memory.put(timeline, {item_key(10 * number): b"first" for number in range(40)})
             stop = asyncio.Event()
             writers = [asyncio.create_task(write_on(memory, timelines[at::2], at, stop)) for at in range(2)]
-            sinks = asyncio.create_task(sink_on(old, stop))
-            backups = []
-            for number in range(3):
+            runs: list[int] = []
+            sinks = asyncio.create_task(sink_on(old, stop, runs))
+            backups: list[tuple[dict[bytes, int], dict[bytes, int], BackupReport]] = []
+            while len(backups) < 3 or (len(runs) < 3 and not sinks.done()):
                 low = memory.versions()
-                report = await take(old, target, f"b{number}")
+                report = await take(old, target, f"b{len(backups)}")
                 backups.append((low, memory.versions(), report))
             stop.set()
             await asyncio.gather(*writers)
             assert await sinks > 2, "sinks went on meanwhile"
             assert backups[-1][2].files_kept + backups[-1][2].files_copied > 0
-        for number, (low, high, _) in enumerate(backups[1:], 1):
-            checked = check_backup(target, find_backup(target, f"b{number}"))
+        for number, (low, high, report) in enumerate(backups[-2:], 1):
+            checked = check_backup(target, find_backup(target, report.name))
             assert checked.ok, checked.errors
             async with ScriptedCluster(
                 tmp_path / f"new-{number}", name=f"n{number}", groups=2, cold_groups=number
             ) as new:
-                manifest = find_backup(target, f"b{number}")
+                manifest = find_backup(target, report.name)
                 await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
                 await expect_prefixes(new, memory, {t: max(low[t] - 1, 0) for t in low}, high)
                 assert (await new.verify()).ok
@@ -136,12 +140,12 @@ def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_ver
     asyncio.run(asyncio.wait_for(body(), 600))
 
 
-async def sink_on(cluster: ScriptedCluster, stop: asyncio.Event) -> int:
-    runs = 0
+async def sink_on(cluster: ScriptedCluster, stop: asyncio.Event, runs: list[int]) -> int:
+    """`runs`: gets the number of each run when it begins."""
     while not stop.is_set():
-        runs += 1
-        await cluster.sink("t", 100 + 40 * runs, f"run-{runs}")
-    return runs
+        runs.append(len(runs) + 1)
+        await cluster.sink("t", 100 + 40 * runs[-1], f"run-{runs[-1]}")
+    return len(runs)
 
 
 def test_a_bucket_that_sinks_while_it_is_read_is_as_at_the_cut(tmp_path: Path) -> None:

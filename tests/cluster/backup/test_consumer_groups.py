@@ -13,6 +13,7 @@ from timetier import Unavailable, VersionConflict
 from timetier.cluster.backup import copying, restore, table_restore, take
 from timetier.cluster.backup.owner_search import search_owner
 from timetier.cluster.backup.reader import find_backup, read_group_rows
+from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.consumers.groups import list_groups
 from timetier.cluster.client.consumers.lag import measure_groups
@@ -125,7 +126,7 @@ def test_positions_are_read_in_pages(old: Any, tmp_path: Path) -> None:
         work.done()
     target, store, found = Target.of(str(tmp_path)), old._store, []
     for name, scan_bytes in ("whole", 1 << 20), ("pages", 200):
-        settings = take.BackupSettings(calls=SinkSettings(scan_bytes=scan_bytes))
+        settings = BackupSettings(calls=SinkSettings(scan_bytes=scan_bytes))
         old.run(take.take_backup(store.view, store.carrier, target, name, settings=settings))
         found.append(
             [row for file in find_backup(target, name).saved_groups.files for row in read_group_rows(target, file)]

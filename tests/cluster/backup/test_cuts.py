@@ -65,7 +65,7 @@ class Beside(MemoryCarrier):
 
 def once(kind, work):
     """Return a `before` that does some work ahead of the first message of a kind. All others of that kind wait."""
-    tasks = []
+    tasks: list[asyncio.Future[None]] = []
 
     async def before(_node, message):
         if isinstance(message, kind):
@@ -79,10 +79,10 @@ async def nothing(*_):
     pass
 
 
-async def back_up(cluster, before=nothing, name="one", **settings):
+async def back_up(cluster, before=nothing, name="one"):
     """Return the timestamps in a new backup, and its report."""
     target, view = Target.of(str(cluster.folder / "backups")), getattr(cluster, "view", None) or cluster.connect().view
-    settings = BackupSettings(calls=CALLS, **settings)
+    settings = BackupSettings(calls=CALLS)
     report = await take_backup(view, Beside(cluster, before), target, name, settings=settings)
     manifest = find_backup(target, name)
     source = ColdSource(target, manifest, None)

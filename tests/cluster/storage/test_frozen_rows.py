@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 from timetier.cluster.errors import Unavailable
@@ -21,7 +22,7 @@ def engine_in(folder: Path, *, create: bool = True) -> RocksEngine:
 
 
 def test_scans_and_reads_in_any_order_see_no_later_write(tmp_path: Path) -> None:
-    random, rows = Random(1), {}
+    random, rows = Random(1), dict[bytes, bytes]()
 
     def any_key(kind):
         return kind + bucket_prefix(random.randrange(BUCKETS)) + bytes([random.randrange(4)])
@@ -39,7 +40,7 @@ def test_scans_and_reads_in_any_order_see_no_later_write(tmp_path: Path) -> None
                     rows[key] = value
 
         change()
-        frozen, then, scans = engine.freeze(BUCKETS), dict(rows), []
+        frozen, then, scans = engine.freeze(BUCKETS), dict(rows), list[Any]()
         change()
         engine.commit()
         engine.space._db.compact_range(None, None)

@@ -195,10 +195,12 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
                     noted = replace(manifest, values=(manifest.values[0]._replace(key=NO_ITEM_KEY),))
                     await drive(write_one(old.view, noted.put(parts), TIMEOUT_S), old.client)
 
-            (head,) = (await drive(read_stored(old.view, [request.timeline], request.appended, 9), old.client)).items
+            (key,) = request.appended or ()
+            (head,) = (await drive(read_stored(old.view, [request.timeline], [key], 9), old.client)).items
+            assert head is not None
             await table.delete_timeline("a")
             await collect_until_the_deletion()
-            await old.put(request.timeline, {request.appended[0]: head.value})
+            await old.put(request.timeline, {key: head.value})
             report = await take_backup(old.view, old.client, target, "one")
             await table.delete_timeline("a")
             backup = find_backup(target, "one")
