@@ -1,4 +1,4 @@
-"""Runs every command of `docs/guide/machines.md` and `own-ray.md` on five machines that live in this one.
+"""Runs every command of `docs/guide/machines.md` on five machines that live in this one.
 
     python -m tests.machines                        (from the root of the repository; needs root, `ip` and `curl`)
     python -m tests.machines partition head-reboot  (the start, and only these events; see --help)
@@ -50,7 +50,7 @@ from .simulation.histories.linearizability import check_history
 T = TypeVar("T")
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "docs" / "guide" / name for name in ("machines.md", "own-ray.md")]
+PAGE = ROOT / "docs" / "guide" / "machines.md"
 _UPGRADES, _OUTAGE = ROOT / "docs" / "guide" / "upgrades.md", "An outage on several machines"
 HEAD, ZONE_A, ZONE_B, ZONE_C = MACHINES = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")  # as the page calls them
 WORKER = "10.0.0.5"  # of other people's jobs: it is in Ray only during one event
@@ -348,7 +348,7 @@ class Trial:
         self._machines, self._folder = machines, folder
         rows, sample = pq.read_table(ROOT / _SAMPLE), str(folder / "commits.parquet")
         pq.write_table(rows[::_EVERY], sample)
-        self._steps = [step for page in PAGES for step in steps(page.read_text().replace(_SAMPLE, sample))]
+        self._steps = steps(PAGE.read_text().replace(_SAMPLE, sample))
         self._steps += [step for step in steps(_UPGRADES.read_text()) if step.section == _OUTAGE]
         self._started_at = time.monotonic()
         self._client: Client

@@ -5,7 +5,7 @@ keeps everything from sinking. What a group can do is decided in `availability.p
 
 To add an alarm, write a rule like `_low_priority`, and give it a row in `RULES`, by severity. `timetier status`, the
 dashboard and the metric `timetier_alarms` then show it. A test reminds you to list a new kind in
-docs/reference/alarms.md. A problem that a node can describe by itself needs no rule: its service lists the text under
+docs/guide/monitoring.md. A problem that a node can describe by itself needs no rule: its service lists the text under
 `alarms` in its `status()`.
 """
 

@@ -24,7 +24,7 @@ class Alarm(TypedDict):
 class Note(TypedDict):
     """A risk that is no failure. See `actors/monitoring/machine_notes.py`."""
 
-    kind: str  # such as "shared machine" or "group size": docs/reference/alarms.md lists them
+    kind: str  # such as "shared machine" or "group size": docs/guide/monitoring.md lists them
     text: str
 
 

@@ -328,7 +328,7 @@ def test_alarms_come_with_advice() -> None:
 
 def test_the_manual_and_the_alerts_name_the_kinds_that_there_are() -> None:
     root, kinds = Path(__file__).parents[3], {rule.kind for rule in RULES}
-    table = (root / "docs/reference/alarms.md").read_text().partition("## Alarms")[2].partition("## Notes")[0]
+    table = (root / "docs/guide/monitoring.md").read_text().partition("## Alarms")[2].partition("## Notes")[0]
     listed = re.findall(r"^\| (?:`([a-z ]*[a-z])|a (\w+)'s name)", table, re.MULTILINE)
     assert {by_text or by_name for by_text, by_name in listed} == kinds
     alerted = re.findall(r'timetier_alarms[^}]*kind="([^"]+)"', (root / "configs/alerts.yaml").read_text())
