@@ -46,7 +46,6 @@ nav:
   - Guide:
       - Writing applications: guide/applications.md
       - Developing and testing: guide/testing.md
-      - Web servers and task queues: guide/web-servers.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
       - Keeping a ledger: guide/ledger.md
@@ -71,14 +70,11 @@ nav:
           - Performance: reference/performance.md
           - Releases and compatibility: reference/releases.md
       - Clients:
-          - Python calls in detail: reference/calls.md
-          - Connecting from Python: reference/connecting.md
+          - Clients: reference/clients.md
           - The local store: reference/local-store.md
           - The HTTP gateway: reference/gateway.md
-          - The TypeScript client: reference/typescript.md
       - Data:
-          - Loading files: reference/loading.md
-          - Whole tables: reference/whole-tables.md
+          - Files and datasets: reference/files.md
           - Table policies: reference/table-policies.md
           - The sink: reference/sink.md
           - Erasure: reference/erasure.md
@@ -100,6 +96,7 @@ nav:
       - Changing a format: internals/changing-formats.md
       - The cold format: internals/cold-format.md
       - Testing: internals/testing.md
+      - Promises and their tests: internals/promises.md
       - The simulation: internals/simulation.md
       - Benchmarks: repository/benchmarks/README.md
       - Contributing: repository/CONTRIBUTING.md

@@ -102,7 +102,7 @@ def test_a_temporary_cluster_issues_links_at_its_gateway(ray_store: timetier.Sto
 
 
 def test_the_corner_cases_of_calls_are_as_their_page_says(store: timetier.Store) -> None:
-    run_examples(examples(page=ROOT / "docs" / "reference" / "calls.md"), store=store)
+    run_examples(examples(page=ROOT / "docs" / "reference" / "clients.md"), store=store)
 
 
 @pytest.mark.full

@@ -17,10 +17,11 @@ from .simulation.biased_plans import PLANS
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parent.parent
-GUARANTEES = (ROOT / "docs/reference/guarantees.md").read_text().partition("\n## What is not guaranteed")[0]
+GUARANTEES = (ROOT / "docs/reference/guarantees.md").read_text()
+PROMISES = (ROOT / "docs/internals/promises.md").read_text()
 CITED = {  # by guarantee
     section.partition("\n")[0]: " ".join(re.findall(r"\*Checked by\*(.*?)(?:\n\n|\Z)", section, re.DOTALL))
-    for section in GUARANTEES.split("\n### ")[1:]
+    for section in PROMISES.split("\n### ")[1:]
 }
 BENCHMARKS = ("tests/benchmarks/", "tests/integrations/test_benchmark.py")
 
@@ -88,6 +89,7 @@ def test_each_test_is_in_exactly_one_tier(markers: dict[str, list[str]], tiers: 
 
 def test_each_guarantee_keeps_a_test_in_the_gate(tiers: dict[str, set[str]]) -> None:
     assert len(CITED) > 40
+    assert list(CITED) == re.findall(r"^### (.*)", GUARANTEES, re.MULTILINE)
     assert [name for name, citation in CITED.items() if not those_in(files_in(citation), tiers["run"])] == []
 
 

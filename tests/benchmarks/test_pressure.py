@@ -337,7 +337,7 @@ class Nothing:
     def stop(self) -> None: ...
 
 
-@pytest.mark.full  # no soak test, since guarantees.md cites this benchmark
+@pytest.mark.full  # no soak test, since promises.md cites this benchmark
 def test_a_small_run_measures_workloads_beside_nothing_and_beside_busy_processes(
     ray_session: None, ray_folder: Path, tmp_path: Path
 ) -> None:

@@ -21,7 +21,7 @@ from support.waiting import TIMEOUT_S, until
 
 pytestmark = pytest.mark.long
 
-GUIDE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/reference/clients.md").read_text().partition("\n## Web servers")[2]
 REQUESTS = 10
 # How a worker ends that has done its number of requests, and how one may end that its server's shutdown meets.
 RECYCLED = {"gunicorn": "exited with 0", "uwsgi": "exited with 30", "celery": "exited with 155"}

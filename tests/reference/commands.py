@@ -39,7 +39,7 @@ The exit status is 0 after success, 1 after a failure, 2 after a usage error, an
 Files and pipes get stored text as it is. On a terminal and in JSON, control characters are escaped. Values that are not
 UTF-8 are printed as base64, except by `get --raw`.
 
-Times are written as for [`put`](#timetier-put). A number [in another unit](calls.md#numbers-in-another-unit) is
+Times are written as for [`put`](#timetier-put). A number [in another unit](clients.md#numbers-in-another-unit) is
 refused.
 
 ## Common options

@@ -337,7 +337,7 @@ print(ray.is_initialized())
 
 @pytest.mark.full
 def test_a_program_that_uses_ray_itself_stays_in_it(store: Store, local_ray: LocalRay, ray_folder: Path) -> None:
-    settings = {"TIMETIER_DATA": str(ray_folder), "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # as connecting.md says
+    settings = {"TIMETIER_DATA": str(ray_folder), "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # as clients.md says
     assert run(USES_RAY, NAMESPACE, local_ray.address, settings=settings) == "b'x'\nTrue\n"
 
 

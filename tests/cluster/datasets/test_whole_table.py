@@ -430,7 +430,7 @@ def test_errors_and_asyncio(tiers: TiersInThread, tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_examples_give_what_the_page_says(tiers: TiersInThread) -> None:
-    page = page_examples.PAGE.with_name("whole-tables.md").read_text()
+    page = page_examples.PAGE.read_text()
     page_examples.fill(tiers.table())
     tiers.sink_all(150, before=50 * page_examples.MINUTE_US)
     code = page.split("## Datasets")[1].split("```python\n")[1].split("```")[0]

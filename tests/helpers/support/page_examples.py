@@ -8,12 +8,12 @@ from pathlib import Path
 
 from timetier.cluster.client.sync_store import Store, Table
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "whole-tables.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "files.md"
 MINUTE_US = 60_000_000
 
 
 def fill(moments: Table) -> int:
-    """Write the items that `whole-tables.md` refers to, and return their number."""
+    """Write the items that `files.md` refers to, and return their number."""
     for owner in ("alice", "bob", "carol"):
         moments.put_many([(owner, f"1970-01-01T{at // 60:02}:{at % 60:02}Z", b"%02d" % at) for at in range(100)])
     return 300

@@ -18,7 +18,7 @@ from timetier.jobs.loading.load import load_file
 from timetier.jobs.loading.options import FileOptions
 from timetier.jobs.loading.rows import Columns
 
-MANUAL = (Path(__file__).parents[3] / "docs/reference/loading.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/reference/files.md").read_text()
 NAMED = FileOptions(columns=("Date", "Amount", "Text"))
 BANK = Columns("", "Date", value="Text")
 MONGO = '{"_id": {"$oid": "65a4"}, "user": "ann", "at": {"$date": "2024-01-15T09:30:00Z"}, "text": "hi"}\n'
