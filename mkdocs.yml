@@ -45,7 +45,7 @@ nav:
   - Tutorial: tutorial.md
   - Guide:
       - Writing applications: guide/applications.md
-      - Developing and testing: guide/testing.md
+      - Local stores and tests: guide/testing.md
       - Using HTTP: guide/http.md
       - Reacting to changes: guide/consumers.md
       - Keeping a ledger: guide/ledger.md
@@ -71,7 +71,6 @@ nav:
           - Releases and compatibility: reference/releases.md
       - Clients:
           - Clients: reference/clients.md
-          - The local store: reference/local-store.md
           - The HTTP gateway: reference/gateway.md
       - Data:
           - Files and datasets: reference/files.md
