@@ -74,17 +74,12 @@ nav:
           - The HTTP gateway: reference/gateway.md
       - Data:
           - Files and datasets: reference/files.md
-          - Table policies: reference/table-policies.md
-          - The sink: reference/sink.md
-          - Erasure: reference/erasure.md
-          - Backups: reference/backup.md
+          - The life of an item: reference/life-of-an-item.md
       - Operation:
           - Running a cluster: reference/running.md
           - Security: reference/security.md
-          - Clocks: reference/clocks.md
       - Storage:
-          - Storage replicas: reference/replicas.md
-          - Cold nodes: reference/cold-nodes.md
+          - Recovery: reference/recovery.md
           - Object stores: reference/object-store.md
   - Internals:
       - Architecture: internals/architecture.md
@@ -94,6 +89,7 @@ nav:
       - Safety rules: internals/safety-rules.md
       - Changing a format: internals/changing-formats.md
       - The cold format: internals/cold-format.md
+      - The backup format: internals/backup-format.md
       - Testing: internals/testing.md
       - Promises and their tests: internals/promises.md
       - The simulation: internals/simulation.md

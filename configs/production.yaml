@@ -34,7 +34,7 @@ sink:                         # moves old items to the cold tier
   cron: "30 3 * * *"          # <- daily, at an hour with little load
   time_zone: UTC              # <- such as Europe/Berlin
 
-backup:                       # see docs/reference/backup.md
+backup:                       # see docs/guide/backup.md
   uri: null                   # a place outside the cluster, such as s3://bucket/timetier; null = no backups
   every: 24h                  # time between the starts of two backups
   keep: 7                     # older ones are removed

@@ -55,7 +55,7 @@ default_table: {}   # allow other tables too, with the default policy
 
 - An unknown key is an error.
 - A duration is a number with a unit, such as `90s`, `15m`, `36h`, `30d` or `4y`, or a plain number of seconds. A year
-  has 365 days, but a [retention](table-policies.md#retention) goes by the calendar. The longest duration is `250y`.
+  has 365 days, but a [retention](life-of-an-item.md#retention) goes by the calendar. The longest duration is `250y`.
 - Sizes are in MiB, unless a key says otherwise.
 - A range such as "1 to 64" means an integer. A key also takes `null` if its description says what that means.
 - A relative path starts at the folder of the configuration file.

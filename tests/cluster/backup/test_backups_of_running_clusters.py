@@ -493,7 +493,7 @@ def test_the_items_of_a_backup_can_be_read_with_arrow_alone(tmp_path: Path) -> N
 
 
 def read_by_arrow(folder: Path, name: str, table: str) -> dict[tuple[bytes, int, bytes], bytes]:
-    """Values by owner, timestamp and id, with nothing but pyarrow and MessagePack: as docs/reference/backup.md says."""
+    """Values by owner, timestamp and id, with only pyarrow and MessagePack, as in docs/internals/backup-format.md."""
     parts = json.loads((folder / name / "manifest.json").read_bytes())["backup"]["parts"]
 
     def rows_of(kind: str) -> list[dict[str, Any]]:

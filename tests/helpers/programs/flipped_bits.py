@@ -4,7 +4,7 @@
     python -m tests.helpers.programs.flipped_bits --first 17 --seeds 1 --verbose   # with each command and its output
 
 The store has large values, sunk items, a consumer group, tokens and an erased owner. Scrubbing finds the damage, but
-nothing may correct it. The steps are those of "Too few good copies" in docs/reference/replicas.md.
+nothing may correct it. The steps are those of "Too few good copies" in docs/reference/recovery.md.
 Exit status 1 if any seed fails.
 """
 
