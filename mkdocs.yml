@@ -41,9 +41,10 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the same anchors as on GitHub
 
 nav:
-  - Contents: index.md
-  - Tutorial: tutorial.md
-  - Guide:
+  - Start:
+      - Contents: index.md
+      - Tutorial: tutorial.md
+  - Build:
       - Writing applications: guide/applications.md
       - Local stores and tests: guide/testing.md
       - Using HTTP: guide/http.md
@@ -51,36 +52,31 @@ nav:
       - Keeping a ledger: guide/ledger.md
       - Getting data in and out: guide/data.md
       - LangGraph and OpenAI Agents: guide/integrations.md
+  - Operate:
       - Deployment: guide/deployment.md
       - Several machines: guide/machines.md
-      - Monitoring: guide/monitoring.md
+      - Monitoring and troubleshooting: guide/monitoring.md
       - Retention and erasure: guide/retention.md
       - Backup and restore: guide/backup.md
       - Scaling: guide/scaling.md
       - Upgrades: guide/upgrades.md
   - Reference:
-      - Interfaces:
-          - Python API: reference/api.md
-          - Commands: reference/commands.md
-          - Configuration: reference/configuration.md
-          - HTTP routes: reference/routes.md
-      - What to expect:
-          - Guarantees: reference/guarantees.md
-          - Limits: reference/limits.md
-          - Performance: reference/performance.md
-          - Releases and compatibility: reference/releases.md
-      - Clients:
-          - Clients: reference/clients.md
-          - The HTTP gateway: reference/gateway.md
-      - Data:
-          - Files and datasets: reference/files.md
-          - The life of an item: reference/life-of-an-item.md
-      - Operation:
-          - Running a cluster: reference/running.md
-          - Security: reference/security.md
-      - Storage:
-          - Recovery: reference/recovery.md
-          - Object stores: reference/object-store.md
+      - Guarantees: reference/guarantees.md
+      - Limits: reference/limits.md
+      - Performance: reference/performance.md
+      - Python API: reference/api.md
+      - Commands: reference/commands.md
+      - Configuration: reference/configuration.md
+      - HTTP routes: reference/routes.md
+      - Clients: reference/clients.md
+      - The HTTP gateway: reference/gateway.md
+      - Security: reference/security.md
+      - Files and datasets: reference/files.md
+      - The life of an item: reference/life-of-an-item.md
+      - Recovery: reference/recovery.md
+      - Running a cluster: reference/running.md
+      - Object stores: reference/object-store.md
+      - Releases: reference/releases.md
   - Internals:
       - Architecture: internals/architecture.md
       - Glossary: internals/glossary.md
@@ -91,7 +87,7 @@ nav:
       - The cold format: internals/cold-format.md
       - The backup format: internals/backup-format.md
       - Testing: internals/testing.md
-      - Promises and their tests: internals/promises.md
       - The simulation: internals/simulation.md
+      - Promises and their tests: internals/promises.md
       - Benchmarks: repository/benchmarks/README.md
       - Contributing: repository/CONTRIBUTING.md
