@@ -51,6 +51,7 @@ WriteOne = Callable[[WriteRequest], Awaitable[int]]
 ReadVersion = Callable[[bytes], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
+_ONE_PUT = bytes((PUT,))
 _HASH_BYTES = 16 - len(KEYED)
 _USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
@@ -251,7 +252,7 @@ def _content_of(requests: Sequence[WriteRequest]) -> object:
 def _content_for_timeline(request: WriteRequest) -> bytes:
     """Return what a tag is made from, which must stay the same too. A version as a condition is no part of it."""
     values, asks_for_item = _shortened_all(request.values), request.by_item and request.if_version < 0
-    if request.kinds == bytes((PUT,)) and not asks_for_item:
+    if request.kinds == _ONE_PUT and not asks_for_item:
         return request.keys[0] + values[0]
     return _encode((request.kinds, _in_usual_unit(request.keys), values, request.keep_last, asks_for_item))
 
@@ -261,9 +262,10 @@ def _in_usual_unit(keys: list[bytes]) -> list[bytes]:
 
 
 def _shortened_all(values: list[bytes]) -> list[bytes]:
-    if HEAD_BYTES not in (sizes := set(map(len, values))) and max(sizes, default=0) <= MAX_VALUE_BYTES:
-        return values
-    return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+    for value in values:
+        if len(value) == HEAD_BYTES or len(value) > MAX_VALUE_BYTES:
+            return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+    return values
 
 
 def shortened(value: bytes) -> bytes:

@@ -9,7 +9,8 @@ value for the same entry takes its place, and all is dropped when buckets move.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import NamedTuple
+
+import msgspec
 
 from ...messages import DELETE
 
@@ -19,7 +20,7 @@ _MOST_ENTRY_BYTES = 4_096
 _MOST_ITEMS = 8
 
 
-class RecentEntry(NamedTuple):
+class RecentEntry(msgspec.Struct, gc=False):
     timeline: bytes
     written: int
     kinds: bytes
