@@ -169,7 +169,7 @@ class TableTimeline(Timeline):
 
         expect_error(ItemExists, lambda: put(if_absent=True), f"put over an item of {self.owner}")
         expect_error(VersionConflict, lambda: put(if_version=self.version - 1), f"outdated put in {self.owner}")
-        expect_error(VersionConflict, lambda: put(if_version=f"{self.version}@lost"), f"foreign mark in {self.owner}")
+        expect_error(VersionConflict, lambda: put(if_version=f"{self.version - 1}@lost"), f"old mark in {self.owner}")
 
     def get_many(self) -> None:
         keys = [self._used_key(), self._new_key()]

@@ -69,7 +69,7 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
         },
         "storage/service.py": {
             _IMPORTS: "<old>import zlib\n",
-            "    def _write(self, message: Write, reply: Reply) -> bool:\n": """<old>\
+            "    def _write(self, message: Write, reply: Reply, *, has_waited: bool = False) -> bool:\n": """<old>\
         if message.is_deflated:
             message.values, message.is_deflated = list(map(zlib.decompress, message.values)), False
             self.counters.add("deflated_writes")
