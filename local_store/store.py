@@ -105,7 +105,7 @@ class AsyncLocalStore(LocalClient):
         """Change the policy of a `table`, as `timetier tables set` does, but without asking.
 
         `policy`: keys of a table in the configuration, such as `retention="90d"` or `keep_last=100`; the others keep
-        their values. Open the table afterwards, since a `Table` keeps the policy that it began with.
+        their values.
         """
         self._check_open()
         if not isinstance(table, str):

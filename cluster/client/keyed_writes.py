@@ -51,7 +51,6 @@ WriteOne = Callable[[WriteRequest], Awaitable[int]]
 ReadVersion = Callable[[bytes], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
-_ONE_PUT = bytes((PUT,))
 _HASH_BYTES = 16 - len(KEYED)
 _USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
@@ -252,7 +251,7 @@ def _content_of(requests: Sequence[WriteRequest]) -> object:
 def _content_for_timeline(request: WriteRequest) -> bytes:
     """Return what a tag is made from, which must stay the same too. A version as a condition is no part of it."""
     values, asks_for_item = _shortened_all(request.values), request.by_item and request.if_version < 0
-    if request.kinds == _ONE_PUT and not asks_for_item:
+    if request.kinds == bytes((PUT,)) and not asks_for_item:
         return request.keys[0] + values[0]
     return _encode((request.kinds, _in_usual_unit(request.keys), values, request.keep_last, asks_for_item))
 

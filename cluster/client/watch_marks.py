@@ -16,6 +16,7 @@ from ..keys import MAX_TIMESTAMP
 from . import arguments
 
 NO_CLUSTER = "none"  # in a mark: the watcher's copy matches no version, so the timeline must be reread
+_NO_VERSION = 2**53 - 1  # no timeline reaches it
 _MARK = re.compile(r"([0-9]{1,19})@([!-~]+)")
 
 After = int | str | Mapping[Any, int | str | None] | None
@@ -46,7 +47,9 @@ def mark_of(version: int, cluster: str) -> str:
 def condition_of(if_version: int | str | None) -> int | None:
     """Return the version in a mark. What is not a mark is left for the caller to check."""
     parts = _MARK.fullmatch(if_version) if isinstance(if_version, str) else None
-    return cast("int | None", if_version) if parts is None else int(parts[1])
+    if parts is None:
+        return cast("int | None", if_version)
+    return _NO_VERSION if parts[2] == NO_CLUSTER else int(parts[1])
 
 
 def starts_of(table: bytes, buckets: int, timelines: Iterable[bytes], after: After) -> dict[bytes, WatchMark | None]:

@@ -59,7 +59,7 @@ class _Result:
 def erase(
     owner: str, chosen: tuple[str, ...], backups: str | None, no_purge: bool, yes: bool, cluster: ClusterOptions
 ) -> int:
-    """Erase an owner's data from all or chosen tables, and from their files.
+    """Erase an owner's data from all or some tables, and from files.
 
     Deletes the timeline of OWNER in every table, leaves a record in each folder of backups that keeps it out of
     restores, purges as `timetier sink --purge` does, and names the backups that may still have the data. It first shows

@@ -11,7 +11,7 @@ import { hexOf, queryOf } from "./wire.js";
 // fetch does not show an upload's progress, so it gets time by its size: twice as much as a gateway gives it.
 const SLOWEST_BYTES_PER_MS = 4;
 const FIELDS_OF_WRITES = ["version", "versions", "items", "item", "subject"]; // the result of each write has one
-const MARK = /^([0-9]+)@[!-~]+$/;
+const MARK = /^([0-9]+)@([!-~]+)$/;
 
 interface Request {
   method: string;
@@ -84,8 +84,9 @@ export class Transport {
       throw invalid("idempotencyKey: pass 1 to 255 visible ASCII characters without `;`");
     }
     const headers: Record<string, string> = { "Idempotency-Key": once ? `${key};once` : key };
-    const [, version = ifVersion] = MARK.exec(`${ifVersion}`) ?? [];
-    if (version !== undefined) headers["If-Match"] = `"${version}"`;
+    const [, version = ifVersion, cluster] = MARK.exec(`${ifVersion}`) ?? [];
+    // The mark of a copy that matches no version stands for one that no timeline reaches.
+    if (version !== undefined) headers["If-Match"] = `"${cluster === "none" ? Number.MAX_SAFE_INTEGER : version}"`;
     if (ifAbsent) headers["If-None-Match"] = "*";
     const request = { method, path: path + queryOf(query), headers, body, signal, tokens, once };
 

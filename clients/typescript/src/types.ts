@@ -51,7 +51,7 @@ export interface KeyedOptions extends CallOptions {
 }
 
 export interface WriteOptions extends KeyedOptions {
-  /** Write only if the timeline has this version. A mark is refused by a cluster that has not issued it. */
+  /** Write only if the timeline has this version. A mark stands for its version. */
   ifVersion?: Mark;
 }
 

@@ -9,8 +9,7 @@ value for the same entry takes its place, and all is dropped when buckets move.
 from __future__ import annotations
 
 from collections import OrderedDict
-
-import msgspec
+from typing import NamedTuple
 
 from ...messages import DELETE
 
@@ -20,7 +19,7 @@ _MOST_ENTRY_BYTES = 4_096
 _MOST_ITEMS = 8
 
 
-class RecentEntry(msgspec.Struct, gc=False):
+class RecentEntry(NamedTuple):
     timeline: bytes
     written: int
     kinds: bytes

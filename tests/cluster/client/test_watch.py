@@ -24,9 +24,9 @@ from timetier.cluster.client.sync_store import Store
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.client.watches import subscriptions, watch
 from timetier.cluster.client.watches.watch import AsyncWatch
-from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
+from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable, VersionConflict
 from timetier.cluster.keys import MIN_TIMESTAMP
-from timetier.cluster.messages import Message, ReadItems, ReadPages, WatchChanges
+from timetier.cluster.messages import Message, ReadPages, WatchChanges
 
 
 @asynccontextmanager
@@ -359,13 +359,13 @@ def test_a_mark_that_is_ahead_or_of_another_cluster_stays_void_until_the_restart
     run(main())
 
 
-def test_a_store_asks_once_whether_it_may_trust_plain_versions() -> None:
+def test_the_mark_of_a_copy_that_matches_no_version_is_no_condition_that_holds() -> None:
     async def main() -> None:
-        async with opened() as (table, model):
+        async with opened() as (table, _):
             await table.put("alice", 1, b"x")
-            for after, reads in ((None, 0), (0, 0), (table.mark(1), 0), (1, 1), (1, 1)):
-                async with table.watch("alice", after=after):
-                    assert sum(isinstance(message, ReadItems) for _, message in model.log) == reads
+            with pytest.raises(VersionConflict):
+                await table.put("alice", 1, b"y", if_version="1@none")
+            assert await table.put("alice", 1, b"y", if_version=table.mark(1)) == 2
 
     run(main())
 

@@ -195,7 +195,7 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
                     noted = replace(manifest, values=(manifest.values[0]._replace(key=NO_ITEM_KEY),))
                     await drive(write_one(old.view, noted.put(parts), TIMEOUT_S), old.client)
 
-            (key,) = request.appended or ()
+            (key,) = request.appended or []
             (head,) = (await drive(read_stored(old.view, [request.timeline], [key], 9), old.client)).items
             assert head is not None
             await table.delete_timeline("a")
