@@ -73,6 +73,11 @@ class Translating:
         return _awaited(anext(self._inner))
 
 
+def function_for(handle: Any, function: Any) -> Any:
+    """Return a function of `timetier`, or that of the installed client if the handle is one of its own."""
+    return Translating(twin(function)) if isinstance(handle, Translating) else function
+
+
 def _translated(value: Any, package: str) -> Any:
     kind = type(value)
     if kind is Translating and package == _THEIRS:
@@ -97,6 +102,8 @@ def _translated(value: Any, package: str) -> Any:
         key = other(str(value))
         vars(key).update(vars(value))
         return key
+    if kind.__name__ == "Erasure":
+        return other(value, value.kept)
     if kind.__name__ == "Batch" and not isinstance(value, tuple):
         return other(_translated(value.operations, package))
     fields = getattr(kind, "_fields", None) or kind.__struct_fields__

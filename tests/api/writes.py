@@ -20,6 +20,7 @@ from timetier.cluster.keys import encode_token, item_key
 
 from .bad_values import BadValues, stored
 from .horizons import Horizons
+from .installed_client import function_for
 from .model import BOUNDS, GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
 from .refusals import IN_THE_WAY, MISSES, is_too_old, latest_append, may_be_blocked, operations_of, would_miss
 from .units import REFUSAL, is_mistaken
@@ -315,7 +316,7 @@ class Writes(BadValues, Horizons):
         handle = self.store.table(table).asynchronous
         former = TableUnit(table, 1 if handle.policy.per_second > 1 else 1_000)
         with pytest.raises(InvalidRequest, match=r"counts \w+ now"):
-            self.loop.run(with_unit(handle, former).put(owner, "2024-03-18", b"lost"))
+            self.loop.run(function_for(handle, with_unit)(handle, former).put(owner, "2024-03-18", b"lost"))
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
         if method == "pop":
