@@ -8,6 +8,7 @@ from typing import Any, Self
 
 import msgspec
 from support.topologies import small_topology
+from support.waiting import wait_for
 from timetier.cluster.cold.file_system import SystemFiles
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
@@ -49,7 +50,16 @@ class StorageCluster(InProcessCluster):
         for number in range(3):
             await self.start(number)
         await self.ready()
+        await wait_for(self._have_heard_peers, "each replica to hear a peer")
         return self
+
+    def _have_heard_peers(self) -> bool:
+        """Until then a replica refuses writes, which only a client would retry."""
+        nodes = self.storage.values()
+        waiting = [node for node in nodes if (replica := node._life.replica) and replica.intake.expired.has_heard_none]
+        for node in waiting:
+            node._peer_horizons._wake.set()
+        return not waiting
 
     @property
     def services(self) -> Mapping[int, StorageService]:
