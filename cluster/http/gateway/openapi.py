@@ -34,12 +34,14 @@ _PATH: dict[str, dict[str, Any]] = {
     "timestamp": msgspec.json.schema(types.Time),
     "link": {**_TEXT, "minLength": 1, "description": "The end of the `path` from issueLink."},
 }
+_VERSIONS_OF = "Accepted, and without effect: a restored cluster gives no version twice."
 _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     "If-Match": {
         **_TEXT,
         "pattern": ETAG_PATTERN,
         "description": 'The version (ETag) that the timeline must have; "0": never written.',
     },
+    "Versions-Of": {**_TEXT, "description": _VERSIONS_OF},
     types.UNIT_HEADER: {
         **_TEXT,
         "description": "The `per_second` in which a client has converted the request's times, also those of a read. "
@@ -67,6 +69,7 @@ _RANGE_HEADERS = {
 _READ_CONDITIONS = {
     "If-Match": "ETags. Respond with 412 unless what is read is as it was at one of them.",
     "If-None-Match": "ETags. Respond with 304 if what is read is as it was at one of them.",
+    "Versions-Of": _VERSIONS_OF,
 }
 _RESPONSE_HEADERS = {
     "Content-Range": "The bytes that are sent, and the length of the value.",
