@@ -177,7 +177,7 @@ def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: Non
         url, token = cluster.gateway()
         with timetier.connect(url, token=token) as remote:
             assert remote.table("t").timeline("a") == page
-            assert remote.table("t").put("a", 5, b"next", if_version=4) == 5
+            assert remote.table("t").put("a", 5, b"next", if_version=4) > 10**15  # the first write jumps
             assert remote.table("ms").policy == events.policy
             with remote.table("ms").consume("g", drain=True) as worker:
                 assert [change.value for change in next(worker).changes] == [b"waits"]

@@ -26,6 +26,7 @@ from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
+from timetier.cluster.client.catalog import expiry_counts
 from timetier.cluster.client.catalog.timeline_listing import find_idle
 from timetier.cluster.config.model import LOCAL_CONFIG
 from timetier.cluster.placement import static_map
@@ -453,7 +454,7 @@ def test_tables_and_owners_are_listed_and_policies_change_while_the_cluster_runs
 
     assert set_policy("--idle-after", "180d").stdout.decode() == "table listed: idle_after = 180 days (was never)\n"
     assert facts()["policy"]["idle_after"] == 180 * 86_400
-    with mock.patch(f"{find_idle.__module__}.find_idle", partial(_find_idle_later, 200 * 86_400_000_000)):
+    with mock.patch.object(expiry_counts, "find_idle", partial(_find_idle_later, 200 * 86_400_000_000)):
         asked = set_policy("--idle-after", "90d", "--json")
     assert (asked.returncode, b"about 3 timelines were not written for 90 days" in asked.stderr) == (2, True)
     assert set_policy("--idle-after", "never").returncode == 0
