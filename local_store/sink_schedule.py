@@ -100,6 +100,7 @@ class LocalSinkRuns(SinkRuns):
         if run is not None and run.get("by") == "hand" and is_regular(run) and not self._is_erasure_late():
             self._last_start = run["started_at"]
             self._set_schedule_origin(self._last_start)
+            self.due_at(self._wall_s())  # for the status, before the scheduler asks again
 
     def _count_from_last_run(self, schedule: Schedule) -> None:
         super()._count_from_last_run(schedule)
