@@ -159,7 +159,8 @@ async def _save_erasures(store: ClusterStore, target: Target) -> list[str]:
         records, problems = await store.router_call("erasure_records", timeout_s=_RECORDS_S)
     except Unavailable as error:
         records, problems = {}, [error.message]
-    await asyncio.to_thread(write_records, target, topology.cluster_id, records, 0)
+    if records:
+        await asyncio.to_thread(write_records, target, topology.cluster_id, records, 0)
     return [f"it may lack records of erased owners: {problem}" for problem in problems]
 
 

@@ -16,12 +16,12 @@ from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
-from ..client.erasure_records import RECORDS_IN_FOLDERS
+from ..client.erasure_records import RECORDS_IN_FOLDERS, folders_timeline
 from ..client.transport.single_calls import read_stored, write_one
 from ..client.transport.write_requests import WriteRequest
 from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
-from ..keys import item_key, timeline_key
+from ..keys import item_key
 from ..messages import PUT
 from ..object_stores.access import Access
 from ..scripting.effects import Script
@@ -144,7 +144,7 @@ def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
 
 
 def _read(view: View, key: bytes, kind: type[T]) -> Script[tuple[T, int]]:
-    found = yield from read_stored(view, [_timeline(view)], [key], view.settings.timeout_s)
+    found = yield from read_stored(view, [folders_timeline(view)], [key], view.settings.timeout_s)
     (item,) = found.items
     return kind() if item is None else msgspec.msgpack.decode(item.value, type=kind), found.versions[0]
 
@@ -154,14 +154,10 @@ def _change(view: View, key: bytes, kind: type[T], change: Callable[[T], T]) -> 
         old, version = yield from _read(view, key, kind)
         if (value := msgspec.msgpack.encode(change(old))) == msgspec.msgpack.encode(old):
             return
-        request = WriteRequest(_timeline(view), bytes((PUT,)), [key], [value], version)
+        request = WriteRequest(folders_timeline(view), bytes((PUT,)), [key], [value], version)
         with suppress(VersionConflict):
             yield from write_one(view, request, view.settings.timeout_s)
             return
-
-
-def _timeline(view: View) -> bytes:
-    return timeline_key(b"_timetier", b"backups", view.routing.topology.buckets)
 
 
 def _digest_of(target: Target) -> bytes:

@@ -7,7 +7,8 @@ owner. That of an erasure in chosen tables counts for its own. The records come 
 folder: its files of records (`erasure_files.py`), and its other backups.
 
 Those in the folder bind the backups of the cluster that has erased, and those of a cluster that it has *replaced*. A
-drill is restored from the same backups as a successor. But it writes none there, or the original goes on.
+drill is restored from the same backups as a successor. But it writes none there, or the original shows that it goes
+on (`erasure_folders.py`).
 
 A survivor may have missed a deletion and have its record, or the other way round. There the versions tell.
 """
@@ -150,7 +151,7 @@ class ErasedSince:
                 between = origins[: line.index(self._tag) + 1]
                 if tag in own_line or (backups and all(self._has_ended(origin, backups) for origin in between)):
                     self._erased |= self._lacking(self._records_of(tag))
-                elif all(self._has_ended(origin, []) for origin in between):
+                elif all(self._last_us(cluster_tag(origin.cluster_id)) < self._last_us(tag) for origin in between):
                     doubtful |= self._lacking(self._records_of(tag))
             elif not origins and self._seems_replaced_by(backups):
                 self._erased |= self._lacking(self._records_of(tag))
@@ -158,8 +159,9 @@ class ErasedSince:
         saved = (one for one in self._saved() if _covers(doubtful, one.table, one.owner))
         if doubtful and (owners := sorted({one.owner for one in saved if not self.has(one.table, one.owner)})):
             self.warnings.append(
-                "a cluster that was restored from these backups has written none there, so it counts as a drill. If it "
-                f"was none, run `timetier erase`, with the same tables as there, for its {describe_owners(owners)}"
+                "a cluster that was restored from these backups counts as a drill: it has written none there, or the "
+                "original went on. If it was no drill, run `timetier erase`, with the same tables as there, for its "
+                + describe_owners(owners)
             )
 
     def _seems_replaced_by(self, backups: list[Manifest]) -> bool:
@@ -169,10 +171,13 @@ class ErasedSince:
 
     def _has_ended(self, origin: Origin, backups: list[Manifest]) -> bool:
         """Return whether a cluster has written nothing since it was restored, or for long before these backups."""
-        tag = cluster_tag(origin.cluster_id)
-        times_us = [backup.began_us for backup in self._backups.get(tag, ())]
-        last_us = max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
+        last_us = self._last_us(cluster_tag(origin.cluster_id))
         return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
+
+    def _last_us(self, tag: str) -> int:
+        """Return when a cluster has last written to the folder."""
+        times_us = [backup.began_us for backup in self._backups.get(tag, ())]
+        return max([0, *times_us, *(file.written_us for file in self._files.get(tag, ()))])
 
     def _without_applied(self, records: Records) -> Records:
         """Leave out the erasures that the backup's timelines have had. Its cluster may have lost their records."""

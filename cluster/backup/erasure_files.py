@@ -5,7 +5,7 @@
 
 CLUSTER is a `cluster_tag`. A cluster's files together have all its records, up to the VERSION of their timeline that
 the latest names. A file is never changed, so no right to delete is needed. Now and then one of the KIND `all` takes the
-place of the others.
+place of the others. A file may have no records: it also shows that its cluster was running at that TIME.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from .target import BackupFile, ListedFile, Target
 
 ERASED_FOLDER: Annotated[str, RECORDS_IN_FOLDERS] = "_erased"  # no backup can have this name
 MOST_FILES = 100
+_SIGN_OF_LIFE_US = 86_400_000_000  # well within `lineage.SILENT_S`
+_ORIGINS = ".origins.json"
 _FILE = re.compile(r"([0-9a-f]+)\.([0-9]+)\.([0-9]+)\.(all|new)\.([0-9a-f]{8})\.arrow")
 
 Records = dict[bytes, bytes]  # by `record_id`
@@ -115,8 +117,6 @@ def write_records(target: Target, cluster_id: str, records: Records, version: in
     if are_all:
         records = dict(records)
         add_later(records, _read(target, files)[0].items())  # the cluster may have lost some
-    if not records:
-        return
     data = encode_group_rows([GroupRow(0, *record) for record in records.items()])
     written_us = max(time.time_ns() // 1_000, files[-1].written_us + 1 if files else 0)
     name = f"{tag}.{written_us}.{version}.{'all' if are_all else 'new'}.{google_crc32c.value(data):08x}.arrow"
@@ -141,6 +141,21 @@ def write_origins(target: Target, cluster_id: str, origins: list[Origin]) -> Non
         target.write(_origins_file(tag), [msgspec.json.encode(origins)], is_shared=True)
 
 
+def seems_replaced(target: Target, cluster_id: str) -> bool:
+    """Return whether a cluster must show that it still runs, since one that descends from it writes to this folder.
+
+    Raises Unavailable.
+    """
+    others = [name.partition(".")[0] for name in target.entries(ERASED_FOLDER)[1] if name.endswith(_ORIGINS)]
+    restores_us = [
+        one.restored_us for tag in others for one in read_origins(target, tag) if one.cluster_id == cluster_id
+    ]
+    if not restores_us:
+        return False
+    last_us = max((file.written_us for file in record_files(target).get(cluster_tag(cluster_id), ())), default=0)
+    return last_us < max(*restores_us, time.time_ns() // 1_000 - _SIGN_OF_LIFE_US)
+
+
 def unneeded_files(files: Mapping[str, ListedFile], with_backups: Collection[str], before_s: float) -> list[str]:
     """Return the files of the clusters that have no backup here, and have added none since that time.
 
@@ -152,4 +167,4 @@ def unneeded_files(files: Mapping[str, ListedFile], with_backups: Collection[str
 
 
 def _origins_file(tag: str) -> str:
-    return f"{ERASED_FOLDER}/{tag}.origins.json"
+    return f"{ERASED_FOLDER}/{tag}{_ORIGINS}"

@@ -3,6 +3,9 @@
 A folder itself tells how far it has come. So anybody may do this at any time, also at once: the Router after each
 erasure and until all have them (`router/erasure_keeper.py`), each backup, and `timetier erase`, which may reach folders
 that the Router can't.
+
+A drill with production's configuration writes its backups to production's folder, just as a successor would. Only
+production can tell the two apart: when it finds a descendant in a folder, it writes a file there, even without news.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from .erasure_files import (
     Records,
     read_origins,
     record_files,
+    seems_replaced,
     version_in,
     write_origins,
     write_records,
@@ -78,16 +82,17 @@ class RecordFolder:
         async with self._updating:
             version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)
             origins = [] if self._is_private else await drive(origins_of(view), carrier)
-            if not (version or origins):
+            must_show_life = not self._is_private and await self.call(partial(seems_replaced, cluster_id=cluster_id))
+            if not (version or origins or must_show_life):
                 return False
             files, writer = await self.call(partial(self._inspect, cluster_id, origins))
             if writer and writer != await own_token(view, carrier):  # as in a drill on a copy of the data folders
                 raise Rejected(ANOTHER_WRITES)
             if origins:
                 await self.call(lambda target: write_origins(target, cluster_id, origins))
-            if version != (files[-1].version if files else 0):
+            if must_show_life or version != (files[-1].version if files else 0):
                 since = version_in(files, version)
-                records = await drive(_records_since(view, since, version), carrier)
+                records = {} if since == version else await drive(_records_since(view, since, version), carrier)
                 await self.call(lambda target: write_records(target, cluster_id, records, version, are_all=not since))
         return True
 

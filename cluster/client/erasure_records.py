@@ -73,6 +73,11 @@ def erased_timeline(view: View) -> bytes:
     return timeline_key(b"_timetier", _OWNER, view.routing.topology.buckets)
 
 
+def folders_timeline(view: View) -> bytes:
+    """Return the timeline with the cluster's folders of backups (`backup/destinations.py`)."""
+    return timeline_key(b"_timetier", b"backups", view.routing.topology.buckets)
+
+
 def copies_timeline(view: View, bucket: int) -> bytes:
     """Return the timeline with the copies of the records of a bucket's owners."""
     return timeline_in_bucket(b"erasures", bucket, view.routing.topology.buckets)

@@ -17,6 +17,7 @@ from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
 from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
+from timetier.cluster.backup.leases import cluster_tag
 from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.client.transport.write_requests import wipe_of
 from timetier.cluster.router import erasure_keeper
@@ -175,6 +176,41 @@ def test_an_erasure_in_a_drill_never_binds_production() -> None:
     for name in ("first", "second"):
         owners, said = restored(f"b --name {name}")
         assert owners == ["bob", "erin"] and "drill" not in said
+
+
+@pytest.mark.parametrize("has_records", [False, True])
+def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_productions_next_backup(
+    has_records: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure_keeper, "RETRY_S", 0.1)
+    monkeypatch.setattr(erasure_keeper, "LOOK_AGAIN_S", 0.0)
+    with filled("production") as production, opened("drill") as drill:
+        if has_records:
+            production.table("chats").append("gone", b"secret")
+            production.erase_owner("gone")
+        run("backup b --name first", "production")
+        before = records_in("b")
+        tag = cluster_tag(decode_manifest(Path("b/first", MANIFEST).read_bytes(), "first").cluster_id)
+        run("restore b", "drill")
+        run("backup b --name of-the-drill", "drill")
+        drill.erase_owner("erin")
+        ends_s = time.monotonic() + 60
+        while not any(path.name.startswith(tag) and path not in before for path in records_in("b")):
+            assert time.monotonic() < ends_s
+            time.sleep(0.02)
+        assert restored("b --name first")[0] == ["bob", "erin"]
+        assert sum(path.name.startswith(tag) for path in records_in("b")) == len(before) + 1
+
+
+def test_a_successor_whose_predecessor_ran_on_for_a_while_has_its_erased_owners_named() -> None:
+    with filled("old"), opened("new") as new:
+        run("backup b --name first", "old")
+        run("restore b", "new")
+        run("backup b --name last", "old")
+        run("backup b --name of-the-new", "new")
+        new.erase_owner("erin")
+    said = restored("b --name first")[1]
+    assert "If it was no drill" in said and "'erin'" in said
 
 
 def test_an_erasure_in_a_copy_of_the_data_folder_does_not_bind_the_original() -> None:
