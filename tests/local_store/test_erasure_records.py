@@ -18,6 +18,7 @@ from support.commands_in_this_process import opened, run, terminal, values  # no
 from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
 from timetier.cluster.backup.leases import cluster_tag
+from timetier.cluster.backup.target import Target
 from timetier.cluster.client.erasure_records import erased_timeline
 from timetier.cluster.client.transport.write_requests import wipe_of
 from timetier.cluster.router import erasure_keeper
@@ -182,6 +183,10 @@ def test_an_erasure_in_a_drill_never_binds_production() -> None:
 def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_productions_next_backup(
     has_records: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def signs_of_life() -> list[erasure_files.RecordFile]:
+        files = erasure_files.record_files(Target.of("b")).get(tag, [])
+        return [file for file in files if file.written_us > restored_us]
+
     monkeypatch.setattr(erasure_keeper, "RETRY_S", 0.1)
     monkeypatch.setattr(erasure_keeper, "LOOK_AGAIN_S", 0.0)
     with filled("production") as production, opened("drill") as drill:
@@ -189,17 +194,18 @@ def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_product
             production.table("chats").append("gone", b"secret")
             production.erase_owner("gone")
         run("backup b --name first", "production")
-        before = records_in("b")
         tag = cluster_tag(decode_manifest(Path("b/first", MANIFEST).read_bytes(), "first").cluster_id)
         run("restore b", "drill")
+        restored_us = time.time_ns() // 1_000
         run("backup b --name of-the-drill", "drill")
         drill.erase_owner("erin")
         ends_s = time.monotonic() + 60
-        while not any(path.name.startswith(tag) and path not in before for path in records_in("b")):
+        while not signs_of_life():
             assert time.monotonic() < ends_s
             time.sleep(0.02)
+        time.sleep(0.3)  # it looks again meanwhile
+        assert len(signs_of_life()) == 1
         assert restored("b --name first")[0] == ["bob", "erin"]
-        assert sum(path.name.startswith(tag) for path in records_in("b")) == len(before) + 1
 
 
 def test_a_successor_whose_predecessor_ran_on_for_a_while_has_its_erased_owners_named() -> None:
