@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from timetier.cluster.keys import item_key
+from timetier.cluster.messages import PUT, TimelineState
+from timetier.cluster.replica.state.rows import VERSION_BYTES, encode_row
+
+from .checks.cuts import _fits
+from .checks.truth import Entry
 from .histories.cuts import BackedUp, Instant, as_reads, narrow
 from .histories.history import Done, Get, Item, Operation, Refused, Seen, Unknown, Write, delete, put, wipe
 from .histories.linearizability import check_history
@@ -58,3 +64,11 @@ def test_it_may_have_a_write_in_flight_that_was_refused_but_no_other_difference(
 def test_it_may_not_have_that_write_in_place_of_one_that_was_acknowledged():
     history = [write("x", put(1, "lost"), Refused(), 2, 3), *IN_TURN]
     assert verdict(history, x=has(1, lost=1), y=has(1, b=1)) == "wrong items"
+
+
+def test_a_proposal_in_flight_is_told_from_a_later_one_for_the_same_request():
+    key, request_id = item_key(1), bytes(16)
+    rows = [key + (1).to_bytes(VERSION_BYTES)], [encode_row(100, PUT, b"a")]
+    state = TimelineState(b"x", 1, 0, [(1, [request_id])], 0, False, *rows)
+    first, again = (Entry((request_id,), None, written, bytes((PUT,)), (key,), (b"a",)) for written in (100, 200))
+    assert _fits(first, [state]) and not _fits(again, [state])

@@ -168,9 +168,9 @@ def _fits(entry: Entry, pieces: list[TimelineState]) -> bool:
         return False
     written = set(zip(entry.keys or (), entry.values, strict=True))
     rows = (one for piece in pieces for one in zip(piece.row_keys, piece.rows, strict=True))
-    return all(
-        (name[:-VERSION_BYTES], decode_row(row)[2]) in written for name, row in rows if version_of(name) == version
-    )
+    own = [(name[:-VERSION_BYTES], *decode_row(row)) for name, row in rows if version_of(name) == version]
+    # Only the time tells it from a later proposal for a retry of the same requests.
+    return all((key, value) in written and time_us == entry.written for key, time_us, _, value in own)
 
 
 def _timeline(owner: str) -> bytes:
