@@ -7,36 +7,35 @@ two moments show that.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TypeAlias, TypeVar
 
 import msgspec
 
 from ..errors import Unavailable
-from ..identity.incarnations import current
+from ..keys import bucket_of
 from ..messages import (
-    OK,
     Arrived,
     AskArrived,
     AskLives,
     AskVersions,
     Lives,
-    Settle,
-    Settled,
     Versions,
-    pack_i64,
     unpack_i64,
 )
-from ..node_names import group_of
 from ..placement.rebalancing import Rebalancing, moving_buckets, owners_during
 from ..placement.routing import Routing
 from ..support.backoff import doubled_s
 from ..support.lazy_numpy import np, npt
-from .effects import Call, CallFailed, Script, Sleep, reason_of
+from ..support.majority import is_majority, majority_of
+from .effects import Call, Script, Sleep, reason_of
+from .replicas import NotServed, Patience, Query, ask_any, ask_majority, settle
 from .view import View
 
 T = TypeVar("T")
 
+TIMELINES_AT_ONCE = 1_000  # in one message
 MOVE_ATTEMPTS = 12  # with the pauses between them, some seconds: a batch of buckets is sealed for much less
 _MOVE_PAUSE_S = 0.02
 _LONGEST_MOVE_PAUSE_S = 1.0
@@ -45,22 +44,18 @@ ServedBuckets: TypeAlias = "npt.NDArray[np.bool_]"
 """Whether a bucket was served, for each bucket."""
 
 
-def query_rebalancing(view: View, nodes: Sequence[str], call_timeout_s: float) -> Script[list[Rebalancing | None]]:
-    """Return the state of the rebalancing that each replica has applied, None if there has never been one.
+def query_rebalancing(view: View, node: str) -> Script[Rebalancing | None]:
+    """Return the state of the rebalancing that a replica has applied, None if there has never been one.
 
-    Raises Unavailable, also while a replica has yet to copy buckets that it should serve.
+    Raises Unavailable, also while it has yet to copy buckets that it should serve.
     """
-    calls = [Call(node, query, call_timeout_s) for node in nodes for query in (AskLives(), AskArrived())]
-    answers = yield calls
-    found = []
-    for node, lives, arrived in zip(nodes, answers[::2], answers[1::2], strict=True):
-        if not isinstance(lives, Lives) or not isinstance(arrived, Arrived):
-            raise Unavailable(f"{node}: {reason_of(lives if not isinstance(lives, Lives) else arrived)}")
-        version = 0 if lives.growth is None else lives.growth.version
-        if not lives.votes or arrived.missing or arrived.version != version:
-            raise Unavailable(f"{node} is still copying buckets that have moved to it")
-        found.append(lives.growth)
-    return found
+    lives, arrived = yield [Call(node, query, view.attempt_timeout_s()) for query in (AskLives(), AskArrived())]
+    if not isinstance(lives, Lives) or not isinstance(arrived, Arrived):
+        raise Unavailable(f"{node}: {reason_of(lives if not isinstance(lives, Lives) else arrived)}")
+    version = 0 if lives.growth is None else lives.growth.version
+    if not lives.votes or arrived.missing or arrived.version != version:
+        raise Unavailable(f"{node} is still copying buckets that have moved to it")
+    return lives.growth
 
 
 def served_between(routing: Routing, group: int, first: Rebalancing | None, last: Rebalancing | None) -> ServedBuckets:
@@ -92,10 +87,15 @@ def groups_in_use(view: View) -> int:
     return topology.storage_groups if growth is None or growth.done or growth.is_under_way else growth.low
 
 
+def seems_down(view: View, group: int) -> bool:
+    """Return whether the replicas of a storage group that are not suspected are less than a majority."""
+    nodes = view.routing.storage_nodes(group)
+    return not is_majority(len(nodes) - sum(map(view.is_suspect, nodes)), len(nodes))
+
+
 def shared_timeout_s(view: View) -> float:
     """Return the time-out of a call that is of use in part: short while some storage groups seem down, but not all."""
-    groups = map(view.routing.storage_nodes, range(groups_in_use(view)))
-    are_down = {2 * sum(map(view.is_suspect, nodes)) >= len(nodes) for nodes in groups}
+    are_down = {seems_down(view, group) for group in range(groups_in_use(view))}
     return min(view.settings.timeout_s, 2 * view.attempt_timeout_s()) if len(are_down) > 1 else view.settings.timeout_s
 
 
@@ -118,7 +118,9 @@ def ask_group(view: View, group: int, ask: Callable[[], Script[T]]) -> Script[T 
         was_in_use = group < groups_in_use(view)
         try:
             return (yield from ask())
-        except Unavailable:
+        except Unavailable as error:
+            if error.group:
+                raise
             yield from await_move(view, 1)
             if group >= groups_in_use(view):
                 break
@@ -133,6 +135,58 @@ def await_move(view: View, attempt: int) -> Script[None]:
     yield Sleep(doubled_s(_MOVE_PAUSE_S, attempt - 1, _LONGEST_MOVE_PAUSE_S))
 
 
+def despite_moves(
+    view: View, step: Callable[[], Script[T]], attempts: int = MOVE_ATTEMPTS, retried: type[Unavailable] = Unavailable
+) -> Script[T]:
+    """Repeat a step that fails, with a new topology each time, unless it has met a group that is down."""
+    for attempt in range(1, attempts):
+        try:
+            return (yield from step())
+        except retried as error:
+            if error.group or view.closing:
+                raise
+        yield from await_move(view, attempt)
+    return (yield from step())
+
+
+def parts_by_group(view: View, timelines: Sequence[bytes]) -> Iterator[tuple[int, list[bytes]]]:
+    """Yield the timelines of each storage group, in parts for one message."""
+    groups: dict[int, list[bytes]] = {}
+    for group, timeline in zip(view.routing.storage_groups(timelines), timelines, strict=True):
+        groups.setdefault(group, []).append(timeline)
+    for group, its in groups.items():
+        for start in range(0, len(its), TIMELINES_AT_ONCE):
+            yield group, its[start : start + TIMELINES_AT_ONCE]
+
+
+def by_group(
+    view: View, timelines: Sequence[bytes], ask: Callable[[int, list[bytes]], Script[Mapping[bytes, T]]]
+) -> Script[dict[bytes, T]]:
+    """Ask each storage group about its timelines, even while they move. Return all answers. Raises Unavailable.
+
+    What `ask` leaves out is asked for again, with a new topology. So is all of a part if it raises NotServed, or if it
+    fails and the part has left that group. For buckets, pass their system timelines.
+    """
+    found: dict[bytes, T] = {}
+    left, reason = list(timelines), ""
+    for attempt in range(MOVE_ATTEMPTS):
+        if attempt:
+            yield from await_move(view, attempt)
+        for group, part in parts_by_group(view, left):
+            try:
+                if group < view.routing.topology.storage_groups:  # else it was removed meanwhile
+                    found.update((yield from ask(group, part)))
+            except NotServed as error:
+                reason = f": {error.message}"
+            except Unavailable:
+                yield from await_move(view, 1)
+                if group in view.routing.storage_groups(part):
+                    raise
+        if not (left := [timeline for timeline in left if timeline not in found]):
+            return found
+    raise Unavailable(f"bucket {bucket_of(left[0])} is moving to another storage group, and none serves it{reason}")
+
+
 def served_versions(
     view: View, nodes: Sequence[str], timelines: list[bytes], call_timeout_s: float
 ) -> Script[dict[bytes, int]]:
@@ -143,38 +197,29 @@ def served_versions(
     A majority of the replicas is asked (docs/internals/design.md). Where one of them has an open entry, that entry may
     have been chosen: a replica settles it first. Raises Unavailable.
     """
-    majority = len(nodes) // 2 + 1
-    answers: dict[str, Versions] = {}
-    tally = _Tally(timelines, [])
-    waiting = sorted(nodes, key=view.is_suspect)
-    while waiting and (tally.answers < majority or any(count < majority for count in tally.votes.values())):
-        needed = max(1, majority - tally.answers)
-        asked, waiting = waiting[:needed], waiting[needed:]
-        found = yield [Call(node, AskVersions(timelines), call_timeout_s) for node in asked]
-        for node, answer in zip(asked, found, strict=True):
-            if isinstance(answer, Versions) and len(answer.chosen) == 8 * len(timelines):
-                answers[node] = answer
-            else:
-                view.suspect(node)
-        tally = _Tally(timelines, current(answers).values())
-    votes, floors = tally.votes, tally.floors
-    if tally.answers < majority:
-        raise Unavailable(f"no majority of storage group {group_of(nodes[0])[1]} reports its versions")
-    opened = {timeline for timeline in tally.opened if votes[timeline] >= majority}
-    if opened:
-        floors.update((yield from _settle(view, nodes, sorted(opened), floors, call_timeout_s)))
-    return {timeline: version for timeline, version in floors.items() if votes[timeline] >= majority}
+    majority, patience = majority_of(len(nodes)), Patience(call_timeout_s)
+    query = Query(AskVersions(timelines), Versions, patience, lambda one: len(one.chosen) == 8 * len(timelines))
+
+    def serve_all(answers: dict[str, Versions]) -> bool:
+        return all(count >= majority for count in _Tally(timelines, answers.values()).votes.values())
+
+    answers = yield from ask_majority(view, nodes, query, serve_all)
+    tally = _Tally(timelines, answers.values())
+    floors = {timeline: version for timeline, version in tally.floors.items() if tally.votes[timeline] >= majority}
+    if entries := {timeline: floors[timeline] for timeline in sorted(tally.opened) if timeline in floors}:
+        with suppress(Unavailable):  # an entry that can't be settled counts as chosen
+            floors |= yield from ask_any(view, nodes, settle(entries, 0.9 * call_timeout_s, patience))
+    return floors
 
 
 class _Tally:
     """The combined responses of replicas.
 
-    `answers`: their number. By timeline: `votes`, how many of them serve it, and `floors`, the greatest version that
-    may be chosen. `opened`: timelines for which that is not known yet.
+    By timeline: `votes`, how many of them serve it, and `floors`, the greatest version that may be chosen. `opened`:
+    timelines for which that is not known yet.
     """
 
     def __init__(self, timelines: Sequence[bytes], answers: Collection[Versions]) -> None:
-        self.answers = len(answers)
         self.votes = dict.fromkeys(timelines, 0)
         self.floors = dict.fromkeys(timelines, 0)
         self.opened: set[bytes] = set()
@@ -188,24 +233,3 @@ class _Tally:
                 if version >= 0:  # else its bucket belongs to another group, as far as this replica knows
                     self.votes[timeline] += 1
                     self.floors[timeline] = max(self.floors[timeline], version)
-
-
-def _settle(
-    view: View, nodes: Sequence[str], timelines: list[bytes], floors: dict[bytes, int], call_timeout_s: float
-) -> Script[dict[bytes, int]]:
-    """Return versions of the timelines whose open entries could be settled; the others keep the version found."""
-    entries = pack_i64([floors[timeline] for timeline in timelines])
-    message = Settle(timelines, entries, int(call_timeout_s * 900))
-    for node in sorted(nodes, key=view.is_suspect):
-        (answer,) = yield [Call(node, message, call_timeout_s)]
-        if not isinstance(answer, Settled):
-            if isinstance(answer, CallFailed):
-                view.suspect(node)
-            continue
-        view.trust(node)
-        versions = unpack_i64(answer.versions)
-        if not len(versions) == len(answer.outcomes) == len(timelines):
-            return {}
-        found = zip(timelines, answer.outcomes, versions, strict=True)
-        return {timeline: version for timeline, outcome, version in found if outcome == OK}
-    return {}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..errors import Unavailable
 from ..messages import AskClock, ClockReading
 from .effects import Call, Script, reason_of
+from .replicas import Patience, Query, ask_any
 from .view import View
 
 MAX_STEP_US = 3_600_000_000  # of all clocks, while a replica runs; a larger one is a jump
@@ -36,10 +36,5 @@ def unconfirmed_time(view: View) -> Script[int | None]:
 
 def cluster_time(view: View, group: int = 0) -> Script[ClockReading]:
     """Return the reading of any voting replica of a storage group. Raises Unavailable."""
-    reasons = []
-    for node in sorted(view.routing.storage_nodes(group), key=view.is_suspect):
-        reading = (yield from read_clocks(view, [node]))[node]
-        if isinstance(reading, ClockReading):
-            return reading
-        reasons.append(f"{node}: {reading}")
-    raise Unavailable(f"no storage node reports the time ({'; '.join(reasons)})")
+    query = Query(AskClock(), ClockReading, Patience(view.settings.timeout_s))
+    return ask_any(view, view.routing.storage_nodes(group), query)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from ..messages import Ballot
+from ..support.majority import majority_of
 
 SHORT = 0  # fewer responses than a majority
 OPEN = 1  # a majority responded, but it is undecided whether entry `version` was chosen
@@ -54,7 +55,7 @@ class Votes(Struct, eq=False):
 
     def verdict(self) -> Verdict:
         """Return what the responses prove."""
-        majority = self._replicas // 2 + 1
+        majority = majority_of(self._replicas)
         answers = self.answers
         if not answers:
             return Verdict(SHORT, 0, None, [])

@@ -63,7 +63,7 @@ def _tables_of_moving_buckets(view: View) -> Script[set[str]]:
 
 def _add_tables(view: View, group: int, node: str, names: set[bytes]) -> Script[ServedBuckets]:
     """Add the tables that a replica lists to `names`. Return the buckets of which that list is complete."""
-    (first,) = yield from query_rebalancing(view, [node], view.attempt_timeout_s())
+    first = yield from query_rebalancing(view, node)
     bucket = 0
     while bucket >= 0:
         (answer,) = yield [patient_call(view, node, AskTables(bucket, ever=True))]
@@ -71,5 +71,5 @@ def _add_tables(view: View, group: int, node: str, names: set[bytes]) -> Script[
             raise Unavailable(f"{node}: {reason_of(answer)}")
         names.update(answer.names, answer.emptied)
         bucket = answer.next_bucket
-    (last,) = yield from query_rebalancing(view, [node], view.attempt_timeout_s())
+    last = yield from query_rebalancing(view, node)
     return served_between(view.routing, group, first, last)

@@ -66,7 +66,7 @@ BUGS = [
     Bug(
         "read from one replica",
         "a version is proven by a majority",
-        [Edit("Votes.verdict", "majority = self._replicas // 2 + 1", "majority = 1")],
+        [Edit("Votes.verdict", "majority = majority_of(self._replicas)", "majority = 1")],
     ),
     Bug(
         "open entry not looked at",
