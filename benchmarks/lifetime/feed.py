@@ -20,8 +20,7 @@ from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import PUT, Ages, AskAges, pack_u32
 from timetier.cluster.replica.state.rows import encode_row, row_key
 from timetier.cluster.scripting.drive import drive
-from timetier.cluster.sink.settings import SinkSettings
-from timetier.cluster.sink.storage_calls import ask_first
+from timetier.cluster.scripting.replicas import Patience, Query, ask_any
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 
 from ..harness.command import progress
@@ -154,8 +153,8 @@ class _Sampler:
         view = self._store.view
         buckets = pack_u32([0, view.routing.topology.buckets - 1])
         question = AskAges(TABLE.encode(), buckets, b"", per_second=1_000_000)
-        script = ask_first(view, view.routing.storage_nodes(0)[::-1], question, Ages, SinkSettings(attempts=1))
-        _, answer = await drive(script, self._store.carrier)
+        script = ask_any(view, view.routing.storage_nodes(0)[::-1], Query(question, Ages, Patience()))
+        answer = await drive(script, self._store.carrier)
         since_us = answer.sizes.unsunk_since_us if answer.sizes is not None else None
         return None if since_us is None else round((now_us() - since_us) / 1e6 / self._plan.days(1), 1)
 

@@ -35,10 +35,12 @@ from ..messages import (
     WindowFacts,
 )
 from ..object_stores.store import STORE_REASON, group_folder
-from ..scripting.bucket_ownership import await_move
+from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Verdict, Votes
+from ..support.majority import is_majority
 from ..timelines.deleted_spans import DeletedSpan
 from ..timelines.heads import length_of
 from .explain_erasure import hidden_in_blocks, newer_rows, rounds_so_far
@@ -70,10 +72,6 @@ _LOOK_S = 3.0  # for one byte of an object: with a store that hangs, the dashboa
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _ATTEMPTS = 8  # while the timeline moves to another storage group, in all about two seconds
 _MISSING = "missing"  # `reason` of a cold node's Corrupt
-
-
-class _Refused(Unavailable):
-    """Replicas respond, but do not describe the timeline: maybe it is moving to another storage group."""
 
 
 @dataclass(slots=True)
@@ -143,15 +141,7 @@ def explain(
     `now_us`: microseconds since 1970. Raises InvalidRequest for an unknown table, or an owner without any writes;
     Unavailable if no replica of the timeline's group responds.
     """
-    attempt = 0
-    while True:
-        try:
-            return (yield from _explain(view, table, owner, timestamp, item_id, now_us))
-        except _Refused:
-            attempt += 1
-            if attempt == _ATTEMPTS:
-                raise
-            yield from await_move(view, attempt)
+    return despite_moves(view, lambda: _explain(view, table, owner, timestamp, item_id, now_us), _ATTEMPTS, NotServed)
 
 
 def _explain(
@@ -273,9 +263,9 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
         else:
             reasons[node] = reason_of(answer)
     refusals = sum(isinstance(answer, Failure) for answer in answers)
-    if not facts or refusals > len(order) // 2:
+    if not facts or is_majority(refusals, len(order)):
         details = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-        kind = _Refused if refusals else Unavailable
+        kind = NotServed if refusals else Unavailable
         raise kind(f"no replica of the timeline's storage group answers ({details})")
     best = max(facts, key=lambda node: (facts[node].chosen, facts[node].system_version))
     return _ReplicaReports(group, order, facts, reasons, votes.verdict(), best)
@@ -310,7 +300,7 @@ def _counts(
             low = answer.next
         else:
             return windows, links, left_out, True
-    raise _Refused(f"the rows of the timeline can't be counted ({reason})")
+    raise NotServed(f"the rows of the timeline can't be counted ({reason})")
 
 
 def _append(windows: list[WindowFacts], more: Sequence[WindowFacts]) -> None:

@@ -17,6 +17,7 @@ from ..keys import main_table
 from ..messages import DamageNews, Failure, FileList, FilePiece, FileRead, Files, KnownDamage, Message, unpack_i64
 from ..object_stores.store import file_key
 from ..scripting.effects import Call, Script, reason_of
+from ..scripting.replicas import ask_any
 from ..scripting.view import View
 
 MAX_SUSPECTS = 1_000  # each costs a request
@@ -128,12 +129,12 @@ def _sizes(view: View, group: int) -> Script[dict[str, int]]:
 
 def _ask(view: View, group: int, message: Message) -> Script[Message]:
     """Return the first answer of a node that tells something about the files. Raises Unavailable."""
-    reason = ""
-    for node in sorted(view.routing.topology.cold_nodes(group), key=view.is_suspect):
+
+    def ask(view: View, node: str) -> Script[Message]:
         (answer,) = yield [Call(node, message, _CALL_TIMEOUT_S, _QUIET_S)]
         if isinstance(answer, Files | FilePiece) or (isinstance(answer, Failure) and answer.kind == Corrupt.__name__):
             return answer
         view.suspect(node)
-        if not reason or isinstance(answer, Failure):  # a node's reason says more than its absence
-            reason = f"{node}: {reason_of(answer)}"
-    raise Unavailable(reason)
+        raise Unavailable(f"{node}: {reason_of(answer)}")
+
+    return ask_any(view, view.routing.topology.cold_nodes(group), ask)

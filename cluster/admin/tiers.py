@@ -14,7 +14,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TypeVar
 
 import xxhash
@@ -26,18 +25,18 @@ from ..messages import (
     AskAges,
     AskCachedAges,
     AskReads,
-    AskTables,
     BucketSizes,
     CachedAges,
     Message,
     ReadAges,
-    Tables,
     pack_i64,
     pack_u32,
     unpack_i64,
 )
-from ..scripting.bucket_ownership import ask_group, await_move, groups_to_list
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.bucket_ownership import despite_moves
+from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.replicas import Patience, Query, ask_any, replicas_of
+from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
 from ..timelines.ages import BINS, add_to, buckets_at_once, edges_of, youngest_first
 from .disk_use import DiskUse, ask_space, cold_use, disk_use, storage_groups
@@ -55,7 +54,7 @@ _INDEX_BYTES = 90  # of a block, in the footer of its file
 _CALL_TIMEOUT_S = 20.0
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _FREEING_POLL_S = 0.25
-_ATTEMPTS = 2  # with all nodes that may respond
+_PATIENCE = Patience(_CALL_TIMEOUT_S, _QUIET_S, attempts=2, pause_s=0.5)
 _FEW_PAGES = 500  # up to this number, all pages are examined
 
 M = TypeVar("M", bound=Message)
@@ -241,17 +240,7 @@ class _Surveyor:
 
     def _names(self) -> Script[list[str]]:
         """Return the tables that have a policy, and rows or cold links anywhere; parts tables too."""
-        names: set[bytes] = set()
-        for group in groups_to_list(self.view):
-            bucket = 0
-            while bucket >= 0:
-                answer = yield from ask_group(self.view, group, partial(self._ask, group, AskTables(bucket), Tables))
-                if answer is None:
-                    break
-                names.update(answer.names)
-                if 0 <= answer.next_bucket <= bucket:
-                    raise Unavailable(f"storage group {group} makes no progress in listing its tables")
-                bucket = answer.next_bucket
+        names = yield from stored_tables(self.view, _PATIENCE, lambda answer: answer.names)
         return sorted(name for name in map(bytes.decode, names) if self.topology.policy(main_table(name)) is not None)
 
     # ------------------------------------------------------------ storage and cold
@@ -299,45 +288,25 @@ class _Surveyor:
     def _ask_part(self, table: str, buckets: list[int], edges: list[int], sums: _Sums) -> Script[None]:
         """Ask for the ages in buckets, in as many requests as necessary; some may move to other groups meanwhile."""
         cursor, link_version = b"", 0  # within the first of them
-        failures = 0
-        while buckets := buckets[: bool(cursor)] if sums.is_exhausted else buckets:
+
+        def ask() -> Script[tuple[list[int], Ages]]:
             routing = self.view.routing
             group = routing.storage_group_of(buckets[0])
             part = [bucket for bucket in buckets if routing.storage_group_of(bucket) == group]
             query = AskAges(table.encode(), pack_u32(part), pack_i64(edges), cursor)
             query.per_second, query.link_version = sums.per_second, link_version
-            try:
-                answer = yield from self._ask(group, query, Ages)
-            except Unavailable:
-                yield from await_move(self.view, 1)
-                failures += all(self.view.routing.storage_group_of(bucket) == group for bucket in part)
-                if failures == _ATTEMPTS:
-                    raise
-                continue
-            if not 0 <= answer.next <= len(part) or (not answer.next and answer.cursor <= cursor):
-                raise Unavailable(f"storage group {group} makes no progress in reporting ages")
-            sums.add(part, answer)
-            others = [bucket for bucket in buckets if routing.storage_group_of(bucket) != group]
-            buckets, cursor, link_version = part[answer.next :] + others, answer.cursor, answer.link_version
+            self.turn += 1
+            nodes = replicas_of(self.view, group, self.turn)
+            return part, (yield from ask_any(self.view, nodes, Query(query, Ages, _PATIENCE)))
 
-    def _ask(self, group: int, message: Message, want: type[M]) -> Script[M]:
-        """Return the response of one of a storage group's replicas, which take turns. Raises Unavailable."""
-        nodes = self.view.routing.storage_nodes(group)
-        self.turn += 1
-        first = self.turn % len(nodes)
-        nodes = sorted(nodes[first:] + nodes[:first], key=self.view.is_suspect)
-        reason = ""
-        for attempt in range(_ATTEMPTS):
-            if attempt:
-                yield Sleep(0.5)
-            for node in nodes:
-                (answer,) = yield [Call(node, message, _CALL_TIMEOUT_S, _QUIET_S)]
-                if isinstance(answer, want):
-                    return answer
-                if isinstance(answer, CallFailed):
-                    self.view.suspect(node)
-                reason = f"{node}: {reason_of(answer)}"
-        raise Unavailable(f"storage group {group} does not answer ({reason})")
+        while buckets := buckets[: bool(cursor)] if sums.is_exhausted else buckets:
+            part, answer = yield from despite_moves(self.view, ask)
+            if not 0 <= answer.next <= len(part) or (not answer.next and answer.cursor <= cursor):
+                raise Unavailable(f"a storage replica makes no progress in reporting the ages in bucket {part[0]}")
+            sums.add(part, answer)
+            asked = set(part)
+            others = [bucket for bucket in buckets if bucket not in asked]
+            buckets, cursor, link_version = part[answer.next :] + others, answer.cursor, answer.link_version
 
     # ------------------------------------------------------------ memory and reads
 

@@ -22,9 +22,9 @@ from ..placement.routing import Routing
 from ..placement.topology import Topology
 from ..scripting.bucket_ownership import ServedBuckets
 from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.replicas import Query, ask_any
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
-from ..sink.storage_calls import ask_first
 from .dump import CutLost, DumpPage, DumpPosition, page_of
 from .open_jumps import with_jump
 
@@ -143,7 +143,8 @@ class LoneDump:
         """
         view, node = self._view, self._replica.node
         query = DumpSurvivor(position.query(view, self._settings, known), skips_damage=True)
-        _, answer = yield from ask_first(view, [node], query, Dumped, self._settings, attempts=_DUMP_ATTEMPTS)
+        patience = self._settings.patience._replace(attempts=_DUMP_ATTEMPTS)
+        answer = yield from ask_any(view, [node], Query(query, Dumped, patience))
         self.unreadable.update(answer.unreadable)
         page, states = page_of(answer, position), []
         for state, version in zip(page.states, unpack_i64(answer.systems), strict=True):

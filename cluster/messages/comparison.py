@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
@@ -10,6 +10,8 @@ from ..placement.topology import CHECKED_UNITS
 from .base import NO_LIFE, Ballot, Life, Message
 from .damage import Lost
 from .peers import Value
+
+INCARNATIONS_IN_TABLES = Gate(7)  # not waited for: 0.8 drops the field, and its own answers count as they did
 
 
 class AskChosen(Message):
@@ -180,11 +182,13 @@ class Tables(Message):
     """Response to `AskTables`. `next_bucket`: where to continue, -1 at the end.
 
     `emptied`: other tables, of which these buckets have only a retention horizon, or links without blocks.
+    `incarnations`: as in `Versions`.
     """
 
     names: list[bytes]
     next_bucket: int
     emptied: list[bytes] = []
+    incarnations: Annotated[list[int], INCARNATIONS_IN_TABLES] = []
 
 
 class PauseTables(Message):

@@ -187,6 +187,10 @@ def by_group(
     raise Unavailable(f"bucket {bucket_of(left[0])} is moving to another storage group, and none serves it{reason}")
 
 
+def versions_query(timelines: list[bytes], patience: Patience) -> Query[Versions]:
+    return Query(AskVersions(timelines), Versions, patience, lambda answer: len(answer.chosen) == 8 * len(timelines))
+
+
 def served_versions(
     view: View, nodes: Sequence[str], timelines: list[bytes], call_timeout_s: float
 ) -> Script[dict[bytes, int]]:
@@ -198,12 +202,11 @@ def served_versions(
     have been chosen: a replica settles it first. Raises Unavailable.
     """
     majority, patience = majority_of(len(nodes)), Patience(call_timeout_s)
-    query = Query(AskVersions(timelines), Versions, patience, lambda one: len(one.chosen) == 8 * len(timelines))
 
     def serve_all(answers: dict[str, Versions]) -> bool:
         return all(count >= majority for count in _Tally(timelines, answers.values()).votes.values())
 
-    answers = yield from ask_majority(view, nodes, query, serve_all)
+    answers = yield from ask_majority(view, nodes, versions_query(timelines, patience), serve_all)
     tally = _Tally(timelines, answers.values())
     floors = {timeline: version for timeline, version in tally.floors.items() if tally.votes[timeline] >= majority}
     if entries := {timeline: floors[timeline] for timeline in sorted(tally.opened) if timeline in floors}:

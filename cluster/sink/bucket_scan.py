@@ -25,11 +25,11 @@ from ..messages import Scan, Scanned
 from ..placement.topology import TablePolicy
 from ..scripting.bucket_ownership import served_versions
 from ..scripting.effects import Script
-from ..scripting.view import View
+from ..scripting.replicas import Query, ask_any, replicas_of
 from ..support import formatting
 from .plan import ScannedTimeline, horizon_step, split_stale, timelines_of, wanted_horizon
 from .run import SinkRun, TableSink
-from .storage_calls import ask_first, read_links
+from .storage_calls import read_links
 
 _COLUMNS = "kinds", "keys", "values", "versions", "written"  # of a `ScannedTimeline`
 _MAX_SCANS = 3  # scans of one page until its snapshot is strong, and of a bucket whose links change
@@ -227,17 +227,6 @@ def _position_after(page: Scanned, usable: list[ScannedTimeline]) -> ScanPositio
     return ScanPosition(page.next_bucket, page.next_cursor, last, part.version, max(part.version, part.latest))
 
 
-def _scan_order(view: View, group: int) -> list[str]:
-    """Return the replicas of a group in the order in which they are asked.
-
-    The order is the same for all buckets of a group: a replica can skip a bucket with nothing old enough only if it has
-    scanned that bucket itself.
-    """
-    nodes = view.routing.storage_nodes(group)
-    turn = group % len(nodes)
-    return [*nodes[turn:], *nodes[:turn]]
-
-
 def _scan_page(
     run: SinkRun,
     task: TableSink,
@@ -251,7 +240,8 @@ def _scan_page(
 ) -> Script[tuple[Scanned, list[ScannedTimeline]]]:
     """Return a page of rows, and those of its timelines whose snapshot is strong. Raises TimeTierError, BucketMoved."""
     view, settings, policy = run.view, run.settings, task.policy
-    order = _scan_order(view, group)
+    # The same for all buckets of a group: a replica can skip one with nothing old enough only if it has scanned it.
+    order = replicas_of(view, group, turn=group)
     message = Scan(
         bucket,
         task.table,
@@ -270,7 +260,7 @@ def _scan_page(
     while True:
         attempts += 1
         run.scanning = bucket
-        _, page = yield from ask_first(view, order, message, Scanned, settings)
+        page = yield from ask_any(view, order, Query(message, Scanned, settings.patience))
         if cursor and page.scanned_bucket != bucket:
             raise BucketMoved
         if (end is not None and page.scanned_bucket >= end) or _is_foreign(run, page.scanned_bucket):

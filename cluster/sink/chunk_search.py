@@ -22,17 +22,17 @@ from ..blocks.block import decode_block
 from ..blocks.link import Link
 from ..client.chunk_notes import notes_timeline, unannounced_timeline, write_notes
 from ..errors import TimeTierError, Unavailable
-from ..identity.incarnations import current
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
 from ..messages import AskChunks, FoundChunks
 from ..scripting.effects import Script
+from ..scripting.replicas import Query, ask_majority
 from ..scripting.view import View
 from ..timelines.chunks import REFERENCE, is_chunk_key
 from .cold_calls import STORE_BLOCKS_AT_ONCE, fetch_blocks
 from .run import SinkRun
 from .run_record import Epoch, read_record
 from .settings import SinkSettings
-from .storage_calls import ask_first, current_versions, strong_links
+from .storage_calls import current_versions, strong_links
 
 ROWS, LINKS, BLOCKS = 1, 2, 3
 _BUCKETS_AT_ONCE = 1_024
@@ -107,13 +107,9 @@ def _search_rows(run: SinkRun, group: int, placed: int) -> Script[None]:
     view, cursor = run.view, b""
     nodes = view.routing.storage_nodes(group)
     while True:
-        answers: dict[str, FoundChunks] = {}
-        while len(current(answers)) <= len(nodes) // 2:
-            others = [node for node in nodes if node not in answers]
-            node, answer = yield from ask_first(view, others, AskChunks(cursor), FoundChunks, run.settings)
-            if answer.placed != placed:
-                raise BucketsMoving(_MOVING)
-            answers[node] = answer
+        answers = yield from ask_majority(view, nodes, Query(AskChunks(cursor), FoundChunks, run.settings.patience))
+        if any(answer.placed != placed for answer in answers.values()):
+            raise BucketsMoving(_MOVING)
         timelines = {timeline for answer in answers.values() for timeline in answer.timelines}
         yield from write_notes(view, timelines, run.settings.write_timeout_s)
         cursor = min([answer.next for answer in answers.values() if answer.next], default=b"")

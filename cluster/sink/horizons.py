@@ -7,13 +7,16 @@ the runs notes when that is complete: until the next step a run has nothing to d
 
 from __future__ import annotations
 
+from collections import Counter
+
 from ..blocks.link import horizon_key
 from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import MIN_TIMESTAMP, system_timeline
 from ..messages import PUT, AskVersions, Versions, unpack_i64
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move
-from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..scripting.bucket_ownership import by_group
+from ..scripting.effects import Script
+from ..scripting.replicas import Query, ask_any, replicas_of
 from .plan import next_horizon, wanted_horizon
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use
@@ -71,58 +74,39 @@ def _raise(run: SinkRun, table: bytes, horizon: int, buckets: list[int]) -> Scri
 
     It never decreases: each write is conditional on the version at which the bucket's horizon was read.
     """
-    key, value = horizon_key(table), horizon.to_bytes(8, "little", signed=True)
-    reason = ""
-    for attempt in range(MOVE_ATTEMPTS):
-        if attempt:
-            yield from await_move(run.view, attempt)
-        found, reason = yield from _read_horizons(run, table, buckets, attempt)
-        lagging = {bucket: version for bucket, (version, present) in found.items() if present < horizon}
+    view, key, value = run.view, horizon_key(table), horizon.to_bytes(8, "little", signed=True)
+    turns = Counter[int]()
+
+    def raise_in(group: int, systems: list[bytes]) -> Script[dict[bytes, None]]:
+        nodes = replicas_of(view, group, turns[group])
+        turns[group] += 1  # after a conflict: that replica was behind
+        found = yield from _read_horizons(run, nodes, table, systems)
         requests = [
-            WriteRequest(system_timeline(bucket), bytes((PUT,)), [key], [value], if_version=version)
-            for bucket, version in lagging.items()
+            WriteRequest(system, bytes((PUT,)), [key], [value], if_version=version)
+            for system, (version, present) in found.items()
+            if present < horizon
         ]
-        outcomes = (yield from write(run.view, requests, run.settings.write_timeout_s)) if requests else []
-        buckets = [bucket for bucket in buckets if bucket not in found]
-        for bucket, outcome in zip(lagging, outcomes, strict=True):
-            if isinstance(outcome, VersionConflict):  # the replica was behind
-                buckets.append(bucket)
-                reason = outcome.message
+        outcomes = (yield from write(view, requests, run.settings.write_timeout_s)) if requests else []
+        for request, outcome in zip(requests, outcomes, strict=True):
+            if isinstance(outcome, VersionConflict):
+                del found[request.timeline]
             elif isinstance(outcome, TimeTierError):
                 raise Unavailable(outcome.message)
-        if not buckets:
-            return
-    raise Unavailable(reason)
+        return dict.fromkeys(found)
+
+    yield from by_group(view, list(map(system_timeline, buckets)), raise_in)
 
 
 def _read_horizons(
-    run: SinkRun, table: bytes, buckets: list[int], attempt: int
-) -> Script[tuple[dict[int, tuple[int, int]], str]]:
-    """Return by bucket the version of its system timeline and the table's horizon then, and why some are missing.
+    run: SinkRun, nodes: list[str], table: bytes, systems: list[bytes]
+) -> Script[dict[bytes, tuple[int, int]]]:
+    """Return the version of each system timeline that a replica serves, and the table's horizon then."""
 
-    One replica is asked, another one in each attempt.
-    """
-    view = run.view
-    by_group: dict[int, list[int]] = {}
-    for bucket in buckets:
-        by_group.setdefault(view.routing.storage_group_of(bucket), []).append(bucket)
-    calls = []
-    for group, its in by_group.items():
-        nodes = view.routing.storage_nodes(group)
-        trusted = [node for node in nodes if not view.is_suspect(node)] or nodes
-        query = AskVersions([system_timeline(bucket) for bucket in its], table)
-        calls.append(Call(trusted[attempt % len(trusted)], query, run.settings.call_timeout_s))
-    answers = yield calls
-    found: dict[int, tuple[int, int]] = {}
-    reason = "buckets are moving to another storage group, and none serves them"
-    for its, call, answer in zip(by_group.values(), calls, answers, strict=True):
-        size = 8 * len(its)
-        if isinstance(answer, Versions) and len(answer.chosen) == size and len(answer.horizons) in (0, size):
-            versions, horizons = unpack_i64(answer.chosen), unpack_i64(answer.horizons)
-            reported = zip(its, versions, horizons or [MIN_TIMESTAMP] * len(its), strict=True)
-            found.update((bucket, (version, present)) for bucket, version, present in reported if version >= 0)
-        else:
-            reason = f"{call.node}: {reason_of(answer)}"
-            if isinstance(answer, CallFailed):
-                view.suspect(call.node)
-    return found, reason
+    def is_whole(answer: Versions) -> bool:
+        return len(answer.chosen) == 8 * len(systems) and len(answer.horizons) in (0, len(answer.chosen))
+
+    query = Query(AskVersions(systems, table), Versions, run.settings.patience, is_whole)
+    answer = yield from ask_any(run.view, nodes, query)
+    horizons = unpack_i64(answer.horizons) or [MIN_TIMESTAMP] * len(systems)
+    reported = zip(systems, unpack_i64(answer.chosen), horizons, strict=True)
+    return {system: (version, present) for system, version, present in reported if version >= 0}

@@ -6,11 +6,11 @@ import math
 
 from ..blocks.erasure_rounds import POPPED_SHARE
 from ..client.large.collector import ABANDONED_S, Collector
-from ..errors import TimeTierError, Unavailable
+from ..errors import TimeTierError
 from ..keys import is_parts_table, main_table, parts_table
 from ..scripting.effects import Script
 from .run import SinkRun, TableSink
-from .storage_calls import ALL_REPLICAS, tables_in_use
+from .storage_calls import tables_in_use
 
 PURGE_PATIENCE_S = 30.0  # for an upload that pauses: its parts may be those of a value that has to be erased
 _PATIENCE_SHARE = 1 / 20  # of `erase_within`
@@ -28,7 +28,7 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     collector = Collector(run.view, run.settings.write_timeout_s, patience_s, popped_s)
     try:
         # A replica that is behind may not know of a table's first large value. Other runs leave that to the next one.
-        names = yield from (_tables_of_majority(run) if purge else _tables(run))
+        names = yield from _tables(run, of_majority=purge)
         tables.update(map(main_table, filter(is_parts_table, names)))
         first_error: TimeTierError | None = None
         for table in sorted(tables):
@@ -49,29 +49,12 @@ def collect_parts(run: SinkRun, erase_within_s: float, *, purge: bool) -> Script
     return [_for_parts(task) for task in run.tables if task.table in tables]
 
 
-def _tables(run: SinkRun, replicas: slice = ALL_REPLICAS) -> Script[list[bytes]]:
+def _tables(run: SinkRun, *, of_majority: bool) -> Script[list[bytes]]:
     """Return the tables in the run's groups. While buckets move, any group may get some of its buckets."""
     topology = run.view.routing.topology
     is_moving = topology.growth is not None and not topology.growth.done
     groups = set(range(topology.storage_groups)) - run.absent.keys() if is_moving else run.storage_groups
-    return tables_in_use(run.view, run.settings, replicas=replicas, groups=groups)
-
-
-def _tables_of_majority(run: SinkRun) -> Script[list[bytes]]:
-    """Return the tables that a majority of the replicas name, some of them twice. Raises Unavailable."""
-    names: list[bytes] = []
-    spare = run.view.routing.topology.storage_replicas // 2
-    answered = failed = 0
-    while answered <= spare:
-        replica = answered + failed
-        try:
-            names += yield from _tables(run, slice(replica, replica + 1))
-            answered += 1
-        except Unavailable:
-            failed += 1
-            if failed > spare:
-                raise
-    return names
+    return tables_in_use(run.view, run.settings, of_majority=of_majority, groups=groups)
 
 
 def _for_parts(task: TableSink) -> TableSink:

@@ -5,14 +5,17 @@ It scans like the sink, so storage nodes skip the buckets that they know to have
 
 from __future__ import annotations
 
+from functools import partial
+
 from ..keys import main_table
 from ..messages import Scan, Scanned
-from ..scripting.bucket_ownership import groups_to_list
+from ..scripting.bucket_ownership import ask_group, groups_to_list
 from ..scripting.effects import Script
+from ..scripting.replicas import Query, ask_any
 from ..scripting.view import View
 from .plan import CutOffs, wait_limit_of
 from .settings import SinkSettings
-from .storage_calls import ask_listed_group, tables_in_use
+from .storage_calls import tables_in_use
 
 LONGEST_GRACE_S = 2 * 86_400.0  # somebody who starts the sink daily may miss a day
 
@@ -36,11 +39,15 @@ def overdue_tables(view: View, now_us: int, waited_s: float = 0.0) -> Script[lis
 
 def _has_rows(view: View, table: bytes, cut_offs: CutOffs, settings: SinkSettings) -> Script[bool]:
     """Return whether any row of a table would sink by these cut-offs."""
+
+    def page_of(group: int, scan: Scan) -> Script[Scanned]:
+        return ask_any(view, view.routing.storage_nodes(group), Query(scan, Scanned, settings.patience))
+
     for group in groups_to_list(view):
         bucket, cursor = 0, b""
         while bucket >= 0:
             scan = Scan(bucket, table, cut_offs.event_before, cut_offs.written_before, cursor, 1, all_links=False)
-            page = yield from ask_listed_group(view, group, scan, Scanned, settings)
+            page = yield from ask_group(view, group, partial(page_of, group, scan))
             if page is None:
                 break
             if page.keys:

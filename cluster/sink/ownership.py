@@ -27,9 +27,11 @@ from ..cold_placement import name_of
 from ..errors import ProtocolError, Rejected, TimeTierError, Unavailable
 from ..keys import item_key, timeline_key
 from ..messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
+from ..support.majority import is_majority
 from .settings import SinkSettings
 
 MAX_TOKENS = 16  # earlier ones count, too, since their PUTs may arrive late
@@ -71,7 +73,7 @@ def claim_prefix(view: View, settings: SinkSettings, group: int, *, adopt: bool 
         last = claims.pop(url, _Claim())
         if not (adopt or markers.is_vacant):
             _require_own(view, url, markers, last, stamps)
-        elif adopt or not _is_majority(_matches(last.stamps, stamps), stamps):
+        elif adopt or not is_majority(_matches(last.stamps, stamps), len(stamps)):
             last = _Claim()  # its tokens may be the original's
         seen = [marker.token for marker in markers.found if marker.token in last.tokens]
         tokens = list(dict.fromkeys([view.random.randbytes(16).hex(), *seen, *last.tokens]))[:MAX_TOKENS]
@@ -118,9 +120,9 @@ def folders_token(view: View, settings: SinkSettings) -> Script[str]:
         stamps = yield from _read_stamps(view, settings)
         last = claims.pop(_FOLDERS, _Claim())
         matches = _matches(last.stamps, stamps)
-        if _is_majority(matches, stamps):
+        if is_majority(matches, len(stamps)):
             claim = _Claim(last.tokens, _updated(last.stamps, stamps))
-        elif last.tokens and _is_majority(matches + stamps.count(""), stamps):
+        elif last.tokens and is_majority(matches + stamps.count(""), len(stamps)):
             raise Unavailable("whether this cluster is a copy is unknown while a node of storage group 0 is down")
         else:
             claim = _Claim([view.random.randbytes(16).hex()], stamps)
@@ -136,7 +138,7 @@ def has_folders_token(view: View, settings: SinkSettings) -> Script[bool]:
     """Return whether `folders_token` would return a recorded name, and not a new one. Raises Unavailable."""
     claims, _ = yield from _read_claims(view, settings)
     stamps = yield from _read_stamps(view, settings)
-    return _is_majority(_matches(claims.get(_FOLDERS, _Claim()).stamps, stamps), stamps)
+    return is_majority(_matches(claims.get(_FOLDERS, _Claim()).stamps, stamps), len(stamps))
 
 
 def follow_folders(view: View, settings: SinkSettings) -> Script[bool]:
@@ -146,7 +148,7 @@ def follow_folders(view: View, settings: SinkSettings) -> Script[bool]:
     followed = {
         url: _Claim(claim.tokens, _updated(claim.stamps, stamps))
         for url, claim in claims.items()
-        if _is_majority(_matches(claim.stamps, stamps), stamps)
+        if is_majority(_matches(claim.stamps, stamps), len(stamps))
     }
     wanted = claims | followed
     if wanted != claims and (failure := (yield from _write_claims(view, settings, wanted, version))):
@@ -164,11 +166,11 @@ def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: 
         why = "the marker of its owner is damaged"
     elif other is not None and other.cluster_id != view.routing.topology.cluster_id:
         why = f"it belongs to cluster {other.cluster_id[:32]!r} of namespace {other.namespace[:64]!r}"
-    elif not _is_majority(matches + stamps.count(""), stamps):
+    elif not is_majority(matches + stamps.count(""), len(stamps)):
         why = "its data folders are not those of the owner: they were copied or moved"
     elif other is not None:
         why = "another copy of this cluster has claimed it, or its data folders were put back"
-    elif not _is_majority(matches, stamps):
+    elif not is_majority(matches, len(stamps)):
         raise Unavailable(f"the owner of {url} is unknown while a node of storage group 0 is down")
     else:
         return
@@ -185,16 +187,15 @@ def _require_own(view: View, url: str, markers: Markers, claim: _Claim, stamps: 
 
 def _read_markers(view: View, settings: SinkSettings, group: int) -> Script[tuple[str, Markers]]:
     """Return the markers, and the node that has read them. Raises Unavailable."""
-    topology, reasons = view.routing.topology, []
-    for node in sorted(topology.cold_nodes(group), key=view.is_suspect):
-        (answer,) = yield [Call(node, AskMarkers(), settings.call_timeout_s)]
-        if isinstance(answer, Markers):
-            return node, answer
-        if isinstance(answer, CallFailed):
-            view.suspect(node)
-        reasons.append(reason_of(answer))
-    url = name_of(topology.prefix_of(group))
-    raise Unavailable(f"the owner of {url} is unknown: {'; '.join(dict.fromkeys(reasons))}")
+    topology, query = view.routing.topology, Query(AskMarkers(), Markers, Patience(settings.call_timeout_s))
+
+    def read(view: View, node: str) -> Script[tuple[str, Markers]]:
+        return node, (yield from query(view, node))
+
+    try:
+        return (yield from ask_any(view, topology.cold_nodes(group), read))
+    except Unavailable as error:
+        raise Unavailable(f"the owner of {name_of(topology.prefix_of(group))} is unknown: {error.message}") from None
 
 
 def _write_markers(view: View, settings: SinkSettings, node: str, claim: _Claim, adopt: bool) -> Script[str]:
@@ -224,17 +225,13 @@ def _read_stamps(view: View, settings: SinkSettings) -> Script[list[str]]:
     """Return the stamps by replica, "" for a node that is silent. Raises Unavailable without a majority."""
     answers = yield [Call(node, AskFolderStamp(), settings.call_timeout_s) for node in view.routing.storage_nodes(0)]
     stamps = [answer.text if isinstance(answer, FolderStamp) else "" for answer in answers]
-    if not _is_majority(len(stamps) - stamps.count(""), stamps):
+    if not is_majority(len(stamps) - stamps.count(""), len(stamps)):
         raise Unavailable(f"storage group 0 does not identify its folders: {reason_of(answers[stamps.index('')])}")
     return stamps
 
 
 def _matches(recorded: list[str], stamps: list[str]) -> int:
     return sum(old == new != "" for old, new in zip(recorded, stamps, strict=False))
-
-
-def _is_majority(count: int, stamps: list[str]) -> bool:
-    return 2 * count > len(stamps)
 
 
 def _updated(recorded: list[str], stamps: list[str]) -> list[str]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from ..blocks.striping import STRIPE_LIMITS, StripeLimits
 from ..config import defaults
 from ..scripting.rate_limits import NO_LIMITS, RateLimits
+from ..scripting.replicas import Patience
 
 if TYPE_CHECKING:
     from ..config.model import SinkConfig
@@ -66,6 +67,10 @@ class SinkSettings:
     keys_for_s: float = defaults.STORAGE_KEYS_FOR_S
     has_disk_caches: bool = False
     expects_long_stops: bool = False
+
+    @property
+    def patience(self) -> Patience:
+        return Patience(self.call_timeout_s, attempts=self.attempts, pause_s=self.back_off_s)
 
 
 def settings_of(config: SinkConfig) -> SinkSettings:

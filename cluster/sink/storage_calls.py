@@ -3,39 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
+from functools import partial
+from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
-from ..errors import InvalidRequest, ProtocolError, Unavailable
+from ..errors import ProtocolError, Unavailable
 from ..keys import MIN_TIMESTAMP, is_internal, is_parts_table, item_key, split_item_key, system_timeline
 from ..messages import (
     POINT,
     PUT,
     RANGE,
-    AskTables,
     Check,
     Checked,
-    Failure,
-    Message,
     Tables,
     pack_i64,
     pack_u32,
     unpack_i64,
 )
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, ask_group, await_move, groups_to_list, served_versions
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.bucket_ownership import (
+    TIMELINES_AT_ONCE,
+    by_group,
+    served_versions,
+)
+from ..scripting.effects import Script, side_by_side
+from ..scripting.replicas import Ask, NotServed, Query, ask_any, outcome_of
+from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
-from ..support.backoff import pause_before_s
 from ..timelines.deleted_spans import DeletedSpans
 from .settings import SinkSettings
 
-M = TypeVar("M", bound=Message)
+T = TypeVar("T")
 
 _RECORDS_PREFIX = item_key(RECORDS_AT)[:8]
 _LINKS_PER_PAGE = 64
 _BUCKETS_AT_ONCE = 16
-ALL_REPLICAS = slice(None)
-_OWNERS_AT_ONCE = 1_000
 _NO_ITEM = item_key(MIN_TIMESTAMP)
 
 
@@ -46,68 +48,28 @@ class StoredLink(NamedTuple):
     written_us: int
 
 
-def ask_first(
-    view: View, nodes: Sequence[str], message: Message, want: type[M], settings: SinkSettings, *, attempts: int = 0
-) -> Script[tuple[str, M]]:
-    """Return (node, response) of the first node whose response is a `want`. Raises Unavailable with the last reason.
-
-    Nodes that failed recently are asked last. A rejection that other nodes would repeat is raised at once, as
-    InvalidRequest.
-    """
-    reason = "there is no node to ask"
-    for attempt in range(attempts or settings.attempts):
-        if attempt:
-            yield Sleep(pause_before_s(attempt, settings.back_off_s))
-        for node in sorted(nodes, key=view.is_suspect):
-            (answer,) = yield [Call(node, message, settings.call_timeout_s)]
-            if isinstance(answer, want):
-                view.trust(node)
-                return node, answer
-            reason = f"{node}: {reason_of(answer)}"
-            if isinstance(answer, CallFailed):
-                view.suspect(node)
-            elif isinstance(answer, Failure) and answer.kind in ("InvalidRequest", "TooLarge"):
-                raise InvalidRequest(reason)
-    raise Unavailable(f"no answer to {type(message).__name__} ({reason})")
-
-
-def ask_listed_group(
-    view: View, group: int, query: Message, want: type[M], settings: SinkSettings, replicas: slice = ALL_REPLICAS
-) -> Script[M | None]:
-    """Return the response of a replica of one of the `groups_to_list`, or None: see `ask_group`."""
-    found = yield from ask_group(
-        view, group, lambda: ask_first(view, view.routing.storage_nodes(group)[replicas], query, want, settings)
-    )
-    return None if found is None else found[1]
-
-
 def tables_in_use(
     view: View,
     settings: SinkSettings,
     *,
     any_will_do: bool = False,
-    replicas: slice = ALL_REPLICAS,
+    of_majority: bool = False,
     groups: Container[int] | None = None,
 ) -> Script[list[bytes]]:
     """Return the applications' tables that have rows or cold links anywhere, sorted. Raises Unavailable.
 
-    A table with a retention counts even if it has only a horizon, which must keep advancing. `any_will_do`: return as
-    soon as one is found. `replicas`: those of each group of which one is asked. `groups`: None for all.
+    A table with a retention counts even if it has only a horizon, which must keep advancing. The options are those of
+    `stored_tables`.
     """
-    names: set[bytes] = set()
-    routing = view.routing
-    for group in groups_to_list(view):
-        bucket = 0 if groups is None or group in groups else -1
-        while bucket >= 0:
-            answer = yield from ask_listed_group(view, group, AskTables(bucket), Tables, settings, replicas)
-            if answer is None:
-                break
-            names.update(name for name in answer.names if not is_internal(name))
-            policies = {name: routing.topology.policy(name.decode()) for name in answer.emptied}
-            names.update(name for name, policy in policies.items() if policy is not None and policy.retention)
-            if names and any_will_do:
-                return sorted(names)
-            bucket = answer.next_bucket
+
+    def in_use(answer: Tables) -> list[bytes]:
+        policies = {name: view.routing.topology.policy(name.decode()) for name in answer.emptied}
+        expiring = [name for name, policy in policies.items() if policy is not None and policy.retention]
+        return [name for name in answer.names if not is_internal(name)] + expiring
+
+    names = yield from stored_tables(
+        view, settings.patience, in_use, any_will_do=any_will_do, of_majority=of_majority, groups=groups
+    )
     return sorted(names)
 
 
@@ -116,30 +78,20 @@ def current_versions(view: View, timelines: Sequence[bytes], settings: SinkSetti
 
     The timelines may be of any storage groups, and may be moving between them. Raises Unavailable.
     """
-    floors: dict[bytes, int] = {}
-    left = list(timelines)
-    for attempt in range(MOVE_ATTEMPTS):
-        if attempt:
-            yield from await_move(view, attempt)
-        routing = view.routing
-        by_group: dict[int, list[bytes]] = {}
-        for timeline, group in zip(left, routing.storage_groups(left), strict=True):
-            by_group.setdefault(group, []).append(timeline)
-        for group, its in by_group.items():
-            for start in range(0, len(its), _OWNERS_AT_ONCE):
-                part = its[start : start + _OWNERS_AT_ONCE]
-                try:
-                    floors.update(
-                        (yield from served_versions(view, routing.storage_nodes(group), part, settings.call_timeout_s))
-                    )
-                except Unavailable:
-                    yield from await_move(view, 1)
-                    if group in view.routing.storage_groups(part):
-                        raise  # else the group was removed
-        left = [timeline for timeline in left if timeline not in floors]
-        if not left:
-            return floors
-    raise Unavailable(f"{len(left)} timelines are moving to another storage group, and none serves them")
+
+    def ask(group: int, part: list[bytes]) -> Script[dict[bytes, int]]:
+        return served_versions(view, view.routing.storage_nodes(group), part, settings.call_timeout_s)
+
+    return by_group(view, timelines, ask)
+
+
+def _ask_about(view: View, timeline: bytes, ask: Ask[T]) -> Script[T]:
+    """Return the answer of any replica of the group that serves a timeline. Raises Unavailable."""
+
+    def ask_its_group(group: int, part: list[bytes]) -> Script[dict[bytes, T]]:
+        return {timeline: (yield from ask_any(view, view.routing.storage_order(timeline), ask))}
+
+    return (yield from by_group(view, [timeline], ask_its_group))[timeline]
 
 
 def deletions(
@@ -151,31 +103,23 @@ def deletions(
     applied that version reports what was deleted. Raises Unavailable.
     """
     found: dict[bytes, tuple[int, DeletedSpans]] = {}
-    for start in range(0, len(timelines), _OWNERS_AT_ONCE):
-        left = timelines[start : start + _OWNERS_AT_ONCE]
-        floors = yield from current_versions(view, left, settings)
-        for attempt in range(MOVE_ATTEMPTS):
-            if attempt:
-                yield from await_move(view, attempt)
-            may_have_moved = False
-            for node in sorted(view.routing.storage_order(left[0]), key=view.is_suspect):
-                count = len(left)
-                wants, bounds = bytes((POINT,)) * count, [_NO_ITEM] * count
-                message = Check(left, pack_i64([-1] * count), wants, bounds, bytes(4 * count))
-                (answer,) = yield [Call(node, message, settings.call_timeout_s)]
-                if not isinstance(answer, Checked) or not len(answer.wiped) == len(answer.chosen) == 8 * count:
-                    continue
-                answers = list(zip(left, unpack_i64(answer.chosen), unpack_i64(answer.wiped), strict=True))
-                erased = {left[one.index]: one.deleted_spans for one in answer.erased if one.index < count}
-                found.update({t: (wiped, erased.get(t, ())) for t, chosen, wiped in answers if chosen >= floors[t]})
-                may_have_moved |= any(chosen < 0 for _, chosen, _ in answers)
-                left = [timeline for timeline in left if timeline not in found]
-                if not left:
-                    break
-            if not left or not may_have_moved:
-                break
-        if left:
-            raise Unavailable("no up-to-date replica reports what was deleted of these timelines")
+
+    def add(floors: dict[bytes, int], view: View, node: str) -> Script[None]:
+        left = [timeline for timeline in floors if timeline not in found]
+        count = len(left)
+        message = Check(left, pack_i64([-1] * count), bytes((POINT,)) * count, [_NO_ITEM] * count, bytes(4 * count))
+        query = Query(message, Checked, settings.patience, lambda one: len(one.wiped) == len(one.chosen) == 8 * count)
+        answer = yield from query(view, node)
+        answers = list(zip(left, unpack_i64(answer.chosen), unpack_i64(answer.wiped), strict=True))
+        erased = {left[one.index]: one.deleted_spans for one in answer.erased if one.index < count}
+        found.update({t: (wiped, erased.get(t, ())) for t, chosen, wiped in answers if chosen >= floors[t]})
+        for timeline, chosen, _ in sorted(answers, key=itemgetter(1)):
+            _require_version(node, chosen, floors[timeline])
+
+    for start in range(0, len(timelines), TIMELINES_AT_ONCE):
+        floors = yield from current_versions(view, timelines[start : start + TIMELINES_AT_ONCE], settings)
+        if floors.keys() - found.keys():
+            yield from _ask_about(view, timelines[start], partial(add, floors))
     return found
 
 
@@ -210,19 +154,15 @@ def links_since(
     buckets = [bucket for bucket, floor in floors.items() if floor]
     for start in range(0, len(buckets), _BUCKETS_AT_ONCE):
         part = buckets[start : start + _BUCKETS_AT_ONCE]
-        timelines = [system_timeline(bucket) for bucket in part]
-        nodes = [min(view.routing.storage_order(timeline), key=view.is_suspect) for timeline in timelines]
-        answers = yield [
-            Call(node, _links_query(timeline, b""), settings.call_timeout_s)
-            for node, timeline in zip(nodes, timelines, strict=True)
-        ]
-        for bucket, node, answer in zip(part, nodes, answers, strict=True):
-            try:
-                found, more = _links_in(node, answer, floors[bucket])
-            except (Unavailable, ProtocolError):
-                found, more = [], b"another replica may do better"
-            if more:
+        pages = []
+        for timeline, bucket in zip(map(system_timeline, part), part, strict=True):
+            node = min(view.routing.storage_order(timeline), key=view.is_suspect)
+            pages.append(outcome_of(_links_page(view, node, timeline, b"", floors[bucket], settings)))
+        for bucket, page in zip(part, (yield from side_by_side(pages)), strict=True):
+            if isinstance(page, Unavailable) or page.floors[0]:  # another replica may do better, or there is more
                 found = yield from _read_stored_links(view, bucket, floors[bucket], settings)
+            else:
+                found = _links_in(page)
             links[bucket] = [one.link if owners else one.link.without_owners() for one in found]
     return {bucket: links.get(bucket, []) for bucket in floors}
 
@@ -239,41 +179,23 @@ def read_links(view: View, bucket: int, version: int, settings: SinkSettings) ->
 
 def _read_stored_links(view: View, bucket: int, version: int, settings: SinkSettings) -> Script[list[StoredLink]]:
     timeline = system_timeline(bucket)
-    reason = ""
-    for attempt in range(MOVE_ATTEMPTS):
-        if attempt:
-            yield from await_move(view, attempt)
-        group = view.routing.storage_group_of(bucket)
-        may_have_moved = False
-        for node in sorted(view.routing.storage_order(timeline), key=view.is_suspect):
-            try:
-                return (yield from _read_links_of(node, timeline, version, settings))
-            except _NotServed as error:
-                may_have_moved, reason = True, error.message
-            except (Unavailable, ProtocolError) as error:
-                reason = error.message
-        if not may_have_moved and view.routing.storage_group_of(bucket) == group:
-            break
-    raise Unavailable(f"the links of bucket {bucket} can't be read ({reason})")
+    return _ask_about(view, timeline, partial(_read_links_of, timeline, version, settings))
 
 
-class _NotServed(Unavailable):
-    """A replica does not serve the bucket."""
-
-
-def _read_links_of(node: str, timeline: bytes, version: int, settings: SinkSettings) -> Script[list[StoredLink]]:
+def _read_links_of(
+    timeline: bytes, version: int, settings: SinkSettings, view: View, node: str
+) -> Script[list[StoredLink]]:
     links: list[StoredLink] = []
     before, first_version = b"", 0
     while True:
-        (answer,) = yield [Call(node, _links_query(timeline, before), settings.call_timeout_s)]
-        found, floor = _links_in(node, answer, version)
+        page = yield from _links_page(view, node, timeline, before, version, settings)
         if not before:
-            first_version = unpack_i64(answer.chosen)[0]
-        elif _has_later_window(answer, first_version):  # it may have been merged with those read so far, or split
+            first_version = unpack_i64(page.chosen)[0]
+        elif _has_later_window(page, first_version):  # it may have been merged with those read so far, or split
             links, before = [], b""
             continue
-        links += found
-        if not floor:
+        links += _links_in(page)
+        if not (floor := page.floors[0]):
             return links
         if before and floor >= before:
             raise ProtocolError(f"{node}: reading the links makes no progress")
@@ -286,34 +208,35 @@ def _has_later_window(page: Checked, version: int) -> bool:
     return any(not is_record(key) and not is_parts_table(split_item_key(key)[1]) for key in later)
 
 
-def _links_query(timeline: bytes, before: bytes) -> Check:
-    return Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
+def _links_page(
+    view: View, node: str, timeline: bytes, before: bytes, version: int, settings: SinkSettings
+) -> Script[Checked]:
+    """Return a page of a system timeline. Its floor is where the next one begins, b"" at the end."""
+    message = Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
+    page = yield from Query(message, Checked, settings.patience, _is_page)(view, node)
+    _require_version(node, unpack_i64(page.chosen)[0], version)
+    return page
 
 
-def _links_in(node: str, answer: Message | CallFailed, version: int) -> tuple[list[StoredLink], bytes]:
-    """Return the links of a page of a system timeline, and where the next page begins (b"" at the end)."""
-    if not isinstance(answer, Checked):
-        raise Unavailable(f"{node}: {reason_of(answer)}")
-    if (
-        answer.payloads != bytes((RANGE,))
-        or len(answer.floors) != 1
-        or len(answer.chosen) != 8
-        or len(answer.keys) != len(answer.values)
-        or len(answer.written) != 8 * len(answer.keys)
-    ):
-        raise ProtocolError(f"{node}: malformed response to Check")
-    chosen = unpack_i64(answer.chosen)[0]
+def _is_page(answer: Checked) -> bool:
+    is_one_range = answer.payloads == bytes((RANGE,)) and len(answer.floors) == 1 and len(answer.chosen) == 8
+    return is_one_range and len(answer.keys) == len(answer.values) and len(answer.written) == 8 * len(answer.keys)
+
+
+def _require_version(node: str, chosen: int, version: int) -> None:
     if chosen < 0:  # or it lags behind its links, or is in doubt about a horizon
-        raise _NotServed(f"{node} does not serve this bucket")
+        raise NotServed(f"{node} does not serve this bucket")
     if chosen < version:
         raise Unavailable(f"{node} has not applied version {version} yet")
-    rows = zip(answer.keys, answer.kinds, answer.values, unpack_i64(answer.written), strict=True)
-    links = [
+
+
+def _links_in(page: Checked) -> list[StoredLink]:
+    rows = zip(page.keys, page.kinds, page.values, unpack_i64(page.written), strict=True)
+    return [
         StoredLink(decode_link(value), written_us)
         for key, kind, value, written_us in rows
         if kind == PUT and not is_record(key)
     ]
-    return links, answer.floors[0]
 
 
 def is_record(key: bytes) -> bool:
