@@ -21,11 +21,11 @@ import click
 import msgspec
 from timetier.actors.control.restart_waves import next_wave
 from timetier.cluster.carriers.direct import DirectCarrier, host_id
-from timetier.cluster.client.catalog.table_changes import changes_page
-from timetier.cluster.client.consumers.membership import Assignment, Membership
+from timetier.cluster.catalog.table_changes import changes_page
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import BUCKETS_PER_GROUP, Config, ZonesConfig
 from timetier.cluster.config.placement import NodePlace, place_nodes
+from timetier.cluster.consumers.membership import Assignment, Membership
 from timetier.cluster.identity.folder_identity import TOKEN_BITS
 from timetier.cluster.messages import OwnersList, TableChanges
 from timetier.cluster.node_names import TIERS, NodeName, node_name

@@ -27,7 +27,7 @@ from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, tak
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder, is_claimed_by_another
 from ..cluster.carriers.reserved_places import use_reserved_places
-from ..cluster.client.erasure_records import RECORDS_IN_FOLDERS
+from ..cluster.catalog.erasure_records import RECORDS_IN_FOLDERS
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive

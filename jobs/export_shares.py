@@ -9,7 +9,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, NamedTuple
 
-from ..cluster.client.catalog.timeline_listing import list_timelines
+from ..cluster.catalog.timeline_listing import list_timelines
 from ..cluster.datasets.access import RunOnLoop, TableAccess
 from ..cluster.datasets.dataset import DatasetColumns
 from ..cluster.datasets.whole_table import Selection, TableScan

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from ..cluster.carriers.base import Carrier
-from ..cluster.client.catalog.table_listing import written_tables
+from ..cluster.catalog.table_listing import written_tables
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.model import Config
 from ..cluster.connection import local_stores

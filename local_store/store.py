@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
-from ..cluster.client.catalog.table_listing import written_tables
+from ..cluster.catalog.table_listing import written_tables
 from ..cluster.client.loop_thread import LoopThread
 from ..cluster.client.sync_store import Store, documented_by
 from ..cluster.client.types import GatewayAccess

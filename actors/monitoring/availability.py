@@ -18,9 +18,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 
-from ...cluster.client.consumers.groups import roster_timeline
-from ...cluster.client.consumers.positions import position_timelines
 from ...cluster.config.defaults import SINK_FILE_MB
+from ...cluster.consumers.groups import roster_timeline
+from ...cluster.consumers.positions import position_timelines
 from ...cluster.http.gateway.tokens import tokens_timeline
 from ...cluster.node_names import group_of
 from ...cluster.placement.rebalancing import moving_buckets

@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable
 
 from ...cluster.carriers.base import Carrier
-from ...cluster.client.consumers.erasure_copies import copy_records
-from ...cluster.client.consumers.lag import Bookmarks, measure_groups
+from ...cluster.consumers.erasure_copies import copy_records
+from ...cluster.consumers.lag import Bookmarks, measure_groups
 from ...cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View

@@ -16,10 +16,8 @@ from random import Random
 
 from ...cluster.carriers.base import Carrier
 from ...cluster.carriers.direct import DirectCarrier, host_id
-from ...cluster.client.catalog.table_listing import written_tables
-from ...cluster.client.catalog.unit_change import change_units
-from ...cluster.client.transport.probes import Prober
-from ...cluster.client.transport.topology_poller import TopologyPoller
+from ...cluster.catalog.table_listing import written_tables
+from ...cluster.catalog.unit_change import change_units
 from ...cluster.config.tls import client_tls
 from ...cluster.connection.chunk_startup import convert_at_start
 from ...cluster.placement.rebalancing import Rebalancing
@@ -31,6 +29,8 @@ from ...cluster.scaling.mover import Mover, finish_steps
 from ...cluster.scripting.drive import drive
 from ...cluster.scripting.view import View, settings_of
 from ...cluster.sink.overdue import overdue_tables
+from ...cluster.transport.probes import Prober
+from ...cluster.transport.topology_poller import TopologyPoller
 from .lag_watch import LagWatch
 from .prefix_watch import PrefixWatch
 

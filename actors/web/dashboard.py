@@ -27,9 +27,6 @@ from ...cluster.admin.explanation import Explanation
 from ...cluster.admin.item_places import Places, find_places
 from ...cluster.admin.tiers import Survey, survey
 from ...cluster.client.arguments import table_bytes
-from ...cluster.client.large.explanation import explain_with_parts
-from ...cluster.client.transport.read_requests import ReadQueries
-from ...cluster.client.transport.reads_and_writes import read_pages
 from ...cluster.config.model import Config
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.dashboard import pages
@@ -44,6 +41,7 @@ from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_o
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from ...cluster.http.gateway.tls import Certificate
 from ...cluster.keys import owner_bytes, timeline_key
+from ...cluster.large.explanation import explain_with_parts
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
@@ -59,6 +57,8 @@ from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.timelines.packed_items import Item
+from ...cluster.transport.read_requests import ReadQueries
+from ...cluster.transport.reads_and_writes import read_pages
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics

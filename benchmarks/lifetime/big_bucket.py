@@ -19,7 +19,6 @@ from timetier.cluster.blocks.block import SCHEMA, FileBuilder, checksum
 from timetier.cluster.blocks.ipc_file import message_of
 from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import item_key, priority, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import PUT, Value
@@ -39,6 +38,7 @@ from timetier.cluster.sink.cold_calls import copy_to_node
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.storage.data_folder import ENGINE_FOLDER
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 from ..harness.posts import post
 

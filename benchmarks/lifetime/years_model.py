@@ -26,7 +26,6 @@ from timetier.cluster.blocks.block import FileBuilder, checksum
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.config.model import Config
 from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import bucket_of, item_key, priority, system_timeline, timeline_key
@@ -41,6 +40,7 @@ from timetier.cluster.sink.settings import SinkSettings, settings_of
 from timetier.cluster.sink.storage_calls import strong_links
 from timetier.cluster.sink.turns import Cadence
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 TABLE = "posts"
 DAY = 86_400 * 10**6

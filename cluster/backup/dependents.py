@@ -5,8 +5,8 @@ for a running cluster what `salvage.py` is for a backup. Each step may be repeat
 
 | timeline | what is done |
 |---|---|
-| an application's, or its parts | `client/large/mending.py`; erased items that are back are deleted again |
-| of consumer groups | `client/consumers/mending.py` |
+| an application's, or its parts | `large/mending.py`; erased items that are back are deleted again |
+| of consumer groups | `consumers/mending.py` |
 | the others of the store | see `OWN_TIMELINES`, to which each new one has to be added |
 
 Leases of backups are files, and policies are the Router's, so they depend on no timeline.
@@ -18,14 +18,10 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..client.chunk_notes import unannounced_request
-from ..client.consumers.erasure_copies import distrust_copies
-from ..client.consumers.groups import Group
-from ..client.consumers.mending import delete_erased_items, group_of, mend_group, mend_list
-from ..client.consumers.positions import STATE_TABLE
-from ..client.large.mending import mend_large_values
-from ..client.spans import TimelineSpan, read_span
-from ..client.transport.single_calls import read_version, write_one
+from ..consumers.erasure_copies import distrust_copies
+from ..consumers.groups import Group
+from ..consumers.mending import delete_erased_items, group_of, mend_group, mend_list
+from ..consumers.positions import STATE_TABLE
 from ..errors import TimeTierError, Unavailable
 from ..http.gateway.revocations import revoke_all_request
 from ..keys import (
@@ -38,12 +34,16 @@ from ..keys import (
     split_timeline,
     table_in,
 )
+from ..large.chunk_notes import unannounced_request
+from ..large.mending import mend_large_values
 from ..scaling.placement_log import catch_up_with_nodes
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..sink.ownership import check_prefix, has_folders_token
 from ..sink.run_record import begin_anew, compare_all_next, read_record
 from ..sink.settings import SinkSettings
+from ..transport.single_calls import read_version, write_one
+from ..transport.spans import TimelineSpan, read_span
 from .destinations import expect_any_backup
 
 _PAGE_ITEMS = 1_000

@@ -16,9 +16,7 @@ from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
-from ..client.erasure_records import RECORDS_IN_FOLDERS
-from ..client.transport.single_calls import read_stored, write_one
-from ..client.transport.write_requests import WriteRequest
+from ..catalog.erasure_records import RECORDS_IN_FOLDERS
 from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
 from ..keys import item_key, timeline_key
@@ -27,6 +25,8 @@ from ..object_stores.access import Access
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
+from ..transport.single_calls import read_stored, write_one
+from ..transport.write_requests import WriteRequest
 from .erasure_files import Origin
 from .format import MANIFEST
 from .reader import complete_backups

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ..blocks.link import RECORDS_AT, Link, decode_link, encode_link
-from ..client.erasure_records import decode_record, record_id
+from ..catalog.erasure_records import decode_record, record_id
 from ..keys import (
     is_parts_table,
     is_system,

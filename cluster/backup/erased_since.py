@@ -1,6 +1,6 @@
 """Keeps a restore from bringing back owners who were erased after the backup.
 
-`timetier erase` leaves a record (`client/erasure_records.py`), and each backup has all records of its cluster.
+`timetier erase` leaves a record (`catalog/erasure_records.py`), and each backup has all records of its cluster.
 So an erasure is later than a backup if the backup lacks its record, whatever was written since, and in whichever
 cluster. The record of an erasure in all tables counts for each table, also for one in which only the backup has the
 owner. That of an erasure in chosen tables counts for its own. The records come from the running cluster, and from the
@@ -19,17 +19,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..client.consumers.group_erasure import await_recalls, recall_work
-from ..client.erasure_records import decode_record, digest_in, digest_of, erased_timeline, read_all_records, record_id
-from ..client.transport.read_requests import ReadQueries
-from ..client.transport.reads_and_writes import read_pages
-from ..client.transport.single_calls import read_version, write_one
-from ..client.transport.write_requests import wipe_of
+from ..catalog.erasure_records import decode_record, digest_in, digest_of, erased_timeline, read_all_records, record_id
+from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, VersionConflict
 from ..keys import owner_text, timeline_key
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import count, first_of
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_pages
+from ..transport.single_calls import read_version, write_one
+from ..transport.write_requests import wipe_of
 from .contents import is_of_users
 from .erasure_files import Origin, Records, add_later, read_erased, read_origins, read_records, record_files
 from .format import Manifest, read_timelines

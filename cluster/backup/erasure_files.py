@@ -1,6 +1,6 @@
 """The records of erased owners in a folder of backups, where they outlast their cluster. All functions block.
 
-    URI/_erased/CLUSTER.TIME.VERSION.KIND.CRC.arrow    records, as in a backup (`client/erasure_records.py`)
+    URI/_erased/CLUSTER.TIME.VERSION.KIND.CRC.arrow    records, as in a backup (`catalog/erasure_records.py`)
     URI/_erased/CLUSTER.origins.json                   the clusters that this one was restored from
 
 CLUSTER is a `cluster_tag`. A cluster's files together have all its records, up to the VERSION of their timeline that
@@ -19,7 +19,7 @@ from typing import Annotated, ClassVar, NamedTuple
 import google_crc32c
 import msgspec
 
-from ..client.erasure_records import RECORDS_IN_FOLDERS, decode_record
+from ..catalog.erasure_records import RECORDS_IN_FOLDERS, decode_record
 from ..errors import Corrupt, Unavailable
 from ..gates import Gate
 from .format import GroupRow, Manifest, decode_group_rows, encode_group_rows

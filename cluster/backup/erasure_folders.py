@@ -17,16 +17,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ..carriers.base import Carrier
-from ..client.consumers.portions import read_entries
-from ..client.consumers.positions import Place
-from ..client.erasure_records import RECORDS_IN_FOLDERS, erased_timeline, read_all_records
-from ..client.transport.single_calls import read_stored, read_version
+from ..catalog.erasure_records import RECORDS_IN_FOLDERS, erased_timeline, read_all_records
+from ..consumers.portions import read_entries
+from ..consumers.positions import Place
 from ..errors import Rejected, TimeTierError, Unavailable
 from ..messages import OK
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support import formatting
+from ..transport.single_calls import read_stored, read_version
 from .destinations import KnownFolder, known_folders, last_backup_in, note_folder, note_origins, origins_of
 from .erasure_files import (
     Origin,

@@ -15,19 +15,19 @@ from contextlib import suppress
 from hashlib import sha256
 
 from ..carriers.base import Carrier
-from ..client.consumers.groups import Group, list_groups
-from ..client.consumers.positions import POSITION, OtherGeneration
-from ..client.consumers.work_keys import RESTORED
-from ..client.erasure_records import digest_of, erased_timeline
-from ..client.group_calls import Progress
-from ..client.transport.single_calls import write_one
-from ..client.transport.write_requests import WriteRequest
+from ..catalog.erasure_records import digest_of, erased_timeline
+from ..consumers.group_calls import Progress
+from ..consumers.groups import Group, list_groups
+from ..consumers.positions import POSITION, OtherGeneration
+from ..consumers.work_keys import RESTORED
 from ..errors import VersionConflict
 from ..keys import item_key
 from ..messages import PUT
 from ..scripting.drive import drive
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..transport.single_calls import write_one
+from ..transport.write_requests import WriteRequest
 from .format import GroupRow, Manifest, SavedGroup, timelines_in
 from .reader import read_group_rows
 from .target import Target

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ..client.erasure_records import record_id
+from ..catalog.erasure_records import record_id
 from ..errors import Corrupt
 from ..keys import main_table
 from .erasure_files import read_erased

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..client.catalog.table_listing import written_tables
+from ..catalog.table_listing import written_tables
 from ..config.tables import MAX_TABLES, UNIT_NAMES, TableConfig, policy_fields
 from ..errors import InvalidRequest
 from ..placement.topology import TablePolicy, Topology

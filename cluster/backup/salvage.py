@@ -28,7 +28,6 @@ from msgspec.structs import replace
 
 from ..blocks.block import checksum, decode_block
 from ..blocks.link import Carried, Link, encode_link
-from ..client.large.manifests import Stage, decode_manifest
 from ..errors import Corrupt, Unavailable
 from ..keys import (
     bucket_of,
@@ -43,6 +42,7 @@ from ..keys import (
     timeline_hash,
     timeline_key,
 )
+from ..large.manifests import Stage, decode_manifest
 from ..messages import DELETE, PUT, TimelineState
 from ..replica.state.rows import ROW_HEAD_BYTES, VERSION_BYTES, encode_row, written_of
 from ..support.formatting import count, first_of, instant

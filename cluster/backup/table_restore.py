@@ -22,13 +22,8 @@ from hashlib import blake2b
 from typing import Any
 
 from ..carriers.base import Carrier
+from ..catalog.horizon_lowering import explained_horizons
 from ..client.arguments import table_bytes
-from ..client.catalog.horizon_lowering import explained_horizons
-from ..client.chunk_joining import LACKS_CHUNKS, ChunkJoiner
-from ..client.current_versions import current_versions
-from ..client.large.upload import large_in, write_large
-from ..client.transport.read_requests import PageResults, ReadQueries
-from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
 from ..errors import Expired, InvalidRequest, TimeTierError, Unavailable, VersionConflict
 from ..keys import (
     MIN_TIMESTAMP,
@@ -40,6 +35,8 @@ from ..keys import (
     timeline_key,
     timestamp_floor,
 )
+from ..large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
+from ..large.upload import large_in, write_large
 from ..messages import PUT, WIPE
 from ..scripting.drive import drive
 from ..scripting.view import View
@@ -47,6 +44,9 @@ from ..support.formatting import instant
 from ..timelines.chunks import MIN_CHUNK_KEY_BYTES, REFERENCE, is_in_chunks
 from ..timelines.heads import checksum_of, head_of, length_of
 from ..timelines.packed_items import Item
+from ..transport.current_versions import current_versions
+from ..transport.read_requests import PageResults, ReadQueries
+from ..transport.reads_and_writes import WriteRequest, read_pages, write
 from .cold_files import rate_limiter
 from .contents import latest_with_items
 from .erased_since import ErasedSince

@@ -40,12 +40,12 @@ from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_key
+from ..timelines.times import MICROSECONDS, Time, checked_timestamp
+from ..transport.columns import item_columns, put_columns, timeline_keys_of
+from ..transport.read_requests import ReadQueries
+from ..transport.table_unit import TableUnit, are_plain
+from ..transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 from .bounds import Place, lacks_id, time_and_id
-from .columns import item_columns, put_columns, timeline_keys_of
-from .table_unit import TableUnit, are_plain
-from .times import MICROSECONDS, Time, checked_timestamp
-from .transport.read_requests import ReadQueries
-from .transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 from .types import AddressLike, Appended, AppendLike, ItemAddress, Put, PutLike, in_put_order
 
 T = TypeVar("T")

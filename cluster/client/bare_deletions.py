@@ -18,10 +18,10 @@ from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
 from ..keys import MAX_TIMESTAMP, split_item_key, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, WIPE
 from ..timelines.deleted_spans import span_of
-from .keyed_writes import IdempotencyKey, Outcomes
-from .spans import TimelineSpan
-from .transport.batch import describe_timeline
-from .transport.write_requests import WriteRequest
+from ..transport.batch import describe_timeline
+from ..transport.keyed_writes import IdempotencyKey, Outcomes
+from ..transport.spans import TimelineSpan
+from ..transport.write_requests import WriteRequest
 from .types import Page
 
 ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]

@@ -10,11 +10,11 @@ from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, Identifier, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
+from ..timelines.times import Time
+from ..transport.table_unit import TableUnit
+from ..transport.write_requests import WriteRequest
 from .arguments import append_time, checked_key
 from .bounds import Bound, Place, lacks_id, lies_outside, span_to_delete
-from .table_unit import TableUnit
-from .times import Time
-from .transport.write_requests import WriteRequest
 from .types import Appended
 
 

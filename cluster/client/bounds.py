@@ -28,8 +28,8 @@ from ..keys import (
     owner_bytes,
     timestamp_floor,
 )
-from .table_unit import TableUnit
-from .times import TIMES, Time, checked_timestamp, is_bare_date, is_digits, timestamp_of
+from ..timelines.times import TIMES, Time, checked_timestamp, is_bare_date, is_digits, timestamp_of
+from ..transport.table_unit import TableUnit
 
 
 class ItemLike(Protocol):

@@ -18,11 +18,11 @@ from uuid import UUID, uuid4
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TimeTierError, Unavailable, WriteManyError
 from ..keys import check_id, owner_bytes
 from ..support.backoff import Backoff
+from ..transport.keyed_writes import IdempotencyKey, OnceKey, after_doubt
+from ..transport.table_unit import TableUnit
 from .idempotency.owner_turns import OwnerTurns
-from .keyed_writes import IdempotencyKey, OnceKey, after_doubt
 from .owner_sort import NoTemporarySpace, OwnerSort
 from .row_sources import RowReader, has_known_end, parts_of
-from .table_unit import TableUnit
 from .types import Put
 
 BATCH_ROWS = 2_000  # an event loop handles as many in some milliseconds

@@ -20,10 +20,10 @@ from ..messages import ITEM_BYTES, FeedPart, Message, ReadFeed, unpack_u32
 from ..scripting.effects import CallFailed, Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item, V
+from ..transport.first_round import ask_first_choices, column_part, time_left_s
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import ReadBatch
 from .bounds import FeedPosition, feed_token
-from .transport.first_round import ask_first_choices, column_part, time_left_s
-from .transport.read_requests import ReadQueries
-from .transport.reads_and_writes import ReadBatch
 
 _BUCKET_BYTES = 4  # of a timeline key, before its name
 

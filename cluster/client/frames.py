@@ -16,9 +16,9 @@ import pyarrow as pa
 
 from ..errors import InvalidRequest
 from ..support.arrow_cells import decoded, period_starts, period_unit
+from ..timelines.times import Instant
+from ..transport.table_unit import other_unit
 from .rounded_times import Rounded
-from .table_unit import other_unit
-from .times import Instant
 from .types import Put
 
 _PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}

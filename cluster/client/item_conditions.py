@@ -21,11 +21,11 @@ from ..errors import ItemExists, OutcomeUnknown, TimeTierError, Unavailable, Ver
 from ..keys import split_item_key
 from ..timelines.chunks import is_whole
 from ..timelines.packed_items import Item
-from .keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
-from .large.whole_values import WholeValues
+from ..transport.batch import describe_timeline
+from ..transport.keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
+from ..transport.write_requests import UnsureConflict, WriteRequest
 from .store_interface import TableStore
-from .transport.batch import describe_timeline
-from .transport.write_requests import UnsureConflict, WriteRequest
+from .whole_values import WholeValues
 
 ReadStored = Callable[[bytes, bytes], Awaitable[tuple[Item[Any] | None, int]]]
 """`read_with_version`, with the head in place of a large value."""

@@ -9,15 +9,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
+from ..catalog.erasure_records import CHOSEN_TABLES
+from ..catalog.owner_tables import tables_of_owner
+from ..catalog.table_drop import require_table
+from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
 from ..keys import owner_text, timeline_key
 from ..scripting.drive import drive
+from ..transport.spans import TimelineSpan
 from .arguments import table_bytes, wipe_request
-from .catalog.owner_tables import tables_of_owner
-from .catalog.table_drop import require_table
-from .consumers.group_erasure import await_recalls, recall_work
-from .erasure_records import CHOSEN_TABLES
-from .spans import TimelineSpan
 from .store_interface import TableStore
 from .types import Erasure
 

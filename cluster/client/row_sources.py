@@ -14,15 +14,15 @@ from typing import Any, cast
 
 from ..errors import InvalidRequest
 from ..keys import check_id, check_value, owner_bytes
+from ..large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ..support.identifiers import identifier_bytes
 from ..support.iso_times import NS_PER_SECOND
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import is_in_chunks
+from ..timelines.times import MICROSECONDS, Time, checked_timestamp, is_digits, timestamp_of
+from ..transport.table_unit import TableUnit
 from .bounds import time_and_id
-from .chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from .rounded_times import Rounded, RoundedTimes
-from .table_unit import TableUnit
-from .times import MICROSECONDS, Time, checked_timestamp, is_digits, timestamp_of
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
 

@@ -8,10 +8,10 @@ from typing import Any, Generic, NamedTuple
 
 from ..keys import Identifier, encode_token, item_key
 from ..timelines.packed_items import Item, V
+from ..timelines.times import Time
+from ..transport.columns import page_tokens
+from ..transport.read_requests import PageResults
 from .bounds import Place
-from .columns import page_tokens
-from .times import Time
-from .transport.read_requests import PageResults
 
 
 class Page(NamedTuple, Generic[V]):

@@ -12,8 +12,8 @@ from typing import Protocol
 
 from ..keys import split_item_key, timestamp_floor
 from ..placement.topology import TablePolicy
-from .transport.batch import describe_timeline
-from .transport.write_requests import WriteRequest
+from ..transport.batch import describe_timeline
+from ..transport.write_requests import WriteRequest
 
 _YEAR_S = 31_556_952
 AHEAD_S = 86_400  # more than clocks differ, even if one is set to the wrong time zone

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ..client.chunk_notes import notes_timeline, unannounced_timeline
-from ..client.transport.single_calls import read_version
+from ..large.chunk_notes import notes_timeline, unannounced_timeline
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..transport.single_calls import read_version
 
 
 def convert_at_start(view: View) -> Script[None]:

@@ -11,8 +11,8 @@ from typing import Any
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..carriers.direct import DirectCarrier
-from ..client.catalog.unit_change import change_units
-from ..client.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER
+from ..catalog.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER
+from ..catalog.unit_change import change_units
 from ..client.store import AsyncStore
 from ..client.store_interface import TableStore
 from ..client.types import GatewayAccess
@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 class RouterSource:
-    """Source of a client's topology: long polls to the Router (see `cluster/client/transport/topology_poller.py`).
+    """Source of a client's topology: long polls to the Router (see `cluster/transport/topology_poller.py`).
 
     `known`: the client's first topology. `on_config`: gets the configuration whenever it has been replaced.
     """

@@ -15,10 +15,8 @@ from functools import partial
 
 from ..admin.lasting_losses import lasting_loss
 from ..admin.stored_files import check_stored_files, known_damage
-from ..client.catalog.horizon_lowering import lower_horizons
+from ..catalog.horizon_lowering import lower_horizons
 from ..client.store import AsyncStore
-from ..client.table_unit import TableUnit, other_unit
-from ..client.times import timestamp_of
 from ..errors import InvalidRequest, Unavailable
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, is_parts_table, main_table
 from ..messages import CLOCK_TOLERANCE_US
@@ -35,6 +33,8 @@ from ..sink.turns import Cadence
 from ..status.job_states import FAILED, RUNNING, SUCCEEDED
 from ..status.sink_runs import SinkRun
 from ..support import formatting
+from ..timelines.times import timestamp_of
+from ..transport.table_unit import TableUnit, other_unit
 from .cluster_store import ClusterStore
 
 _REPORT_PERIOD_S = 0.5

@@ -1,7 +1,7 @@
 """Where a timeline has had deletions, in a few bytes that outlast its log (*pure*).
 
 A consumer that is further behind than the log learns from this whether it has missed a deletion, and where to look
-(`client/consumers/sweeps.py`). A summary may claim too much, never too little. It names times, but no ids.
+(`consumers/sweeps.py`). A summary may claim too much, never too little. It names times, but no ids.
 
 Entries are added in order. Those that were never added count as *unknown*: so a log that is lost in any way, or that a
 release before 0.9 has cut, makes a consumer do more, and never lets it miss a deletion.

@@ -15,13 +15,13 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from ..carriers.base import Carrier
-from ..client.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER, erased_timeline
-from ..client.transport.single_calls import read_version
+from ..catalog.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER, erased_timeline
 from ..errors import TimeTierError, Unavailable
 from ..scripting.drive import drive
 from ..scripting.view import View
 from ..support.backoff import Backoff
 from ..support.task_runner import TaskRunner
+from ..transport.single_calls import read_version
 from .state.router_state import RouterState
 
 if TYPE_CHECKING:

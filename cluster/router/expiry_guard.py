@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from ..client.catalog.expiry_counts import Expiring, count_expiring
-from ..client.catalog.table_listing import table_names
+from ..catalog.expiry_counts import Expiring, count_expiring
+from ..catalog.table_listing import table_names
 from ..config.changes import written_duration
 from ..errors import ConfigError
 from ..scripting.effects import Script

@@ -14,8 +14,6 @@ from operator import attrgetter
 
 import msgspec
 
-from ..client.transport.read_requests import ReadQueries
-from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT, AskLives, Lives
@@ -25,6 +23,8 @@ from ..placement.routing import Routing
 from ..placement.static_map.map import StaticMap
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import WriteRequest, read_items, write
 
 TIMEOUT_S = 30.0
 SEAL_POLL_S = 0.02

@@ -1,6 +1,6 @@
 """Migration: converts all values in chunks that a cluster has stored (`timelines/chunks.py`). *Pure*.
 
-It reads only the timelines that notes name (`client/chunk_notes.py`, `chunk_search.py`). That is done when a cluster or
+It reads only the timelines that notes name (`large/chunk_notes.py`, `chunk_search.py`). That is done when a cluster or
 a local store starts, and after a restore. Each run of the sink does it too, since erasure relies on it.
 """
 
@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ..client.chunk_notes import ANNOUNCED, flag_timeline, notes_timeline
-from ..client.large.chunk_conversion import ABANDONED_S, PAGE_ITEMS, Conversion, delete_unchanged
-from ..client.spans import TimelineSpan, read_span
-from ..client.transport.single_calls import read_stored, write_one
-from ..client.transport.write_requests import wipe_of
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import bucket_of, decode_token, item_key
+from ..large.chunk_conversion import ABANDONED_S, PAGE_ITEMS, Conversion, delete_unchanged
+from ..large.chunk_notes import ANNOUNCED, flag_timeline, notes_timeline
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item
+from ..transport.single_calls import read_stored, write_one
+from ..transport.spans import TimelineSpan, read_span
+from ..transport.write_requests import wipe_of
 from .chunk_search import BucketsMoving, UnfencedRecord, search_chunks
 from .report import SinkReport
 from .run import ObjectStores, SinkRun

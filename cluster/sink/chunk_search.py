@@ -1,4 +1,4 @@
-"""Migration: finds the chunks that nobody has announced, and writes notes (`client/chunk_notes.py`). *Pure*.
+"""Migration: finds the chunks that nobody has announced, and writes notes (`large/chunk_notes.py`). *Pure*.
 
 They were stored by an earlier release, or came with a restore of the cluster. So each step is taken once, and none in
 a cluster that began without chunks. The record of the runs has the last one that was done. A restore sees all rows, and
@@ -20,9 +20,9 @@ import msgspec
 
 from ..blocks.block import decode_block
 from ..blocks.link import Link
-from ..client.chunk_notes import notes_timeline, unannounced_timeline, write_notes
 from ..errors import TimeTierError, Unavailable
 from ..keys import MAX_VALUE_BYTES, is_parts_table, timeline_key
+from ..large.chunk_notes import notes_timeline, unannounced_timeline, write_notes
 from ..messages import AskChunks, FoundChunks
 from ..scripting.effects import Script
 from ..scripting.replicas import Query, ask_majority

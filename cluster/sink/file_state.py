@@ -19,7 +19,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..blocks.link import FENCE_KEY, Link
-from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, Unavailable
 from ..keys import system_timeline
 from ..messages import (
@@ -38,6 +37,7 @@ from ..messages import (
     unpack_u32,
 )
 from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..transport.reads_and_writes import WriteRequest, write
 from .object_calls import ask_store, give_up, stop_if_fenced, tokens_for
 from .run import SinkRun
 from .storage_calls import current_versions, links_since, read_links, strong_links

@@ -27,11 +27,11 @@ from ..blocks.block import FileBuilder, checksum, encode_blocks
 from ..blocks.link import MAX_LINK_BYTES, Block, Link, encode_link
 from ..blocks.rows import Rows
 from ..blocks.striping import Striping
-from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, TooLarge, Unavailable, VersionConflict
 from ..keys import system_timeline, timeline_hash
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script, side_by_side
+from ..transport.reads_and_writes import WriteRequest, write
 from .cold_calls import choose_disk, copy_to_node, copy_to_store
 from .file_batch import FileBatch
 from .garbage import GarbageCollector

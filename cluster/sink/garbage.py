@@ -21,7 +21,7 @@ incomplete. `compare_all` is for that case: it compares all files with all links
 may also turn up after its run was dropped, or after it was removed (`object_calls.py`). So there the comparison is made
 once a week, and once after each time of doubt. It costs one request for 1,000 files, and reading the links.
 
-`take_dropped_files` adds the files of dropped tables (see `client/catalog/drop_links.py`). A drop notes a file before
+`take_dropped_files` adds the files of dropped tables (see `catalog/drop_links.py`). A drop notes a file before
 it deletes the file's links, and may still be running, or have been interrupted. So each run judges the file again, and
 deletes the drop's note only when the file is dead and in the record of the runs.
 """
@@ -34,17 +34,17 @@ from math import log2
 
 import msgspec
 
-from ..client.catalog.drop_links import notes_timeline
-from ..client.transport.read_requests import ReadQueries
-from ..client.transport.reads_and_writes import WriteRequest, read_pages, write
-from ..client.transport.single_calls import read_stored
-from ..client.transport.write_requests import wipe_of
+from ..catalog.drop_links import notes_timeline
 from ..client.types import Page, to_pages
 from ..errors import TimeTierError, VersionConflict
 from ..keys import item_key, parts_table
 from ..messages import DELETE
 from ..scripting.effects import Script, Sleep
 from ..support import formatting
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import WriteRequest, read_pages, write
+from ..transport.single_calls import read_stored
+from ..transport.write_requests import wipe_of
 from .file_state import (
     InspectedFile,
     ListedFile,

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import Counter
 
 from ..blocks.link import horizon_key
-from ..client.transport.reads_and_writes import WriteRequest, write
 from ..errors import TimeTierError, Unavailable, VersionConflict
 from ..keys import MIN_TIMESTAMP, system_timeline
 from ..messages import PUT, AskVersions, Versions, unpack_i64
 from ..scripting.bucket_ownership import by_group
 from ..scripting.effects import Script
 from ..scripting.replicas import Query, ask_any, replicas_of
+from ..transport.reads_and_writes import WriteRequest, write
 from .plan import next_horizon, wanted_horizon
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use

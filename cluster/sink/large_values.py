@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 from ..blocks.erasure_rounds import POPPED_SHARE
-from ..client.large.collector import ABANDONED_S, Collector
 from ..errors import TimeTierError
 from ..keys import is_parts_table, main_table, parts_table
+from ..large.collector import ABANDONED_S, Collector
 from ..scripting.effects import Script
 from .run import SinkRun, TableSink
 from .storage_calls import tables_in_use

@@ -21,8 +21,6 @@ from __future__ import annotations
 
 import msgspec
 
-from ..client.transport.read_requests import ReadQueries
-from ..client.transport.reads_and_writes import WriteRequest, read_items, write
 from ..cold_placement import name_of
 from ..errors import ProtocolError, Rejected, TimeTierError, Unavailable
 from ..keys import item_key, timeline_key
@@ -32,6 +30,8 @@ from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
 from ..support.majority import is_majority
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import WriteRequest, read_items, write
 from .settings import SinkSettings
 
 MAX_TOKENS = 16  # earlier ones count, too, since their PUTs may arrive late

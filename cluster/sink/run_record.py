@@ -40,14 +40,14 @@ from typing import Any
 import msgspec
 
 from ..blocks.erasure_rounds import RECORD_KEY, ErasureRounds, run_timeline
-from ..client.transport.read_requests import ReadQueries
-from ..client.transport.reads_and_writes import WriteRequest, read_items, write
-from ..client.transport.single_calls import read_version, write_one
 from ..errors import OutcomeUnknown, ProtocolError, TimeTierError, Unavailable, VersionConflict
 from ..keys import item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import WriteRequest, read_items, write
+from ..transport.single_calls import read_version, write_one
 from .settings import SinkSettings
 from .storage_calls import current_versions
 

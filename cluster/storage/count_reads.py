@@ -1,4 +1,4 @@
-"""Runs the strong reads by which a replica counts the items of a timeline (`paxos/shortening.py`)."""
+"""Runs the strong reads by which a replica counts the items of a timeline (`writes/shortening.py`)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from ..cache.service import CacheService
 from ..errors import TimeTierError
 from ..keys import item_key
 from ..messages import CORRUPT, OK, UNAVAILABLE, ReadSpan, SpanPart, decode, encode
-from ..replica.paxos.item_counts import CountedPart, PartRead
-from ..replica.paxos.shortening import PendingCount
 from ..replica.replica import Replica
+from ..replica.writes.item_counts import CountedPart, PartRead
+from ..replica.writes.shortening import PendingCount
 from .context import NodeContext
 from .steps import Steps
 

@@ -1,4 +1,4 @@
-"""Tables whose writes a node refuses for a moment, since their unit changes (`client/catalog/unit_change.py`)."""
+"""Tables whose writes a node refuses for a moment, since their unit changes (`catalog/unit_change.py`)."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A retention refuses all that its horizon hides, so a replica that lags needs no peer to judge a write. That ends when
 the retention is raised or removed, which may also have happened while the node was down. So after a start and after a
-change of the policies it asks, until a peer has the same horizons (`replica/paxos/expired_writes.py`).
+change of the policies it asks, until a peer has the same horizons (`replica/writes/expired_writes.py`).
 """
 
 from __future__ import annotations

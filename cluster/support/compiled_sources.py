@@ -14,7 +14,7 @@ COMPILED = (
     "cluster/cache/pages/labels",
     "cluster/cache/pages/page",
     "cluster/cache/pages/page_columns",
-    "cluster/client/columns",
+    "cluster/transport/columns",
     "cluster/replica/state/loops",
     "cluster/replica/state/timeline",
     "cluster/replica/state/version_cache",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..keys import is_internal, split_timeline
 
-_OF_KEYS = b"batches", b"drops"  # see `client/idempotency/batch_sizes.py` and `client/catalog/drop_record.py`
+_OF_KEYS = b"batches", b"drops"  # see `client/idempotency/batch_sizes.py` and `catalog/drop_record.py`
 
 
 def is_backed_up(timeline: bytes, *, with_receipts: bool = True) -> bool:

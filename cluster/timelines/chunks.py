@@ -3,10 +3,10 @@
 Releases up to 0.2 wrote it. Now writes in this form are refused, and no reader is given it. The migration is in the
 files named `chunk_*.py`, each in the layer that needs it:
 
-- `client/chunk_joining.py` joins the rows of an old export or backup before they are written.
-- `client/large/chunk_conversion.py` converts what is stored. A reader that meets chunks runs it, and reads again.
+- `large/chunk_joining.py` joins the rows of an old export or backup before they are written.
+- `large/chunk_conversion.py` converts what is stored. A reader that meets chunks runs it, and reads again.
 - `sink/chunk_migration.py` runs it for the whole cluster: at its start, after a restore, and in the sink. It follows
-  the notes (`client/chunk_notes.py`) of a search (`sink/chunk_search.py`, `replica/queries/chunk_search.py`).
+  the notes (`large/chunk_notes.py`) of a search (`sink/chunk_search.py`, `replica/queries/chunk_search.py`).
 
 Chunks are immutable. They have the same timeline and timestamp as their item, and sort directly above it. Chunk 0 is
 empty and is written first. A writer *commits* by writing the reference, conditional on a version at which chunk 0 still

@@ -5,10 +5,10 @@ conditional write, it does not conflict with ordinary concurrent writes. Once a 
 by an earlier version either has been applied or never will be.
 
 An entry is a fence if one of its request ids has a special prefix, so replicas need no state besides their log. They
-refuse a guarded request if the log no longer reaches back to its version. `client/large/upload.py` uses fences.
+refuse a guarded request if the log no longer reaches back to its version. `large/upload.py` uses fences.
 
 Another prefix marks an *expiry*: the deletion of a span whose items have all expired, so that they stay gone when the
-horizon is lowered (`client/catalog/horizon_lowering.py`). Its entry has no other request. It changes nothing for
+horizon is lowered (`catalog/horizon_lowering.py`). Its entry has no other request. It changes nothing for
 readers, so watches and consumers don't get it.
 """
 

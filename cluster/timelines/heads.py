@@ -1,7 +1,7 @@
 """The *head* of a large value: a small reference that the item stores instead of the value (*pure*).
 
 The value itself is split into *parts*, which are items of the same owner in the parts table (`keys.parts_table`). Nodes
-treat heads and parts as ordinary values. `client/large/` writes, reassembles and garbage-collects them.
+treat heads and parts as ordinary values. `large/` writes, reassembles and garbage-collects them.
 docs/internals/cold-format.md has the layout.
 
 A user's value is never mistaken for a head, because a value that looks like a head is itself stored in parts.

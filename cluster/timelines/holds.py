@@ -1,6 +1,6 @@
 """Holds, which keep the receipt of a `work.key` for as long as its work can come again (*pure*).
 
-A hold names the items that say so, see `client/consumers/positions.py`. It goes with its request into the entry and
+A hold names the items that say so, see `consumers/positions.py`. It goes with its request into the entry and
 the receipt, in pieces that have the size of ids (`request_stamps.py`). Nobody has to renew it, so it outlasts a stop of
 the workers or of the cluster. When the receipt would expire, each replica reads those items (`storage/hold_checks.py`).
 """

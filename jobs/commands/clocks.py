@@ -63,9 +63,9 @@ def _describe(reading: ClockReading | str) -> str:
 
 async def _reset_horizon(cluster: ClusterOptions, table: str) -> None:
     from ...actors.client.connection import connect_async
+    from ...cluster.catalog.horizon_lowering import lower_horizon
+    from ...cluster.catalog.table_drop import require_table
     from ...cluster.client.arguments import table_bytes
-    from ...cluster.client.catalog.horizon_lowering import lower_horizon
-    from ...cluster.client.catalog.table_drop import require_table
     from ...cluster.scripting.drive import drive
 
     table_bytes(table)

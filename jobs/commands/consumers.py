@@ -13,7 +13,7 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, one_line, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.client.group_calls import Start
+    from ...cluster.consumers.group_calls import Start
     from ...cluster.scripting.effects import Script
     from ...cluster.scripting.view import View
 
@@ -31,7 +31,7 @@ def consumers(table: str | None, cluster: ClusterOptions) -> None:
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
-    from ...cluster.client.consumers.lag import measure_groups
+    from ...cluster.consumers.lag import measure_groups
 
     groups = _run(cluster, lambda view: measure_groups(view, table))
     headings = ["table", "group", "workers", "owners behind", "versions behind", "lag", "failing owners"]
@@ -63,7 +63,7 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
 
     Use it when you have removed the cause. Their counts of failures stay.
     """
-    from ...cluster.client.consumers.groups import Group
+    from ...cluster.consumers.groups import Group
 
     owners = _run(cluster, lambda view: Group(view, table, group).retry())
     outcome = f"retries {formatting.count(owners, 'owner')} now" if owners else "has no failed owner"
@@ -83,7 +83,7 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
 @cluster_options
 def reset(table: str, group: str, start: Start, cluster: ClusterOptions) -> None:
     """Reset a group's positions. Its workers keep running."""
-    from ...cluster.client.consumers.groups import Group
+    from ...cluster.consumers.groups import Group
 
     _run(cluster, lambda view: Group(view, table, group).reset(start))
     begins = "with all that is there" if start == "all" else "with the next change"
@@ -100,7 +100,7 @@ def remove(table: str, group: str, cluster: ClusterOptions) -> None:
 
     Its workers get an error. One that is started afterwards creates the group again.
     """
-    from ...cluster.client.consumers.groups import Group
+    from ...cluster.consumers.groups import Group
 
     if not _run(cluster, lambda view: Group(view, table, group).remove()):
         raise InvalidRequest(f"table {table!r} has no group {group!r}: `timetier consumers` lists them")

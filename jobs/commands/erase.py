@@ -152,7 +152,7 @@ async def _leave_records(namespace: str, given: str | None) -> dict[str, str]:
     from ...actors.client.connection import connect_async
     from ...cluster.backup.erasure_folders import RecordFolders
     from ...cluster.backup.redacted_uri import RedactedUri
-    from ...cluster.client.erasure_records import OUTSIDE_S, THE_ROUTER
+    from ...cluster.catalog.erasure_records import OUTSIDE_S, THE_ROUTER
     from ...cluster.client.owner_erasure import spread_erasures
 
     async with await connect_async(namespace=namespace) as store:
@@ -221,7 +221,7 @@ def _items_text(items: dict[str, int | None]) -> str:
 
 def _text(owner: str, result: _Result, config: Config) -> str:
     from ...cluster.admin.kept_files import describe_kept
-    from ...cluster.client.erasure_records import describe_lacking
+    from ...cluster.catalog.erasure_records import describe_lacking
 
     lines = [f"deleted from {owner!r}: {_items_text(result.items)}"]
     if result.purged:

@@ -63,7 +63,7 @@ def export(
         raise click.UsageError("--json needs a file as URI: with - standard output has the items")
     if uri == "-" and given_format == "parquet" and results().isatty():
         raise click.UsageError("Parquet is not for a terminal: pass a file as URI, or redirect the output")
-    from ...cluster.client.catalog.table_drop import require_table
+    from ...cluster.catalog.table_drop import require_table
     from ...cluster.client.table import access_to
     from ...cluster.connection.cluster_store import ClusterStore
     from ...cluster.scripting.drive import drive

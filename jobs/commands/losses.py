@@ -198,7 +198,7 @@ def _timeline_lines(keys: Iterable[bytes]) -> list[str]:
 
 def _timeline_text(key: bytes) -> str:
     from ...cluster.backup.dependents import own_timeline
-    from ...cluster.client.consumers.positions import STATE_TABLE
+    from ...cluster.consumers.positions import STATE_TABLE
 
     bucket, table, owner = split_timeline(key)
     if not table:

@@ -11,7 +11,7 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
 
 if TYPE_CHECKING:
-    from ...cluster.client.catalog.owner_pages import OwnerFacts
+    from ...cluster.catalog.owner_pages import OwnerFacts
 
 _PAGE_OWNERS = 1_000
 

@@ -14,7 +14,7 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, bytes_text, cluster_options, note, one_line, show
 
 if TYPE_CHECKING:
-    from ...cluster.client.catalog.table_changes import ChangesPage
+    from ...cluster.catalog.table_changes import ChangesPage
     from ...cluster.client.sync_store import Table
 
 _WAIT_S, _RETRY_S = 60.0, 0.5

@@ -13,9 +13,9 @@ from ...cluster.support import formatting
 from .common import ClusterOptions, cluster_options, note, progress, run_async, show, table_of
 
 if TYPE_CHECKING:
-    from ...cluster.client.catalog.expiry_counts import ItemsOlderThan
-    from ...cluster.client.catalog.table_drop import DroppedTable
-    from ...cluster.client.catalog.table_listing import TableFacts, TableSize
+    from ...cluster.catalog.expiry_counts import ItemsOlderThan
+    from ...cluster.catalog.table_drop import DroppedTable
+    from ...cluster.catalog.table_listing import TableFacts, TableSize
 
 
 Policy = dict[str, Any]
@@ -209,9 +209,9 @@ async def _all_tables(namespace: str) -> tuple[list[TableFacts], dict[str, Polic
 async def _plan_change(namespace: str, name: str, changes: Policy | None, *, correct_unit: bool) -> PolicyEdit:
     """Return what a change would do. `changes`: None to follow the configuration again. Raises InvalidRequest."""
     from ...actors.client.connection import connect_async
-    from ...cluster.client.catalog.expiry_counts import count_expiring
-    from ...cluster.client.catalog.new_tables import similar_names
-    from ...cluster.client.catalog.table_listing import written_tables
+    from ...cluster.catalog.expiry_counts import count_expiring
+    from ...cluster.catalog.new_tables import similar_names
+    from ...cluster.catalog.table_listing import written_tables
     from ...cluster.config.tables import TableConfig
     from ...cluster.router.state.table_policies import stricter_limits
     from ...cluster.scripting.drive import drive
@@ -233,9 +233,9 @@ async def _plan_change(namespace: str, name: str, changes: Policy | None, *, cor
 async def _plan_drop(namespace: str, name: str) -> TableSize:
     """Return about how much a drop would delete. Raises InvalidRequest if there is no such table."""
     from ...actors.client.connection import connect_async
+    from ...cluster.catalog.table_drop import require_table
+    from ...cluster.catalog.table_listing import table_size
     from ...cluster.client.arguments import table_bytes
-    from ...cluster.client.catalog.table_drop import require_table
-    from ...cluster.client.catalog.table_listing import table_size
     from ...cluster.scripting.drive import drive
 
     table_bytes(name)

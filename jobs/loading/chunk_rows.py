@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...cluster.client.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ...cluster.keys import MAX_ID_BYTES
+from ...cluster.large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ...cluster.timelines.chunks import REFERENCE, REFERENCE_BYTES, is_in_chunks
 from .rejects import Rejects
 from .report import shown_item

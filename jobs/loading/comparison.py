@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
-from ...cluster.client.catalog.owner_pages import OwnersPage
+from ...cluster.catalog.owner_pages import OwnersPage
 from ...cluster.client.types import AddressLike, Page
 from ...cluster.errors import TimeTierError
 from ...cluster.keys import MIN_TIMESTAMP

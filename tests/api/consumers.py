@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from support.copies import Copy, apply_change, is_removed_by
-from timetier.cluster.client.consumers.groups import Group
+from timetier.cluster.consumers.groups import Group
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.scripting.drive import drive
 

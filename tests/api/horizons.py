@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
-from timetier.cluster.client.catalog.horizon_lowering import lower_horizons
-from timetier.cluster.client.current_versions import current_versions
+from timetier.cluster.catalog.horizon_lowering import lower_horizons
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.transport.current_versions import current_versions
 
 from .model import DAY_S, LEAST, policy_of
 from .session import Session

@@ -18,7 +18,6 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.client.loop_thread import LoopThread
-from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.keys import parts_timeline, timeline_key, timestamp_floor
@@ -27,6 +26,7 @@ from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.transport.spans import TimelineSpan
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
 from .loop import Loop

@@ -11,8 +11,8 @@ import pytest
 from support.old_chunks import put_in_chunks
 from timetier import AsyncTable
 from timetier.cluster.cache import spans as cache_spans
-from timetier.cluster.client.spans import TimelineSpan, read_span
 from timetier.cluster.keys import timeline_key
+from timetier.cluster.transport.spans import TimelineSpan, read_span
 
 from .checked import Checked
 from .cluster import Shape

@@ -11,7 +11,7 @@ import pytest
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.blocks.link import Link
-from timetier.cluster.client.catalog import drop_links, table_drop
+from timetier.cluster.catalog import drop_links, table_drop
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import timeline_hash
 from timetier.cluster.messages import FileRemove

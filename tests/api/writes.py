@@ -13,10 +13,10 @@ import pytest
 from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.table import with_unit
-from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import Expired, InvalidRequest, ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import encode_token, item_key
+from timetier.cluster.transport.table_unit import TableUnit
 
 from .bad_values import BadValues, stored
 from .horizons import Horizons

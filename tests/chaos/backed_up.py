@@ -11,7 +11,7 @@ from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource, find_backup, read_group_rows, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.erasure_records import digest_of
+from timetier.cluster.catalog.erasure_records import digest_of
 from timetier.cluster.keys import split_item_key, split_timeline
 from timetier.cluster.timelines.heads import head_of
 

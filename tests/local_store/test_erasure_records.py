@@ -17,10 +17,10 @@ from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
 from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
-from timetier.cluster.client.erasure_records import erased_timeline
-from timetier.cluster.client.transport.write_requests import wipe_of
+from timetier.cluster.catalog.erasure_records import erased_timeline
 from timetier.cluster.router import erasure_keeper
 from timetier.cluster.router.erasure_keeper import ErasureKeeper
+from timetier.cluster.transport.write_requests import wipe_of
 
 pytestmark = pytest.mark.medium
 

@@ -16,7 +16,7 @@ from timetier.cluster.blocks.erasure_rounds import run_timeline
 from timetier.cluster.keys import bucket_of, timeline_hash
 from timetier.cluster.placement.rebalancing import moving_buckets
 from timetier.cluster.placement.static_map import load_map
-from timetier.cluster.replica.paxos.appends import append_id
+from timetier.cluster.replica.writes.appends import append_id
 
 from .plan import (
     _OPERATIONS,

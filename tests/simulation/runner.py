@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from timetier.cluster.backup.leases import Lease
 from timetier.cluster.carriers import base as carriers
-from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.catalog import table_changes
 from timetier.cluster.client.watches import subscriptions
 from timetier.cluster.cold import disk_lanes
 from timetier.cluster.keys import split_item_key, timeline_key

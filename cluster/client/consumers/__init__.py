@@ -1,26 +1,6 @@
-"""Consumer groups: every change of a table, in order for each owner, by any number of workers (`Table.consume`).
+"""Runs a worker of a consumer group on a store. The rules and the stored state are in `cluster/consumers/`.
 
-The unit of work is an owner that is *behind*: its timeline has a later version than the group's *position* for it.
-Safety rests on two rules, and on no clock:
-
-1. A position only rises, and only to a version up to which all changes were done (`positions.py`).
-2. A cursor of `Table.changes` is stored only when each owner before it is done, or has a *pending entry* (`behind.py`).
-
-Leases (`membership.py`) only keep workers out of each other's way. Progress rests on the round of `behind.py`.
-
-| file | what |
-|---|---|
-| `consumer.py` | what applications get: `Consumer` and `Work` |
-| `state.py`, `worker.py` | one worker as a state machine, and the tasks that make its calls |
-| `behind.py` | the owners of its partitions that are behind, and whose turn it is |
-| `backlogs.py` | items in the order of their versions, where the log no longer reaches |
-| `sweeps.py` | the deletions that have left the log, as gaps between the items |
-| `direct.py` | the calls of `../group_calls.py` for a store that talks to the nodes, as a gateway's does |
-| `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |
-| `portions.py` | reads the changes of owners from the replicas |
-| `lag.py` | how far groups are behind |
-| `mending.py` | makes the stored state usable again after a loss was accepted |
-| `work_keys.py` | the idempotency keys of a group's work |
-| `group_erasure.py`, `erased_owners.py`, `former_leases.py` | keep an erased owner out of groups and workers |
-| `erased_names.py` | keeps it out of `Table.changes` |
+`consumer.py` has what applications get: `Consumer` and `Work`. `worker.py` has the tasks that make a worker's calls,
+and `direct.py` answers them for a store that talks to the nodes, as a gateway's does. `backlogs.py` reads items in the
+order of their versions, where the log no longer reaches.
 """

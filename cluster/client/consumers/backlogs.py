@@ -15,12 +15,12 @@ from collections import deque
 from operator import attrgetter
 from typing import NamedTuple
 
+from ...consumers.group_calls import GroupCalls, OwnerChanges
+from ...consumers.portions import PORTION_BYTES, PORTION_CHANGES, as_changes
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, decode_token, item_key, timestamp_floor
-from ..group_calls import GroupCalls, OwnerChanges
-from ..spans import TimelineSpan
+from ...transport.read_requests import ReadQueries
+from ...transport.spans import TimelineSpan
 from ..store_interface import TableStore
-from ..transport.read_requests import ReadQueries
-from .portions import PORTION_BYTES, PORTION_CHANGES, as_changes
 
 PAGE_ITEMS = 1_000
 KEYS_IN_MEMORY = 25_000  # and up to twice as many while they are collected

@@ -16,14 +16,14 @@ from operator import attrgetter
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
+from ...catalog.table_changes import as_text
+from ...consumers.group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
+from ...consumers.state import Delivery, Options, Outcome
+from ...consumers.work_keys import work_key
 from ...errors import InvalidRequest, OutcomeUnknown
 from ...timelines.packed_items import V
-from ..catalog.table_changes import as_text
+from ...transport.keyed_writes import OnceKey
 from ..changes import Change, checked_timeout
-from ..group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
-from ..keyed_writes import OnceKey
-from .state import Delivery, Options, Outcome
-from .work_keys import work_key
 from .worker import Worker
 
 T = TypeVar("T")

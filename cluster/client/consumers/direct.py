@@ -7,21 +7,39 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ...catalog.table_changes import ChangesPage
+from ...consumers.erased_owners import without_erased
+from ...consumers.group_calls import (
+    SLOW,
+    Lease,
+    NotesPage,
+    NotesPlace,
+    OwnerChanges,
+    Progress,
+    Renewal,
+    Wanted,
+    unreadable,
+)
+from ...consumers.groups import Group
+from ...consumers.portions import (
+    PORTION_BYTES,
+    Beyond,
+    bytes_of,
+    find_unreadable,
+    later_spans,
+    read_beyond_logs,
+    read_portions,
+)
+from ...consumers.positions import STATE_TABLE, OtherGeneration, Place
 from ...errors import Corrupt, TooLarge, Unavailable
 from ...keys import timeline_key
 from ...scripting.effects import Script
 from ...timelines.chunks import is_whole
 from ...timelines.packed_items import Item
 from ...timelines.partitions import set_of
-from ..catalog.table_changes import ChangesPage
-from ..group_calls import SLOW, Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted, unreadable
-from ..large.whole_values import WholeValues
 from ..store_interface import TableStore
 from ..watch_marks import WatchMark
-from .erased_owners import without_erased
-from .groups import Group
-from .portions import PORTION_BYTES, Beyond, bytes_of, find_unreadable, later_spans, read_beyond_logs, read_portions
-from .positions import STATE_TABLE, OtherGeneration, Place
+from ..whole_values import WholeValues
 
 T = TypeVar("T")
 

@@ -12,16 +12,16 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from ...catalog.change_waits import LONGEST_WAIT_S
+from ...consumers.behind import MOST_OWNERS, Owner, OwnersBehind
+from ...consumers.group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges
+from ...consumers.state import Delivery, Options, Outcome, Phase, Save, WorkerState
 from ...errors import InvalidRequest, Rejected, TimeTierError, Unavailable, VersionConflict
 from ...keys import owner_bytes, owner_text, timeline_key
 from ...support.backoff import Backoff
 from ...support.formatting import seconds
-from ..change_waits import LONGEST_WAIT_S
-from ..group_calls import MOST_AT_ONCE, SLOW, Heartbeat, Noted, NotesPlace, OwnerChanges
 from ..store_interface import TableStore
 from .backlogs import Backlog
-from .behind import MOST_OWNERS, Owner, OwnersBehind
-from .state import Delivery, Options, Outcome, Phase, Save, WorkerState
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from ...keys import bucket_of, timeline_key, timestamp_floor
 from ...messages import APPEND, WIPE
 from ...placement.bucket_timelines import timeline_in_bucket
 from ...placement.topology import Topology
+from ...transport.keyed_writes import IdempotencyKey, WriteOne
+from ...transport.write_requests import WriteRequest
 from ..arguments import appended_items
-from ..keyed_writes import IdempotencyKey, WriteOne
-from ..transport.write_requests import WriteRequest
 
 
 async def agree_on_size(

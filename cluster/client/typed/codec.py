@@ -13,8 +13,8 @@ from uuid import UUID
 from ...errors import BadValue, Corrupt, InvalidRequest, Unavailable, with_results
 from ...keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES
 from ...timelines.packed_items import Item
+from ...transport.keyed_writes import IdempotencyKey
 from ..batches import Batch
-from ..keyed_writes import IdempotencyKey
 from ..types import Page, in_put_order
 from .encodings import Encoding, bad_value, encoding_of
 

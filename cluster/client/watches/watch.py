@@ -35,13 +35,13 @@ from ...timelines.chunks import is_whole
 from ...timelines.deleted_spans import bound_position, span_of
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.packed_items import Item
+from ...transport.batch import WORK_TIMEOUT_FACTOR
+from ...transport.current_versions import CurrentVersions, current_versions
+from ...transport.read_requests import PageResults, ReadQueries
 from ..changes import BaseWatch, Change, Kind
-from ..current_versions import CurrentVersions, current_versions
-from ..large.whole_values import WholeValues
 from ..store_interface import TableStore, check_loop
-from ..transport.batch import WORK_TIMEOUT_FACTOR
-from ..transport.read_requests import PageResults, ReadQueries
 from ..watch_marks import WatchMark
+from ..whole_values import WholeValues
 from .subscriptions import Subscriptions, WatchBuffer, WatchCursor, subscriptions_of
 
 PAGE_ITEMS = 1_000

@@ -22,7 +22,6 @@ from typing import Literal, NamedTuple, TypeVar, cast
 import h11
 import msgspec
 
-from ...client.keyed_writes import IdempotencyKey, after_doubt
 from ...config.defaults import CLIENT_TIMEOUT_S
 from ...errors import (
     Corrupt,
@@ -37,6 +36,7 @@ from ...errors import (
     WriteManyError,
 )
 from ...support.backoff import Backoff
+from ...transport.keyed_writes import IdempotencyKey, after_doubt
 from ..schema.errors import Problem, RateLimited, error_of
 from ..schema.idempotency_header import (
     DIFFERED_HEADER,

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-from ...client.catalog.table_changes import ChangedOwner, ChangesPage
-from ...client.group_calls import Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
+from ...catalog.table_changes import ChangedOwner, ChangesPage
+from ...consumers.group_calls import Lease, NotesPage, NotesPlace, OwnerChanges, Progress, Renewal, Wanted
 from ..schema import consumers, types
 from ..schema.names import joined
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.feeds import FeedQuery, MergedItems, NodeFeed, merge_parts
-from ...client.keyed_writes import Outcomes
-from ...client.transport.write_requests import WriteRequest
 from ...errors import Corrupt, OutcomeUnknown, Rejected, TimeTierError, TooLarge, Unavailable, with_results
+from ...transport.keyed_writes import Outcomes
+from ...transport.write_requests import WriteRequest
 
 _ATOMIC = "What a request writes to one timeline is atomic, and is not split"
 

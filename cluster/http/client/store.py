@@ -15,29 +15,25 @@ from uuid import UUID
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from ...catalog.change_waits import LONGEST_WAIT_S
+from ...catalog.owner_pages import OwnerFacts, OwnersPage
+from ...catalog.table_changes import ChangesPage, bad_cursor
+from ...catalog.table_drop import DroppedTable
+from ...catalog.table_listing import TableFacts
 from ...client import arguments
 from ...client.bounds import Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
-from ...client.catalog.owner_pages import OwnerFacts, OwnersPage
-from ...client.catalog.table_changes import ChangesPage, bad_cursor
-from ...client.catalog.table_drop import DroppedTable
-from ...client.catalog.table_listing import TableFacts
-from ...client.change_waits import LONGEST_WAIT_S
 from ...client.changes import BaseWatch
 from ...client.feeds import FeedQuery, MergedItems
-from ...client.group_calls import GroupCalls, checked_group
-from ...client.keyed_writes import IdempotencyKey
 from ...client.owner_erasure import checked_tables
-from ...client.spans import TimelineSpan
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
-from ...client.transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
-from ...client.transport.write_requests import WriteRequest
 from ...client.typed.codec import codec_of
 from ...client.types import Erasure, IssuedLink, IssuedToken, Page
 from ...client.warned import Warned, pass_on
 from ...client.watch_marks import WatchMark
+from ...consumers.group_calls import GroupCalls, checked_group
 from ...errors import (
     Forbidden,
     InvalidRequest,
@@ -64,6 +60,10 @@ from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
 from ...timelines.request_stamps import TAGS_AND_HOLDS
+from ...transport.keyed_writes import IdempotencyKey
+from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
+from ...transport.spans import TimelineSpan
+from ...transport.write_requests import WriteRequest
 from ..schema import types
 from ..schema.errors import NoItem
 from ..schema.large_json import Deferred

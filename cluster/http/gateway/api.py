@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ...client.consumers.work_keys import take_origin
-from ...client.keyed_writes import OnceKey
+from ...consumers.work_keys import take_origin
 from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
+from ...transport.keyed_writes import OnceKey
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
 from ..schema.idempotency_header import (
     DIFFERED_HEADER,

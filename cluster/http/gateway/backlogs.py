@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ...client.transport.read_requests import PageResults, ReadQueries
 from ...client.watches.subscriptions import WatchBuffer, WatchCursor, entry_bytes
 from ...errors import Unavailable
 from ...messages import WatchedEntry
+from ...transport.read_requests import PageResults, ReadQueries
 from .counted_reads import bytes_of, page_bytes
 from .limits import UNCOUNTED_BYTES
 from .quotas import SharedAllocation

@@ -9,11 +9,11 @@ from functools import partial
 
 from msgspec import UNSET
 
-from ...client.catalog.table_changes import ChangesPage
-from ...client.change_waits import first_with_news
-from ...client.consumers.portions import PORTION_BYTES
-from ...client.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChanges
-from ...client.large.whole_values import memory_from
+from ...catalog.change_waits import first_with_news
+from ...catalog.table_changes import ChangesPage
+from ...client.whole_values import memory_from
+from ...consumers.group_calls import SLOW, GroupCalls, Lease, NotesPage, OwnerChanges
+from ...consumers.portions import PORTION_BYTES
 from ...keys import MAX_BATCH_ITEMS, MAX_VALUE_BYTES, owner_bytes
 from ...messages import ITEM_BYTES
 from ...timelines.partitions import set_of

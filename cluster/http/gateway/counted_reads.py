@@ -10,18 +10,18 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from ...client.columns import has_head
 from ...client.feeds import FeedQuery, MergedItems
 from ...client.item_conditions import pop_once
-from ...client.keyed_writes import IdempotencyKey
-from ...client.large.whole_values import PAGE_BYTES, memory_from
-from ...client.spans import TimelineSpan
 from ...client.table import AsyncTable, unit_of, with_unit
-from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page
+from ...client.whole_values import PAGE_BYTES, memory_from
 from ...keys import MAX_VALUE_BYTES
 from ...messages import ITEM_BYTES
 from ...timelines.packed_items import Item
+from ...transport.columns import has_head
+from ...transport.keyed_writes import IdempotencyKey
+from ...transport.spans import TimelineSpan
+from ...transport.write_requests import WriteRequest
 from .limits import Call
 from .requests import Request
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...client.transport.batch import conflict_text
 from ...errors import TimeTierError, VersionConflict, WriteManyError
 from ...support.iso_times import EXAMPLES
+from ...transport.batch import conflict_text
 
 _TIMES = f"an integer in the table's unit, or an ISO date such as {EXAMPLES}"
 _SENTENCES = {

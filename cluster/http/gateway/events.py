@@ -19,9 +19,9 @@ from msgspec import UNSET, UnsetType
 
 from ...client.arguments import timeline_of
 from ...client.changes import Change, watched_timelines
-from ...client.large.whole_values import PAGE_BYTES
 from ...client.watch_marks import NO_CLUSTER, starts_of
 from ...client.watches.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
+from ...client.whole_values import PAGE_BYTES
 from ...errors import Corrupt, InvalidRequest, TimeTierError, TooLarge, Unauthorized, Unavailable
 from ...keys import owner_bytes
 from ...timelines.chunks import is_whole

@@ -15,15 +15,11 @@ from msgspec import UNSET, UnsetType
 from ...client.arguments import checked_if_version, checked_limit, item_address, item_queries, page_queries, timeline_of
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
-from ...client.columns import has_head
 from ...client.idempotency.call_digests import with_digest
-from ...client.large.whole_values import joined_bytes
 from ...client.owner_erasure import checked_tables, spread_erasures
-from ...client.spans import TimelineSpan, version_if_short
 from ...client.table import unit_of, unless_refused
-from ...client.transport.read_requests import ReadQueries
-from ...client.transport.write_requests import WriteRequest
 from ...client.types import Page, to_pages
+from ...client.whole_values import joined_bytes
 from ...errors import (
     Corrupt,
     InvalidRequest,
@@ -38,6 +34,10 @@ from ...messages import DELETE, ITEM_BYTES, PUT
 from ...scripting.drive import drive
 from ...timelines.heads import length_of
 from ...timelines.packed_items import Item
+from ...transport.columns import has_head
+from ...transport.read_requests import ReadQueries
+from ...transport.spans import TimelineSpan, version_if_short
+from ...transport.write_requests import WriteRequest
 from ..schema import json_values, results, types
 from ..schema.idempotency_header import KEY_HEADER, WHOLE_HEADER
 from ..schema.names import joined, split, time_of

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ...client.transport.reads_and_writes import query_status
 from ...errors import TimeTierError
 from ...messages import Status
 from ...scripting.drive import drive
 from ...status.nodes import StorageStatus
+from ...transport.reads_and_writes import query_status
 from .tokens import read_version
 
 if TYPE_CHECKING:

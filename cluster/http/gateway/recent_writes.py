@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from ...client.keyed_writes import IdempotencyKey
+from ...transport.keyed_writes import IdempotencyKey
 
 MAX_KEYS = 100_000  # about 15 MB
 

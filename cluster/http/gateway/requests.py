@@ -19,9 +19,9 @@ from .conditional_reads import SameAt, unchanged_since
 from .error_messages import Condition
 
 if TYPE_CHECKING:
-    from ...client.keyed_writes import IdempotencyKey
     from ...client.store import AsyncStore
     from ...client.table import AsyncTable
+    from ...transport.keyed_writes import IdempotencyKey
     from .limits import Call
     from .rights import Rights, Verb
     from .token_cache import TokenCache

@@ -18,18 +18,18 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...client.spans import TimelineSpan, read_span
-from ...client.transport.write_requests import WriteRequest
 from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import APPEND, ERASE, WIPE
 from ...scripting.drive import drive
 from ...timelines.deleted_spans import span_key
+from ...transport.spans import TimelineSpan, read_span
+from ...transport.write_requests import WriteRequest
 from ..schema.types import MAX_TOKEN_LIFE_S
 
 if TYPE_CHECKING:
-    from ...client.keyed_writes import IdempotencyKey
     from ...client.store import AsyncStore
     from ...timelines.packed_items import Item
+    from ...transport.keyed_writes import IdempotencyKey
 
 MAX_ROWS = 100_000  # each gateway that serves the parent's users keeps all rows in memory
 RETENTION_S = MAX_TOKEN_LIFE_S + 3_600

@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from ...client.group_calls import Lease, NotesPage, Renewal
+from ...consumers.group_calls import Lease, NotesPage, Renewal
 from ..schema import consumers as g
 from ..schema import events as e
 from ..schema import types as t

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
+from ...catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
+from ...catalog.table_drop import DroppedTable
+from ...catalog.table_listing import TableFacts
+from ...catalog.table_listing import list_tables as list_named_tables
 from ...client import owner_erasure
 from ...client.arguments import checked_limit, table_bytes, timeline_of
-from ...client.catalog.owner_pages import OwnerFacts, OwnersPage, cursor_of, prefix_bytes, token_of
-from ...client.catalog.table_drop import DroppedTable
-from ...client.catalog.table_listing import TableFacts
-from ...client.catalog.table_listing import list_tables as list_named_tables
 from ...client.types import Erasure
 from ...errors import Forbidden, InvalidRequest
 from ...keys import owner_bytes, owner_text

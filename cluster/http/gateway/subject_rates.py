@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...client.transport.write_requests import WriteRequest
 from ...errors import OutcomeUnknown, Unavailable
 from ...keys import item_key, timeline_key, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
 from ...timelines.deleted_spans import span_key
+from ...transport.write_requests import WriteRequest
 from ..schema.types import MAX_TOKEN_LIFE_S
 from .revocations import hash_of
 from .rights import DerivedRights

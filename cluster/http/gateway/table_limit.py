@@ -15,12 +15,12 @@ import contextlib
 import math
 from typing import TYPE_CHECKING
 
-from ...client.catalog.table_listing import table_names
-from ...client.transport.write_requests import WriteRequest
+from ...catalog.table_listing import table_names
 from ...errors import OutcomeUnknown, TimeTierError, TooLarge, Unavailable, VersionConflict
 from ...keys import MAX_BATCH_ITEMS, decode_token, item_key, timeline_key
 from ...messages import DELETE, PUT
 from ...scripting.drive import drive
+from ...transport.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore

@@ -1,6 +1,6 @@
 """Checks a write's timestamps against the token's bounds, and warns of appends in the future.
 
-The storage nodes check the table's own bounds (`replica/paxos/time_bounds.py`, `expired_writes.py`).
+The storage nodes check the table's own bounds (`replica/writes/time_bounds.py`, `expired_writes.py`).
 """
 
 from __future__ import annotations
@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ...client.table import unit_of, unless_refused, with_unit
-from ...client.table_unit import changed_unit
-from ...client.times import checked_timestamp
 from ...client.types import Appended
 from ...client.warned import AHEAD_S
 from ...errors import Forbidden, InvalidRequest
 from ...keys import owner_text
 from ...support.formatting import instant
+from ...timelines.times import checked_timestamp
+from ...transport.table_unit import changed_unit
 from ..schema import types
 from .requests import Request
 

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...client import arguments
-from ...client.times import MICROSECONDS
-from ...client.transport.read_requests import ReadQueries
-from ...client.transport.reads_and_writes import read_pages
 from ...client.types import Page, to_pages
 from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
 from ...keys import decode_token, owner_bytes, timeline_key
 from ...scripting.drive import drive
 from ...timelines.packed_items import Item
+from ...timelines.times import MICROSECONDS
+from ...transport.read_requests import ReadQueries
+from ...transport.reads_and_writes import read_pages
 from .revocations import Revocations
 from .rights import ALL_TABLES, Rights, check_prefix, check_subject
 from .subject_rates import SubjectRates

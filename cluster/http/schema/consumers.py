@@ -1,4 +1,4 @@
-"""Bodies and results of the routes of consumer groups, as far as `client/group_calls.py` does not have them (*pure*).
+"""Bodies and results of the routes of consumer groups, as far as `consumers/group_calls.py` does not have them (*pure*).
 
 Write docstrings for users: they appear in the OpenAPI document.
 """
@@ -9,8 +9,8 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, field
 
-from ...client import group_calls as calls
 from ...client.changes import Change
+from ...consumers import group_calls as calls
 from ...timelines.partitions import PARTITIONS
 from . import events
 from .names import joined, split

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from hashlib import sha256
 
-from ...client.keyed_writes import IdempotencyKey, OnceKey
 from ...errors import InvalidRequest
+from ...transport.keyed_writes import IdempotencyKey, OnceKey
 
 KEY_HEADER = "Idempotency-Key"
 KEY_PATTERN = r"^([!-:<-~]{1,255})(;once)?(;first|;retry)?$"
 DIGEST_HEADER = "Idempotency-Digest"  # see `client/idempotency/call_digests.py`
 DIGEST_PATTERN = r"^[0-9a-f]{64}$"
-ORIGIN_HEADER = "Idempotency-Origin"  # see `client/consumers/work_keys.py`
+ORIGIN_HEADER = "Idempotency-Origin"  # see `consumers/work_keys.py`
 WHOLE_HEADER = "Idempotency-Whole"  # see `client/idempotency/owner_turns.py`
 DIFFERED_HEADER = "Idempotency-Differed"  # of a response: see `OnceKey.differed`
 RESENT_HEADER = "Request-Resent"  # of a response: a proxy had sent the request to another gateway before

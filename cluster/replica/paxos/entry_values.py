@@ -38,12 +38,12 @@ from ..state.link_index import LinkIndex
 from ..state.receipts import index_key
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
+from ..writes.answers import Answers
+from ..writes.appends import ItemInTheWay, StillSearching, appended_keys
+from ..writes.item_counts import CountedPart, records_after
+from ..writes.late_retries import check_archive, is_unchecked
+from ..writes.shortening import Shortening
 from .acceptor import Acceptor
-from .answers import Answers
-from .appends import ItemInTheWay, StillSearching, appended_keys
-from .item_counts import CountedPart, records_after
-from .late_retries import check_archive, is_unchecked
-from .shortening import Shortening
 
 MAX_IDS_PER_ENTRY = 256
 _SEARCH_PAUSE_S = 0.001  # for other work, between two slices of a search

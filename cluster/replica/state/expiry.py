@@ -10,7 +10,7 @@ recorded on disk in the same write as the change itself, as a row `X bucket tabl
 table's timelines in the bucket have been processed. So a crash loses nothing, and repeated work does no harm.
 
 A horizon that is being lowered has a *hold* beside it, and no row is deleted by it
-(`client/catalog/horizon_lowering.py`).
+(`catalog/horizon_lowering.py`).
 """
 
 from __future__ import annotations

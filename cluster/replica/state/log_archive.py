@@ -2,7 +2,7 @@
 
 A log is bounded by number and by bytes, so it may span less than a second, while a call is retried for up to a minute.
 So trimmed records stay for `log_keep_s`, without their values: those of one trim form a *segment*, the row
-`A timeline last-entry`. Only retries read them (`paxos/late_retries.py`).
+`A timeline last-entry`. Only retries read them (`writes/late_retries.py`).
 
 A segment states facts about chosen entries, and nothing depends on its presence. So it is not copied to other replicas,
 and may be deleted at any time (`upkeep/old_segments.py`).

@@ -53,7 +53,7 @@ KEYED_KEY = FACT + b"keyed"
 
 _KEPT = {KEYED, ALIAS, TAG, HOLD}  # kinds of ids
 _TIME = struct.Struct("<q")
-_APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `paxos/appends.py` has made
+_APPENDED = re.compile(rb"~z?[a-s][0-9][0-9a-s.]*\x00\x01\Z")  # the end of a key that `writes/appends.py` has made
 
 
 class Receipt(msgspec.Struct, array_like=True, gc=False):

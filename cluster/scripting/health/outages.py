@@ -8,7 +8,7 @@ proved useless, calls for that group fail at once. This is a circuit breaker wit
     doubted    a call takes long, or a majority is suspected       are sent, and so is a probe, until it is answered
     down       a call times out, and the probe is long overdue     fail at once
 
-The probe (`client/transport/group_probes.py`) is the smallest call that needs a majority, and is as patient as any
+The probe (`transport/group_probes.py`) is the smallest call that needs a majority, and is as patient as any
 other. So a slow group is never down, and neither is one in which only some timeline or cold block can't be read.
 """
 

@@ -20,8 +20,8 @@ from timetier.actors.monitoring.alarms import RULES, alarms_of, count_by_kind, s
 from timetier.actors.monitoring.availability import COLD_ROOM_BYTES
 from timetier.actors.monitoring.status import assess
 from timetier.actors.runtime.environments import lost_environment
-from timetier.cluster.client.consumers.groups import roster_timeline
 from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.consumers.groups import roster_timeline
 from timetier.cluster.http.gateway.tokens import tokens_timeline
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing

@@ -10,11 +10,11 @@ from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import MIB, collect, large, timeline_of
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.admin.verify import verify_replicas
-from timetier.cluster.client.catalog.table_listing import table_size, written_tables
-from timetier.cluster.client.large.explanation import explain_with_parts
+from timetier.cluster.catalog.table_listing import table_size, written_tables
 from timetier.cluster.dashboard.timeline import newest
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import parts_timeline, timeline_key
+from timetier.cluster.large.explanation import explain_with_parts
 from timetier.cluster.logs.busiest import Busiest
 from timetier.cluster.replica.state.rows import prefix_end, rows_prefix
 from timetier.cluster.timelines.heads import Head

@@ -17,7 +17,6 @@ from support.waiting import wait_for
 from timetier.cluster.admin.compare import BEHIND, DIFFERS
 from timetier.cluster.admin.verify import VerifyReport, VerifySettings, verify_replicas
 from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, split_timeline, system_timeline, timeline_hash, timeline_key
 from timetier.cluster.messages import DELETE, PUT, pack_i64
@@ -26,6 +25,7 @@ from timetier.cluster.replica.state.rows import log_key, meta_key, prefix_end, r
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 TIMELINES = [timeline_key(b"t", b"owner-%d" % number, BUCKETS) for number in range(20)]
 VICTIM = TIMELINES[7]

@@ -15,10 +15,10 @@ from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.owner_search import search_owner
 from timetier.cluster.backup.reader import find_backup, read_group_rows
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.consumers.groups import list_groups
-from timetier.cluster.client.consumers.lag import measure_groups
-from timetier.cluster.client.group_calls import Progress
 from timetier.cluster.client.sync_store import run_script
+from timetier.cluster.consumers.group_calls import Progress
+from timetier.cluster.consumers.groups import list_groups
+from timetier.cluster.consumers.lag import measure_groups
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import run_command

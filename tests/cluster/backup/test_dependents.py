@@ -22,22 +22,19 @@ from timetier.cluster.backup.dependents import OWN_TIMELINES, LostItem, Mending,
 from timetier.cluster.backup.destinations import LastBackup, last_backup_in, record_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.client.catalog.drop_links import notes_timeline
-from timetier.cluster.client.chunk_notes import unannounced_timeline
-from timetier.cluster.client.consumers.group_erasure import recall_work
-from timetier.cluster.client.consumers.groups import Group, list_groups, list_timeline
-from timetier.cluster.client.consumers.positions import POSITION, RECORD
-from timetier.cluster.client.erasure_records import erased_timeline
-from timetier.cluster.client.large.manifests import Stage, decode_manifest
-from timetier.cluster.client.large.upload import Upload
-from timetier.cluster.client.spans import TimelineSpan, read_span
-from timetier.cluster.client.transport.single_calls import read_version, write_one
-from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
+from timetier.cluster.catalog.drop_links import notes_timeline
+from timetier.cluster.catalog.erasure_records import erased_timeline
+from timetier.cluster.consumers.group_erasure import recall_work
+from timetier.cluster.consumers.groups import Group, list_groups, list_timeline
+from timetier.cluster.consumers.positions import POSITION, RECORD
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.http.gateway.revocations import Revocations
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.tokens import create_token, revoke_token
 from timetier.cluster.keys import item_key, parts_timeline, timeline_key
+from timetier.cluster.large.chunk_notes import unannounced_timeline
+from timetier.cluster.large.manifests import Stage, decode_manifest
+from timetier.cluster.large.upload import Upload
 from timetier.cluster.messages import DELETE, PUT, WIPE
 from timetier.cluster.scaling.placement_log import log_timeline, read_rebalancing
 from timetier.cluster.scripting.drive import drive
@@ -47,6 +44,9 @@ from timetier.cluster.sink.ownership import folders_token
 from timetier.cluster.sink.run_record import Epoch, LostFile, read_record
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.transport.single_calls import read_version, write_one
+from timetier.cluster.transport.spans import TimelineSpan, read_span
+from timetier.cluster.transport.write_requests import WriteRequest, wipe_of
 
 pytestmark = pytest.mark.long
 

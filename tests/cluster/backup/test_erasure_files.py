@@ -21,7 +21,7 @@ from timetier.cluster.backup.reader import read_manifest
 from timetier.cluster.backup.redacted_uri import RedactedUri
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.erasure_records import ErasedOwner, read_all_records, record_erasure, record_id
+from timetier.cluster.catalog.erasure_records import ErasedOwner, read_all_records, record_erasure, record_id
 from timetier.cluster.keys import item_key
 from timetier.cluster.scripting.drive import drive
 

@@ -28,18 +28,18 @@ from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.table_restore import TableChoice, TableRestoreReport, restore_table
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.large.collector import Collector
-from timetier.cluster.client.large.upload import write_large
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.single_calls import write_one
-from timetier.cluster.client.transport.write_requests import WriteRequest, wipe_of
 from timetier.cluster.errors import Corrupt, InvalidRequest, Unavailable
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key
+from timetier.cluster.large.collector import Collector
+from timetier.cluster.large.upload import write_large
 from timetier.cluster.messages import PUT, Dump, DumpCut, Message
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER, head_of
+from timetier.cluster.transport.single_calls import write_one
+from timetier.cluster.transport.write_requests import WriteRequest, wipe_of
 
 pytestmark = pytest.mark.long
 

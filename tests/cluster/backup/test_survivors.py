@@ -29,7 +29,7 @@ from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import BackupReport, take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.block import read_index
-from timetier.cluster.client.consumers.group_erasure import recall_work
+from timetier.cluster.consumers.group_erasure import recall_work
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import is_system, item_key, parts_timeline, system_timeline
 from timetier.cluster.messages import Accept, Accepts, AskSurvivor, Message, PeerBatch, Survivor

@@ -18,9 +18,9 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.consumers.lag import measure_groups
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
+from timetier.cluster.consumers.lag import measure_groups
 from timetier.cluster.scripting.drive import drive
 
 OWNERS = ["saved", "not in the backup"]

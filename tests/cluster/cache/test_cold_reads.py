@@ -19,7 +19,6 @@ from support.waiting import wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Carrier, Then
 from timetier.cluster.carriers.layer import CarrierLayer
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.cold.disk_markers import MARKER_FILE
 from timetier.cluster.cold.file_system import SystemFiles, _SystemFile
 from timetier.cluster.cold.service import ColdService
@@ -48,6 +47,7 @@ from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.support.counters import Counters
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 OWNERS = [b"owner-%d" % number for number in range(150)]
 PER_WINDOW = 20

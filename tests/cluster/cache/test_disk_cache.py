@@ -19,7 +19,6 @@ from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.cache.disk import disk_cache, segment_files
 from timetier.cluster.cache.disk.disk_cache import DiskSettings
 from timetier.cluster.cache.disk.segment_files import SegmentFiles
-from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.server import Gateway
@@ -28,6 +27,7 @@ from timetier.cluster.keys import bucket_of, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, Check, Purge, pack_i64
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
+from timetier.cluster.transport.write_requests import WriteRequest
 
 pytestmark = pytest.mark.medium
 

@@ -10,11 +10,11 @@ from fakes.client_model import PATIENT, FixedSource
 from fakes.storage_model import DEAD, UP, WINDOW, key_of, topology
 from support import virtual_time
 from support.read_answers import keys_of, travelled
-from timetier.cluster.client.spans import TimelineSpan
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.keys import item_key, timestamp_floor
 from timetier.cluster.messages import DELETE, MISPLACED, OK, PUT, WIPE, Check, Message, ReadSpan, SpanPart
+from timetier.cluster.transport.spans import TimelineSpan
 
 T = key_of("alice")
 

@@ -15,12 +15,12 @@ from support.client_settings import client_settings
 from timetier.cluster.client import arguments
 from timetier.cluster.client.bounds import before_key
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.transport.read_requests import ReadQueries
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest
 from timetier.cluster.client.types import Put
 from timetier.cluster.errors import InvalidRequest, Rejected, TooLarge
 from timetier.cluster.keys import encode_token
 from timetier.cluster.messages import ReadItems, ReadPages, Write, encode, pack_i64, pack_u32
+from timetier.cluster.transport.read_requests import ReadQueries
+from timetier.cluster.transport.reads_and_writes import WriteRequest
 
 TABLE, BUCKETS = b"moments", 1024
 

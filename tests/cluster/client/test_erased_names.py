@@ -9,9 +9,9 @@ import pytest
 from clusters.many_groups import play
 from msgspec.structs import replace
 from timetier import Unavailable
-from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.client.consumers.erasure_copies import copy_records
-from timetier.cluster.client.erasure_records import ErasedOwner, erased_timeline, find_records, record_erasure
+from timetier.cluster.catalog import table_changes
+from timetier.cluster.catalog.erasure_records import ErasedOwner, erased_timeline, find_records, record_erasure
+from timetier.cluster.consumers.erasure_copies import copy_records
 
 pytestmark = pytest.mark.medium
 

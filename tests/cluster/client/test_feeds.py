@@ -16,11 +16,11 @@ from support.topologies import small_topology
 from timetier.cluster.client.bounds import FeedPosition, after_key, before_key, feed_span, feed_token
 from timetier.cluster.client.feeds import FeedItem, FeedQuery, read_feed
 from timetier.cluster.client.store import AsyncStore
-from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.errors import InvalidRequest, TooLarge
 from timetier.cluster.keys import encode_token, item_key, timeline_key, timestamp_floor
 from timetier.cluster.messages import AskReads, FeedPart, ReadAges, unpack_i64
 from timetier.cluster.scripting.view import ClientSettings, View
+from timetier.cluster.transport.table_unit import TableUnit
 
 HOUR_US = 3_600_000_000
 START_US = 1_600_000_000_000_000

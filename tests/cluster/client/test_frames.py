@@ -16,7 +16,7 @@ import pytest
 from fakes.memory_table import load_path
 from timetier import InvalidRequest, Put
 from timetier.cluster.client.row_sources import RowReader, parts_of
-from timetier.cluster.client.table_unit import TableUnit
+from timetier.cluster.transport.table_unit import TableUnit
 from timetier.jobs.loading.rows import Columns
 
 DAY, DAY_US = datetime(2024, 1, 1), 1_704_067_200_000_000

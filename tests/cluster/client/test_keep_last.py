@@ -34,7 +34,7 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.replica.paxos import shortening
+from timetier.cluster.replica.writes import shortening
 from timetier.cluster.storage.anti_entropy import AntiEntropy
 from timetier.cluster.storage.count_reads import CountReads
 from timetier.cluster.timelines.deleted_spans import span_key

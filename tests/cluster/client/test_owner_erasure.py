@@ -9,7 +9,7 @@ import pytest
 import timetier
 from clusters.many_groups import play
 from timetier import OutcomeUnknown, Unavailable
-from timetier.cluster.client.erasure_records import erased_timeline, find_records
+from timetier.cluster.catalog.erasure_records import erased_timeline, find_records
 from timetier.cluster.http.gateway import scoped
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.keys import bucket_of, timeline_key

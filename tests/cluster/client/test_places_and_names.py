@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import timetier
 from timetier import Batch, InvalidRequest, TooLarge
-from timetier.cluster.client.times import checked_timestamp
+from timetier.cluster.timelines.times import checked_timestamp
 
 pytestmark = pytest.mark.long
 USER = UUID("12345678-9ABC-4def-8123-456789abcdef")

@@ -14,7 +14,7 @@ from fakes import client_model
 from timetier import InvalidRequest
 from timetier.cluster.client import rounded_times
 from timetier.cluster.client.row_sources import RowReader
-from timetier.cluster.client.table_unit import TableUnit
+from timetier.cluster.transport.table_unit import TableUnit
 
 NS = 1_700_000_000_000_000_000
 FORMS = {

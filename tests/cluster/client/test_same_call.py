@@ -30,11 +30,11 @@ from timetier.cluster.client import bulk_writes
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.idempotency import owner_turns
 from timetier.cluster.client.idempotency.call_digests import append_rows, with_digest
-from timetier.cluster.client.transport import reads_and_writes
-from timetier.cluster.client.transport.write_requests import aliases_in
 from timetier.cluster.client.typed.codec import codec_of
 from timetier.cluster.keys import MAX_VALUE_BYTES, split_timeline
 from timetier.cluster.messages import Write
+from timetier.cluster.transport import reads_and_writes
+from timetier.cluster.transport.write_requests import aliases_in
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:an item was appended")]  # in the unit of that time
 

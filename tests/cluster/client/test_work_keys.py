@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from timetier import Change, InvalidRequest
-from timetier.cluster.client.consumers.work_keys import work_key
+from timetier.cluster.consumers.work_keys import work_key
 
 CHANGE = Change(b"ann", 3, "put", 7, b"x", b"value", 0, True)
 

@@ -12,21 +12,21 @@ import pyarrow.compute as pc
 import pytest
 from clusters.large_values import MIB, TIMEOUT_S, large
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from timetier.cluster.client.large import upload
-from timetier.cluster.client.large.collector import Collector
 from timetier.cluster.client.table import access_to
-from timetier.cluster.client.transport.single_calls import write_one
-from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.datasets import large_values
 from timetier.cluster.datasets.dataset import DatasetColumns
 from timetier.cluster.datasets.whole_table import Selection, TableScan
 from timetier.cluster.errors import Corrupt, Unavailable
 from timetier.cluster.keys import timeline_key
+from timetier.cluster.large import upload
+from timetier.cluster.large.collector import Collector
 from timetier.cluster.messages import DELETE
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER, head_of
+from timetier.cluster.transport.single_calls import write_one
+from timetier.cluster.transport.write_requests import WriteRequest
 
 pytestmark = pytest.mark.long
 

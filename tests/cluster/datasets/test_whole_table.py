@@ -22,7 +22,7 @@ from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
 from clusters.sync_tiers import NOW_US, TiersInThread, tiers_in_thread
 from support import page_examples
-from timetier.cluster.client.catalog.timeline_listing import list_timelines
+from timetier.cluster.catalog.timeline_listing import list_timelines
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets import whole_table
 from timetier.cluster.datasets.access import TableAccess

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 
 @pytest.mark.long

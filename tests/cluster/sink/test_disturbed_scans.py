@@ -8,12 +8,12 @@ from pathlib import Path
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.three_tiers import NOW_US, SINK
 from timetier.cluster.blocks.link import FENCE_KEY
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
 from timetier.cluster.keys import system_timeline
 from timetier.cluster.messages import PUT, Scan
 from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink.plan import CutOffs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 
 def test_a_bucket_that_changes_between_two_pages_is_scanned_again(tmp_path: Path) -> None:

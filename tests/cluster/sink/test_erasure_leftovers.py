@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, START_S, MarkedCluster
-from timetier.cluster.client.catalog.table_drop import drop_table
+from timetier.cluster.catalog.table_drop import drop_table
 from timetier.cluster.keys import item_key
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.scripting.drive import drive

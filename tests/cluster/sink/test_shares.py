@@ -20,9 +20,9 @@ from clusters.three_tiers import SINK
 from fakes.pickled_tasks import PickledTasks
 from support.markers import files_with, marker
 from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.client.chunk_notes import notes_timeline, write_notes
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import timeline_key
+from timetier.cluster.large.chunk_notes import notes_timeline, write_notes
 from timetier.cluster.messages import FileRemove, FileWrite, Message, Write
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
 from timetier.cluster.scripting.rate_limits import RateLimits

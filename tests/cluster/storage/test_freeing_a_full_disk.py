@@ -19,8 +19,7 @@ from clusters.erasing_group import hurry
 from clusters.marked_cluster import START_S, MarkedCluster
 from fakes.small_disk import SmallDisk, engines_on, small_disk
 from support.waiting import wait_for
-from timetier.cluster.client.catalog.table_drop import drop_table
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, write
+from timetier.cluster.catalog.table_drop import drop_table
 from timetier.cluster.cold.file_system import FilesBesideStorage
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
@@ -32,6 +31,7 @@ from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine_space import EngineSpace
 from timetier.cluster.storage.rocksdb.garbage import SstFile, SstLayout
 from timetier.cluster.storage.service import StorageService
+from timetier.cluster.transport.reads_and_writes import WriteRequest, write
 
 pytestmark = pytest.mark.long
 

@@ -16,8 +16,6 @@ from clusters.storage_cluster import BUCKETS, StorageCluster, topology
 from fakes.small_disk import ENGINE_NEEDS_BYTES, SmallDisk, engines_on, small_disk
 from support.client_settings import client_settings
 from support.waiting import wait_for
-from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
-from timetier.cluster.client.transport.reads_and_writes import WriteRequest, read_items, write
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import OutcomeUnknown, TimeTierError, Unavailable
 from timetier.cluster.keys import item_key, priority, timeline_key
@@ -25,6 +23,8 @@ from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.engine_backend import EngineBackend
+from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
+from timetier.cluster.transport.reads_and_writes import WriteRequest, read_items, write
 
 MIB = 1 << 20
 DISK_BYTES = 64 * MIB

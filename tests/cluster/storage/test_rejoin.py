@@ -17,8 +17,6 @@ from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support import fast_forward
 from support.waiting import TIMEOUT_S, wait_for
-from timetier.cluster.client.transport.reads_and_writes import write
-from timetier.cluster.client.transport.write_requests import PlainPuts
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key, timeline_key
@@ -39,6 +37,8 @@ from timetier.cluster.scripting.view import View
 from timetier.cluster.storage.life_cycle import REOPEN_S
 from timetier.cluster.storage.rocksdb.flush_watermark import read_watermark
 from timetier.cluster.storage.service import StorageService
+from timetier.cluster.transport.reads_and_writes import write
+from timetier.cluster.transport.write_requests import PlainPuts
 
 CONFIG = StorageConfig(
     engine_cache_mb=8,

@@ -12,8 +12,6 @@ import pytest
 from clusters.in_process import small_config
 from clusters.storage_cluster import BUCKETS, StorageCluster
 from support.waiting import TIMEOUT_S, wait_for
-from timetier.cluster.client.transport.reads_and_writes import SHARED_FLUSH_ITEMS, write
-from timetier.cluster.client.transport.write_requests import PlainPuts
 from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import (
     NO_BALLOT,
@@ -32,6 +30,8 @@ from timetier.cluster.messages import (
 from timetier.cluster.scripting.view import View
 from timetier.cluster.storage import shared_flush
 from timetier.cluster.storage.shared_flush import LONGEST_WAIT_S, MAX_CALLS, SharedFlush
+from timetier.cluster.transport.reads_and_writes import SHARED_FLUSH_ITEMS, write
+from timetier.cluster.transport.write_requests import PlainPuts
 
 TIMELINES = [timeline_key(b"t", b"owner%d" % number, BUCKETS) for number in range(SHARED_FLUSH_ITEMS + 1)]
 OF_REPLICA = [[key for key in TIMELINES if priority(key, 3)[0] == replica] for replica in range(3)]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.clocked_cluster import HEARD_S, YEAR_US, ClockedCluster, play
 from clusters.storage_cluster import DAY_US
-from timetier.cluster.client.catalog.timeline_listing import find_idle
+from timetier.cluster.catalog.timeline_listing import find_idle
 from timetier.cluster.connection.sink_run import time_of_run
 from timetier.cluster.keys import bucket_prefix
 from timetier.cluster.scripting.clocks import read_clocks

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 from support import virtual_time
 from timetier.cluster.carriers.base import Handler
-from timetier.cluster.client.catalog.horizon_lowering import lower_horizons
+from timetier.cluster.catalog.horizon_lowering import lower_horizons
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import Message, PeerBatch, SingleMessage

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
-from timetier.cluster.client.catalog.owner_pages import OwnerFacts, OwnersPage
+from timetier.cluster.catalog.owner_pages import OwnerFacts, OwnersPage
 from timetier.cluster.client.types import AddressLike, Page, Put, PutLike
 from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import owner_bytes

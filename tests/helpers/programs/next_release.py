@@ -55,9 +55,9 @@ def _edits(since: int) -> dict[str, dict[str, str]]:
             _IMPORTS: f"<old>from typing import Annotated\nfrom ..gates import Gate\nDEFLATED_VALUES = Gate({since})\n",
             "\n\nclass Written(": "    is_deflated: Annotated[bool, DEFLATED_VALUES] = False\n<old>",
         },
-        "client/transport/reads_and_writes.py": {
+        "transport/reads_and_writes.py": {
             _IMPORTS: "<old>import zlib\n",
-            "from ...messages import (": "<old>DEFLATED_VALUES,",
+            "from ..messages import (": "<old>DEFLATED_VALUES,",
             "        topology = self.view.routing.topology\n        return Write(\n": """\
         write = self._plain_message(indices, timeout_ms)
         if DEFLATED_VALUES.is_open(self.view.routing.topology.cluster_version):

@@ -9,13 +9,13 @@ import secrets
 from typing import Any
 
 from timetier import Item, Table
-from timetier.cluster.client.chunk_notes import ANNOUNCED, note_key, notes_timeline
-from timetier.cluster.client.spans import TimelineSpan, read_span
-from timetier.cluster.client.transport.single_calls import read_stored, write_one
-from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.keys import item_key, timeline_key
+from timetier.cluster.large.chunk_notes import ANNOUNCED, note_key, notes_timeline
 from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.transport.single_calls import read_stored, write_one
+from timetier.cluster.transport.spans import TimelineSpan, read_span
+from timetier.cluster.transport.write_requests import WriteRequest
 
 MARKER = b"\x00timetier:large\x00"
 

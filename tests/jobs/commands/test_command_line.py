@@ -26,8 +26,8 @@ from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
-from timetier.cluster.client.catalog import expiry_counts
-from timetier.cluster.client.catalog.timeline_listing import find_idle
+from timetier.cluster.catalog import expiry_counts
+from timetier.cluster.catalog.timeline_listing import find_idle
 from timetier.cluster.config.model import LOCAL_CONFIG
 from timetier.cluster.placement import static_map
 from timetier.cluster.placement.static_map import load_map

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from timetier.cluster.client.consumers.sweeps import Sweep
+from timetier.cluster.consumers.sweeps import Sweep
 from timetier.cluster.keys import item_key, split_item_key
 
 from ...helpers.support.copies import is_removed_by

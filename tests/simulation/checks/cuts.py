@@ -14,8 +14,8 @@ from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource, read_group_rows, read_part
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.consumers.positions import POSITION, STATE_TABLE
-from timetier.cluster.client.erasure_records import digest_of
+from timetier.cluster.catalog.erasure_records import digest_of
+from timetier.cluster.consumers.positions import POSITION, STATE_TABLE
 from timetier.cluster.keys import is_internal, item_key, split_timeline, timeline_key, timestamp_floor
 from timetier.cluster.messages import PUT, TimelineState
 from timetier.cluster.replica.state.receipts import decode_receipt

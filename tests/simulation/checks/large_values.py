@@ -8,8 +8,8 @@ from timetier.cluster.backup.format import Manifest
 from timetier.cluster.backup.reader import ColdSource
 from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.large.manifests import UNKNOWN_PLACE, Stage, decode_manifest
 from timetier.cluster.keys import item_key, parts_timeline, split_item_key, timeline_key
+from timetier.cluster.large.manifests import UNKNOWN_PLACE, Stage, decode_manifest
 from timetier.cluster.messages import PUT
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP, head_of
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from timetier.cluster.blocks.erasure_rounds import run_timeline
-from timetier.cluster.client.catalog.drop_links import notes_timeline
-from timetier.cluster.client.chunk_notes import unannounced_timeline
-from timetier.cluster.client.consumers.positions import STATE_TABLE
+from timetier.cluster.catalog.drop_links import notes_timeline
+from timetier.cluster.consumers.positions import STATE_TABLE
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
+from timetier.cluster.large.chunk_notes import unannounced_timeline
 from timetier.cluster.placement.bucket_timelines import timeline_in_bucket
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end

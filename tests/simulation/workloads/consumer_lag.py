@@ -6,9 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from timetier.cluster.client.consumers.groups import Group
-from timetier.cluster.client.consumers.lag import Bookmarks, measure_groups
-from timetier.cluster.client.consumers.positions import OtherGeneration
+from timetier.cluster.consumers.groups import Group
+from timetier.cluster.consumers.lag import Bookmarks, measure_groups
+from timetier.cluster.consumers.positions import OtherGeneration
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.effects import Script

@@ -14,16 +14,16 @@ from random import Random
 from typing import Any
 
 import pytest
-from timetier.cluster.client import change_waits, group_calls
-from timetier.cluster.client.catalog import table_changes
-from timetier.cluster.client.consumers import backlogs, behind, portions, positions, sweeps, worker
-from timetier.cluster.client.erasure_records import digest_of
-from timetier.cluster.client.transport.write_requests import WriteRequest
+from timetier.cluster.catalog import change_waits, table_changes
+from timetier.cluster.catalog.erasure_records import digest_of
+from timetier.cluster.client.consumers import backlogs, worker
+from timetier.cluster.consumers import behind, group_calls, portions, positions, sweeps
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import item_key, split_item_key, timeline_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.replica.queries import later_changes
 from timetier.cluster.timelines.partitions import partition_of
+from timetier.cluster.transport.write_requests import WriteRequest
 
 from ..checks.consumer_copies import DELETIONS_ARRIVE, ConsumerCopy
 from ..checks.truth import History

@@ -9,7 +9,6 @@ from typing import Any
 
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.client.table import with_unit
-from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.errors import (
     Expired,
     InvalidRequest,
@@ -31,6 +30,7 @@ from timetier.cluster.keys import (
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.transport.table_unit import TableUnit
 
 from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.expiry import EXPIRED_WRITE

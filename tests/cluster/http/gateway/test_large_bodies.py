@@ -15,17 +15,17 @@ from clusters.large_values import MIB, large
 from servers.gateway import ServedGateway, serve_gateway
 from support.waiting import TIMEOUT_S, until
 from timetier import Batch, Corrupt, Forbidden, ItemExists, Table, VersionConflict, connect
-from timetier.cluster.client.large.collector import Collector
-from timetier.cluster.client.spans import TimelineSpan
-from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.http.gateway import bodies, events, limits
 from timetier.cluster.http.gateway.connections import READ_TIMEOUT_TICKS, Connection
 from timetier.cluster.http.gateway.quotas import Quota
 from timetier.cluster.http.gateway.tokens import revoke_token
 from timetier.cluster.keys import item_key, parts_timeline, timeline_key
+from timetier.cluster.large.collector import Collector
 from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.timelines.heads import head_of
+from timetier.cluster.transport.spans import TimelineSpan
+from timetier.cluster.transport.write_requests import WriteRequest
 
 pytestmark = pytest.mark.long
 

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from clusters.clocked_cluster import play
 from clusters.large_values import timeline_of
-from timetier.cluster.client.transport.write_requests import OutdatedGuard, WriteRequest
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.timelines.fences import new_fence_id
+from timetier.cluster.transport.write_requests import OutdatedGuard, WriteRequest
 
 
 @pytest.mark.medium

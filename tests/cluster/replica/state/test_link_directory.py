@@ -18,8 +18,6 @@ from groups.cold_links import ALICE, BUCKET, FIRST, SYSTEM, link_of, rid
 from groups.replica_group import ReplicaGroup, write_message
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FENCE_KEY, Block, Carried, Link, encode_link
-from timetier.cluster.client.transport.read_requests import ReadQueries, ReadQuery
-from timetier.cluster.client.transport.reads_and_writes import read_pages
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, timeline_hash
 from timetier.cluster.messages import DELETE, OK, PUT, Written, pack_i64, pack_u32
@@ -29,6 +27,8 @@ from timetier.cluster.replica.state.row_kinds import DIRECTORY, end_of
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
 from timetier.cluster.replica.upkeep import maintenance
 from timetier.cluster.scripting.drive import drive
+from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
+from timetier.cluster.transport.reads_and_writes import read_pages
 
 PLACE = table_prefix_of(ALICE)
 OWNERS = [b"%04d" % number for number in range(300)]

@@ -1,0 +1,197 @@
+"""Which owners were erased, and at which version, under digests of their names. *Pure* (scripts).
+
+Consumers, `Table.changes` and restores consult the records (`consumers/erased_owners.py`, `consumers/erased_names.py`,
+`backup/erased_since.py`).
+
+A timeline has one record at most, which must stay: its name and version do too, and are listed to every new group.
+
+All records are in one timeline, which backups read. Each has a copy in its owner's bucket, so that an owner's work
+needs no other storage group. A bucket's copies count once it is marked as having all (`consumers/erasure_copies.py`).
+The Router takes them out of the storage tier too (`router/erasure_keeper.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Annotated
+
+import msgspec
+
+from ..errors import TimeTierError, VersionConflict
+from ..gates import Gate
+from ..keys import bucket_of, item_key, timeline_key
+from ..messages import PUT
+from ..placement.bucket_timelines import timeline_in_bucket
+from ..scripting.bucket_ownership import shared_timeout_s
+from ..scripting.effects import Script, Sleep
+from ..scripting.view import View
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_items, read_pages
+from ..transport.single_calls import read_stored, read_version, write_one
+from ..transport.spans import TimelineSpan, read_span
+from ..transport.write_requests import WriteRequest
+
+RECORDS_IN_FOLDERS = Gate(7)
+CHOSEN_TABLES = Gate(7)  # a restore by an earlier release takes each record for one of all tables
+OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
+THE_ROUTER = "the Router"  # among the places that lack them
+
+_OWNER = b"erased"
+_PAGE_ITEMS = 1_000
+HAS_ALL_KEY = item_key(1)
+_MANY_OWNERS = 100
+
+
+class ErasedOwner(msgspec.Struct, array_like=True, omit_defaults=True):
+    """The `version` that has emptied a timeline, and the names of the `groups` that its table had then.
+
+    `earlier_of_all`: None if the owner was erased in all tables. After an erasure in chosen tables, it is the version
+    of this timeline's last erasure in all tables, or 0: this record has replaced that one's.
+    """
+
+    version: int
+    groups: list[str]
+    earlier_of_all: Annotated[int | None, CHOSEN_TABLES] = None
+
+    @property
+    def is_of_all_tables(self) -> bool:
+        return self.earlier_of_all is None
+
+    @property
+    def last_of_all(self) -> int:
+        """The version of the timeline's last erasure in all tables; 0 if there was none."""
+        return self.version if self.earlier_of_all is None else self.earlier_of_all
+
+
+decode_record = msgspec.msgpack.Decoder(ErasedOwner).decode
+
+
+def erased_timeline(view: View) -> bytes:
+    """Return the timeline with the records of all tables."""
+    return timeline_key(b"_timetier", _OWNER, view.routing.topology.buckets)
+
+
+def copies_timeline(view: View, bucket: int) -> bytes:
+    """Return the timeline with the copies of the records of a bucket's owners."""
+    return timeline_in_bucket(b"erasures", bucket, view.routing.topology.buckets)
+
+
+def _copies_of(view: View, table: str, owner: bytes) -> bytes:
+    return copies_timeline(view, bucket_of(timeline_key(table.encode(), owner, view.routing.topology.buckets)))
+
+
+def record_erasure(view: View, table: str, owner: bytes, erased: ErasedOwner) -> Script[None]:
+    """Write the record, unless a later erasure has. The groups must have been listed after the deletion.
+
+    So those of the later erasure include every group that the earlier one has to tell.
+    """
+    owners_timeline = timeline_key(table.encode(), owner, view.routing.topology.buckets)
+    # In this order, so that `copy_records` can't replace the copy by an earlier record.
+    for timeline in (erased_timeline(view), _copies_of(view, table, owner)):
+        erased = yield from _keep_later(view, timeline, record_key(table, owner), erased, owners_timeline)
+
+
+def _keep_later(
+    view: View, timeline: bytes, key: bytes, erased: ErasedOwner, owners_timeline: bytes
+) -> Script[ErasedOwner]:
+    """Put a record into a timeline, unless that has a later one. Return the one that it has then."""
+    timeout_s, conflicts = view.settings.timeout_s, 0
+    while True:
+        found = yield from read_stored(view, [timeline], [key], timeout_s)
+        stored = None if (item := found.items[0]) is None else decode_record(item.value)
+        if stored is not None and stored.version > erased.version:
+            # After a restore from survivors, a record may be ahead of its owner's timeline. That one is the earlier.
+            reached = yield from read_version(view, owners_timeline, timeout_s)
+            if stored.version <= reached:
+                return stored
+        if stored is not None and not erased.is_of_all_tables:
+            erased = msgspec.structs.replace(erased, earlier_of_all=max(erased.last_of_all, stored.last_of_all))
+        value = msgspec.msgpack.encode(erased)
+        request = WriteRequest(timeline, bytes((PUT,)), [key], [value], found.versions[0], by_item=True)
+        with suppress(VersionConflict):
+            yield from write_one(view, request, timeout_s)
+            return erased
+        conflicts += 1
+        yield Sleep(view.back_off_s(conflicts))
+
+
+def find_records(view: View, table: str, owners: list[bytes]) -> Script[Mapping[bytes, ErasedOwner | TimeTierError]]:
+    """Return the records of those owners that have one, and an error for each of whom that is unknown."""
+    if not (owners and view.has_several_groups):
+        return (yield from _read_records(view, table, owners))
+    timelines = [_copies_of(view, table, owner) for owner in owners]
+    marks = {timeline: len(owners) + at for at, timeline in enumerate(dict.fromkeys(timelines))}
+    keys = [record_key(table, owner) for owner in owners] + [HAS_ALL_KEY] * len(marks)
+    found = yield from read_items(view, ReadQueries([*timelines, *marks], keys), shared_timeout_s(view), own=True)
+    records: dict[bytes, ErasedOwner | TimeTierError] = {}
+    without_copies = []
+    for at, (owner, timeline) in enumerate(zip(owners, timelines, strict=True)):
+        mark = found.items[marks[timeline]]
+        if error := found.errors.get(at) or found.errors.get(marks[timeline]):
+            records[owner] = error
+        elif mark is None or mark.version > found.versions[at]:  # the two reads may be of different versions
+            without_copies.append(owner)
+        elif (item := found.items[at]) is not None:
+            records[owner] = decode_record(item.value)
+    return records | (yield from _read_records(view, table, without_copies))
+
+
+def _read_records(view: View, table: str, owners: Sequence[bytes]) -> Script[dict[bytes, ErasedOwner]]:
+    """Return the records of those owners that have one. While a table has few, listing costs less than looking up."""
+    timeline, timeout_s = erased_timeline(view), view.settings.timeout_s
+    keys = [record_key(table, owner) for owner in owners]
+    if len(keys) >= _MANY_OWNERS:
+        name = table.encode()
+        span = TimelineSpan(timeline, item_key(0, name + b"/"), item_key(0, name + b"0"))  # "0" follows "/"
+        page = yield from read_span(view, span, _MANY_OWNERS, timeout_s)
+        if page.next is None:
+            values = {item_key(0, item.id): item.value for item in page.items}
+            return {owner: decode_record(values[key]) for owner, key in zip(owners, keys, strict=True) if key in values}
+    items = (yield from read_stored(view, [timeline] * len(keys), keys, timeout_s)).items if keys else []
+    return {owner: decode_record(item.value) for owner, item in zip(owners, items, strict=True) if item}
+
+
+def read_all_records(view: View) -> Script[dict[bytes, bytes]]:
+    """Return the encoded records by `record_id`. Those that are written meanwhile may be missing."""
+    records: dict[bytes, bytes] = {}
+    before = b""
+    while True:
+        queries = ReadQueries([erased_timeline(view)], [before], [_PAGE_ITEMS])
+        pages = yield from read_pages(view, queries, view.settings.timeout_s, own=True)
+        if pages.errors:
+            raise pages.errors[0]
+        records.update((item.id, item.value) for item in pages.items[0])
+        if not pages.more[0]:
+            return records
+        if pages.items[0]:
+            before = item_key(0, pages.items[0][-1].id)
+
+
+def describe_lacking(lacking: Mapping[str, str]) -> list[str]:
+    """Return a line for each place that has not got the record of an erasure. `lacking`: the reason of each."""
+    return [
+        f"{place} has not got the record of the erasure, which follows by itself: {why}. Until then a restore may "
+        "bring the owner back, if the cluster is lost"
+        for place, why in lacking.items()
+    ]
+
+
+def digest_of(owner: bytes) -> bytes:
+    """Return what stands for an owner in a record, and in the state of a group."""
+    return blake2b(owner, digest_size=16).digest()
+
+
+def record_id(table: str, owner: bytes) -> bytes:
+    """Return the id of the item that is a timeline's record."""
+    return b"%b/%b" % (table.encode(), digest_of(owner))
+
+
+def digest_in(record: bytes) -> bytes:
+    """Return the digest of the owner in a `record_id`."""
+    return record.partition(b"/")[2]
+
+
+def record_key(table: str, owner: bytes) -> bytes:
+    return item_key(0, record_id(table, owner))

@@ -1,0 +1,180 @@
+"""How far the consumer groups are behind. *Pure* (scripts, see `effects.py`).
+
+It is measured as a new worker would find its work: from the stored cursors, pending entries and positions. So it needs
+no worker, and believes none. Unless the first waiting change of every owner was seen, the lag is unknown.
+"""
+
+from __future__ import annotations
+
+from ..catalog.table_changes import earliest_of, read_changes
+from ..errors import TimeTierError, Unavailable
+from ..keys import decode_token, timestamp_floor
+from ..scripting.bucket_ownership import await_move
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..status.consumers import GroupLag, unmeasured
+from ..timelines.version_bases import VersionBases
+from ..transport.spans import TimelineSpan, read_span
+from .group_calls import MOST_AT_ONCE, Noted
+from .groups import Group, list_groups
+from .membership import Membership
+from .portions import later_spans, read_entries
+from .positions import OtherGeneration, Place
+
+MOST_OWNERS = 200_000  # that one measurement of a group looks up
+NAMED_OWNERS = 10
+_PAGE_COST, _SPAN_COST, _MOVE_COST = 10, 200, 10_000  # in owners
+# When its loss is accepted, a timeline's version jumps to the time in microseconds. No count of writes gets that far.
+_JUMPED_VERSION = 10**15
+_LEAST_JUMP = 10**6
+
+Bookmarks = dict[str, tuple[str | None, str, dict[bytes, int]]]
+"""By generation: a stored cursor, a later one, and the versions of the owners between them that were behind."""
+
+
+def measure_groups(view: View, table: str | None = None, bookmarks: Bookmarks | None = None) -> Script[list[GroupLag]]:
+    """Return the lag of all groups, or of those of a table. Raises the error of listing them.
+
+    `bookmarks`: pass the same each time, and the journal is read only once for a group whose cursor stands still.
+    """
+    found, generations, bookmarks = [], set(), {} if bookmarks is None else bookmarks
+    for group in [Group(view, *names) for names in (yield from list_groups(view)) if table in (None, names[0])]:
+        lag = unmeasured(group.table, group.name)
+        try:
+            state = yield from group.read()
+            if (membership := state.membership) is None:
+                continue
+            generations.add(membership.generation)
+            yield from _Measurement(view, group, membership, lag).run(state.written_us, bookmarks)
+        except OtherGeneration:
+            lag["unknown"] = "the group is being created or reset; a worker finishes that"
+        except TimeTierError as error:
+            lag["unknown"] = error.message
+        found.append(lag)
+    for generation in bookmarks.keys() - generations:
+        del bookmarks[generation]
+    return found
+
+
+def _name_owners(lag: GroupLag, pending: list[Noted], too_long_s: float) -> None:
+    named = [(note.owner.decode(errors="backslashreplace"), note) for note in pending]
+    failing = sorted((-note.failures, name) for name, note in named if note.failures)
+    held = sorted((-note.held_s, name) for name, note in named if note.held_s > too_long_s)
+    lag["failing"] = len(failing)
+    lag["failing_owners"] = [{"owner": owner, "failures": -count} for count, owner in failing[:NAMED_OWNERS]]
+    lag["held_owners"] = [{"owner": owner, "held_s": round(-held_s, 3)} for held_s, owner in held[:NAMED_OWNERS]]
+
+
+class _Measurement:
+    """Fills in the figures of one group. They are lower bounds at every step."""
+
+    def __init__(self, view: View, group: Group, membership: Membership, lag: GroupLag) -> None:
+        self._view, self._positions, self._membership, self._lag = view, group.positions, membership, lag
+        self._behind: dict[bytes, int] = {}  # by owner: the version that it has to reach
+        self._has_jump = False
+        self._base = VersionBases(view.routing.topology.version_bases).of_table(group.table.encode())
+        self._since_us = float("inf")
+        self._budget = MOST_OWNERS
+
+    def run(self, written_us: int, bookmarks: Bookmarks) -> Script[None]:
+        lag, membership, now_s = self._lag, self._membership, self._view.wall_s()
+        alive = [
+            worker
+            for worker in membership.workers
+            if now_s - (worker.renewed_us or written_us) / 1e6 < worker.takeover_s
+        ]
+        lag["workers"] = len(alive)
+        if not membership.is_ready:
+            raise OtherGeneration
+        try:
+            pending = yield from self._positions.all_pending(membership.generation)
+            _name_owners(lag, pending, min((worker.takeover_s for worker in alive), default=0.0))
+            yield from self._add({note.owner: note.wanted for note in pending})
+            yield from self._follow(bookmarks)
+            lag["is_exact"] = not self._has_jump
+        except Unavailable as error:
+            lag["unknown"] = error.message
+        if self._since_us <= membership.created_us:  # nothing has waited for the group before it existed
+            self._since_us, lag["unknown"] = membership.created_us, ""
+        lag["lag_s"] = round(max(0.0, self._view.wall_s() - self._since_us / 1e6), 3)
+
+    def _follow(self, bookmarks: Bookmarks) -> Script[None]:
+        view, table, generation = self._view, self._lag["table"].encode(), self._membership.generation
+        cursor = earliest_of(
+            view, table, [assignment.cursor for assignment in self._membership.assignments if assignment.partitions]
+        )
+        stored = cursor
+        if generation in bookmarks and bookmarks[generation][0] == stored:
+            _, cursor, behind = bookmarks[generation]
+            yield from self._add(behind)
+        while True:
+            found = yield from read_changes(view, table, cursor)
+            cursor = found.cursor
+            yield from self._add(found.versions)
+            if len(self._behind) <= MOST_AT_ONCE:
+                bookmarks[generation] = stored, cursor, dict(self._behind)
+            if found.more:
+                self._spend(_PAGE_COST + len(found.versions))
+            elif found.is_moving:
+                self._spend(_MOVE_COST, "buckets are being handed over to another storage group")
+                yield from await_move(view, 4)
+            else:
+                return
+
+    def _add(self, versions: dict[bytes, int]) -> Script[None]:
+        """Count those of some owners that are behind these versions."""
+        owners, lag = [owner for owner, version in versions.items() if version > self._behind.get(owner, 0)], self._lag
+        for start in range(0, len(owners), MOST_AT_ONCE):
+            some = owners[start : start + MOST_AT_ONCE]
+            places, problems = yield from self._positions.read(self._membership.generation, some)
+            places = [place for place in places if place.position < versions[place.owner]]
+            new = [place for place in places if place.owner not in self._behind]
+            for owner, _, position, _ in places:
+                lag["versions"] += self._versions_between(self._behind.get(owner, position), versions[owner])
+                self._behind[owner] = versions[owner]
+            lag["owners"] = len(self._behind)
+            yield from self._date(new)
+            if problems:
+                raise Unavailable(min(problems.values()))
+
+    def _versions_between(self, low: int, high: int) -> int:
+        """Return how many versions follow `low` up to `high`. Of an unknown jump, only the last one counts."""
+        if low < self._base < high < self._base + _LEAST_JUMP:
+            return high - self._base  # it has jumped after a restore
+        if high < _JUMPED_VERSION or high - low < _LEAST_JUMP:
+            return high - low
+        self._has_jump = True
+        return 1
+
+    def _date(self, places: list[Place]) -> Script[None]:
+        """Find out when the first change after each of these positions was written."""
+        while places and self._since_us > self._membership.created_us:
+            found, problems = yield from read_entries(self._view, places, only_times=True)
+            self._lag["unknown"] = min(problems.values(), default=self._lag["unknown"])
+            self._since_us = min([self._since_us, *(log.entries[0].written for log in found.values() if log.entries)])
+            for place in [asked for asked in places if asked.timeline in found and not found[asked.timeline].entries]:
+                if self._since_us > self._membership.created_us:
+                    yield from self._date_by_items(place)
+            places = [place for place in places if place.timeline not in found and place.timeline not in problems]
+
+    def _date_by_items(self, place: Place) -> Script[None]:
+        """Do the same beyond the log: an item knows its version, and when that was written."""
+        self._spend(_SPAN_COST)
+        for first, last in (yield from later_spans(self._view, place, self._behind[place.owner])):
+            span = TimelineSpan(place.timeline, timestamp_floor(first), b"", oldest=True)
+            while True:
+                page = yield from read_span(self._view, span, _SPAN_COST, self._view.settings.timeout_s)
+                written = {item.version: item.written_us for item in page.items if item.version > place.position}
+                self._since_us = min([self._since_us, *written.values()])
+                if max(place.position, self._base) + 1 in written:
+                    return
+                self._spend(_SPAN_COST)
+                if page.next is None or (page.items and page.items[-1].timestamp > last):
+                    break
+                span = span.beyond(decode_token(page.next) + b"\x00")
+        self._lag["unknown"] = "the first change that waits for an owner has left the log, and no item has its time"
+
+    def _spend(self, cost: int, reason: str = "there are too many changes to look at") -> None:
+        self._budget -= cost
+        if self._budget < 0:
+            raise Unavailable(reason)

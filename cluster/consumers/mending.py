@@ -1,0 +1,190 @@
+"""Makes the state of consumer groups usable again after a loss was accepted. *Pure* (scripts, see `effects.py`).
+
+Each of its timelines may then lack any item, or have an older one in its place. Work may come again, so positions may
+be lost. But none may be skipped, which takes these steps. All of them may be repeated.
+
+| damaged | would be | becomes |
+|---|---|---|
+| a partition's record | no work for the whole group | that of the group, without positions |
+| pending entries | owners that stay behind | all owners are compared again |
+| the membership | gone, or of another generation | that of the partitions, without workers and cursors |
+| the list of groups | a group that erasure and backups miss | complete |
+| an owner's timeline | items that `timetier erase` had deleted | deleted again, by the record of the erasure |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from contextlib import suppress
+from itertools import count
+
+from ..catalog.erasure_records import decode_record, erased_timeline, record_id
+from ..catalog.timeline_listing import list_timelines
+from ..errors import Unavailable, VersionConflict
+from ..keys import bucket_prefix, decode_token, item_key, owner_in, split_timeline
+from ..messages import DELETE
+from ..scripting.effects import Script, Sleep
+from ..scripting.view import View
+from ..timelines.packed_items import Item
+from ..transport.single_calls import read_stored, write_one
+from ..transport.spans import TimelineSpan, read_span
+from ..transport.write_requests import WriteRequest, wipe_of
+from .former_leases import LeaseRecorder
+from .group_calls import Progress
+from .group_erasure import await_recalls, recall_work
+from .groups import Group
+from .membership import Membership
+from .positions import STATE_TABLE, OtherGeneration, PartitionRecord
+
+_PAGE = 1_000
+_MOST_CONFLICTS = 20  # in a row, with the writers of an erased owner
+
+
+def group_of(view: View, timeline: bytes) -> Group | None:
+    """Return the group that a timeline of `STATE_TABLE` belongs to; None for the list of groups."""
+    names = owner_in(timeline).decode().split("/")
+    return Group(view, *names[:2]) if len(names) > 1 else None
+
+
+def mend_list(view: View) -> Script[None]:
+    """List each group that has a membership. Raises the store's errors."""
+    cursor = bucket_prefix(0)
+    while cursor:
+        found, cursor = yield from list_timelines(view, STATE_TABLE, b"", cursor, _PAGE, brief=True)
+        for listed in found:
+            group = group_of(view, listed.timeline)
+            if group is not None and listed.timeline == group.membership_timeline:
+                state = yield from group.read()
+                if state.membership is not None and not state.is_listed:
+                    yield from group.add_to_list()
+
+
+def mend_group(view: View, group: Group, accepted: Set[bytes]) -> Script[bool]:
+    """Mend a group, of whose timelines these were `accepted`. Return whether it exists. Raises the store's errors."""
+    if group.membership_timeline in accepted:
+        yield from _mend_membership(view, group, accepted)
+    for conflicts in count(1):
+        state = yield from group.read()
+        if (membership := state.membership) is None:
+            if (yield from group.align_partitions(None, state.version)):
+                return False
+            continue
+        with suppress(VersionConflict, OtherGeneration):
+            if (yield from _mend_partitions(group, membership, state.version)):
+                yield from _compare_all_owners(view, group, membership.generation)
+                break
+        yield Sleep(view.back_off_s(conflicts))
+    if not state.is_listed:
+        yield from group.add_to_list()
+    yield from group.notify_workers()
+    return True
+
+
+def _mend_membership(view: View, group: Group, accepted: Set[bytes]) -> Script[None]:
+    """Replace the membership by what the partitions tell of it: they follow it in each creation, reset and removal."""
+    positions, leases = group.positions, LeaseRecorder(view, group.table, group.name)
+    for conflicts in count(1):
+        state = yield from group.read()
+        found, states = state.membership, (yield from positions.states(range(positions.count)))
+        intact = {
+            its.record for timeline, its in zip(positions.timelines, states, strict=False) if timeline not in accepted
+        }
+        records = {record for record in intact or {its.record for its in states} if record is not None}
+        if intact == {None}:
+            if found is not None and found.is_ready:  # so it was removed since
+                yield from group.remove()
+            return
+        if not records and found is None and not state.is_listed:
+            return
+        fresh = group.new_membership("now" if any(record.is_skipping for record in records) else "all")
+        if len(records) == 1 and None not in intact and fresh.start == "all":  # else workers prepare it anew
+            fresh.generation = records.pop().generation
+            fresh.is_ready = True
+        if found is not None:
+            fresh.created_us = found.created_us
+            yield from leases.record(found.generation, [worker.heartbeat for worker in found.workers])
+        with suppress(VersionConflict):
+            yield from group.write(fresh, state.version)
+            return
+        yield Sleep(view.back_off_s(conflicts))
+
+
+def _mend_partitions(group: Group, membership: Membership, version: int) -> Script[bool]:
+    """Give each partition the record of the group. Return False if anything has changed meanwhile."""
+    if not membership.is_ready:
+        return (yield from group.align_partitions(membership, version))
+    positions, record = group.positions, PartitionRecord(membership.generation)
+    states = yield from positions.states(range(positions.count))
+    outdated = {partition: state for partition, state in enumerate(states) if state.record != record}
+    # After the partitions: they may belong to a later generation by now.
+    if (present := (yield from group.read()).membership) is None or present.generation != membership.generation:
+        return False
+    if not (yield from positions.replace(outdated, record)):
+        return False
+    # An entry that was deleted may be back. Saving its owner removes it, if the position has reached it.
+    pending = yield from positions.all_pending(membership.generation)
+    yield from positions.save(membership.generation, [Progress(entry.owner) for entry in pending])
+    return True
+
+
+def _compare_all_owners(view: View, group: Group, generation: str) -> Script[None]:
+    """Drop the cursors: they have passed owners whose pending entries or positions may be lost."""
+    for conflicts in count(1):
+        state = yield from group.read()
+        if (membership := state.membership) is None or membership.generation != generation:
+            raise OtherGeneration
+        for assignment in membership.assignments:
+            assignment.cursor = None
+            assignment.claim = state.version + 1  # so its worker begins anew, and doesn't store the cursor that it has
+        with suppress(VersionConflict):
+            yield from group.write(membership, state.version)
+            return
+        yield Sleep(view.back_off_s(conflicts))
+
+
+def delete_erased_items(view: View, timeline: bytes) -> Script[bool]:
+    """Delete the items of an application's timeline that are from before its erasure. Return whether it had any.
+
+    Raises the store's errors.
+    """
+    _, table, owner = split_timeline(timeline)
+    key, timeout_s = item_key(0, record_id(table.decode(), owner)), view.settings.timeout_s
+    (record,) = (yield from read_stored(view, [erased_timeline(view)], [key], timeout_s)).items
+    if record is None:
+        return False
+    erased = decode_record(record.value)
+
+    def is_erased(item: Item) -> bool:
+        # After a restore from survivors, the record's version may have been given to a later write.
+        return item.version < erased.version and item.written_us <= record.written_us
+
+    for conflicts in range(1, _MOST_CONFLICTS + 1):
+        version, old, has_others = yield from _sort_out(view, timeline, is_erased)
+        if not old:
+            return False
+        with suppress(VersionConflict):
+            if has_others:
+                for start in range(0, len(old), _PAGE):
+                    keys = old[start : start + _PAGE]
+                    request = WriteRequest(timeline, bytes((DELETE,)) * len(keys), keys, [b""] * len(keys), version)
+                    version = yield from write_one(view, request, timeout_s)
+                return True
+            version = yield from write_one(view, wipe_of(timeline, version), timeout_s)
+            recalling = recall_work(view, owner, {table.decode(): version}, of_all_tables=erased.is_of_all_tables)
+            yield from await_recalls(view, (yield from recalling))
+            return True
+        yield Sleep(view.back_off_s(conflicts))
+    raise Unavailable("it has items that were erased, and keeps being written: stop that")
+
+
+def _sort_out(view: View, timeline: bytes, is_erased: Callable[[Item], bool]) -> Script[tuple[int, list[bytes], bool]]:
+    """Return a version, the keys of the erased items from then on, and whether there are others."""
+    span, versions, keys, has_others = TimelineSpan(timeline, b"", b""), [], [], False
+    while True:
+        page = yield from read_span(view, span, _PAGE, view.settings.timeout_s)
+        versions.append(page.version)
+        keys += [item_key(item.timestamp, item.id) for item in page.items if is_erased(item)]
+        has_others |= not all(map(is_erased, page.items))
+        if page.next is None:
+            return versions[0], keys, has_others
+        span = span.beyond(decode_token(page.next))

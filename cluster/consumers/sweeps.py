@@ -1,0 +1,246 @@
+"""Hands out the deletions that have left the log. *Pure* (scripts, see `effects.py`).
+
+Their keys are gone, but a replica knows in which spans of time they were (`messages/deletion_summary.py`). A *sweep*
+hands out as "clear_range" the gaps that the existing items leave in these spans, or a "clear" if the whole timeline was
+deleted. So no item comes again for it. It takes as many portions as it needs, and leaves the position where it is.
+
+1. A sweep covers the deletions up to a version, `through`. It ends before any item after the position is handed out.
+2. Up to `through`, these items come from strong reads, not from a log, which could bring back what the sweep removed.
+   What such a read finds can only be deleted later, and so belongs to the next sweep.
+3. Until the position has reached `through`, the owner's pending entry has the sweep. If it is lost, another begins.
+
+Expired items leave gaps too. So a gap ends at the horizon, unless a deletion has covered all of its span. Below a
+horizon that was lowered, a span of several deletions does not tell the two apart: there only `missed_deletions` is set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import ClassVar, NamedTuple
+
+import msgspec
+
+from ..blocks.link import former_horizon_key, horizon_key
+from ..client.changes import Change
+from ..errors import InvalidRequest, TimeTierError
+from ..gates import Gate
+from ..keys import (
+    MAX_ID_BYTES,
+    MAX_TIMESTAMP,
+    MIN_TIMESTAMP,
+    bucket_of,
+    decode_token,
+    item_key,
+    system_timeline,
+    table_in,
+    timestamp_floor,
+)
+from ..messages.changes import DELETION_SUMMARIES
+from ..messages.deletion_summary import DeletedTimes, DeletionSummary, all_times
+from ..scripting.bucket_ownership import shared_timeout_s
+from ..scripting.effects import Script
+from ..scripting.view import View
+from ..timelines.deleted_spans import bound_position
+from ..timelines.packed_items import Item
+from ..transport.read_requests import ReadQueries
+from ..transport.reads_and_writes import read_items
+from ..transport.spans import TimelineSpan, read_span
+from .group_calls import OwnerChanges, unreadable
+from .positions import Place
+
+PORTION_GAPS = 1_000  # a portion ends with the page that reaches so many
+_END = timestamp_floor(MAX_TIMESTAMP + 1)
+
+_Range = tuple[bytes, bytes]  # of item keys: low <= key < high
+
+
+class Sweep(msgspec.Struct, array_like=True, frozen=True):
+    """The deletions up to the version `through` are handed out, except for those in `spans` from the key `after` on.
+
+    `cleared`: the last version among them that is known to have deleted the whole timeline, or 0.
+    """
+
+    gate: ClassVar[Gate] = DELETION_SUMMARIES
+
+    through: int
+    cleared: int = 0
+    spans: tuple[DeletedTimes, ...] = ()
+    after: bytes = b""
+
+    @property
+    def is_unfinished(self) -> bool:
+        return bool(self.spans) and self.after != _END
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @staticmethod
+    def decode(encoded: bytes) -> Sweep:
+        """Invert `encode`. b"" stands for no sweep. Raises InvalidRequest."""
+        try:
+            return _decoder.decode(encoded) if encoded else _NO_SWEEP
+        except msgspec.MsgspecError:
+            raise InvalidRequest("the sweep is malformed: pass that of the owner's last portion or note") from None
+
+
+_decoder = msgspec.msgpack.Decoder(Sweep)
+_NO_SWEEP = Sweep(0)
+
+
+class Sweeping(NamedTuple):
+    """An owner's `place` and unfinished `sweep`. `items`: all of its timeline, oldest first, if they were read."""
+
+    place: Place
+    sweep: Sweep
+    items: Sequence[Item] | None = None
+
+
+def new_sweep(summary: DeletionSummary, position: int, *, was_tried: bool) -> Sweep | None:
+    """Return the sweep that a position needs, None if nothing was deleted since. `was_tried`: see `Wanted`.
+
+    If it is `cleared`, a "clear" is all that it has to hand out.
+    """
+    if summary.cleared > position:
+        return Sweep(summary.through, summary.cleared, tuple(summary.spans), _END)
+    spans = tuple(span for span in summary.spans if span.version > position)
+    if summary.unknown > position and (position or was_tried):  # a new group needs no gaps between all old items
+        spans += (all_times(summary.unknown),)
+    return Sweep(summary.through, 0, spans) if spans or summary.unknown > position else None
+
+
+def clearing(place: Place, sweep: Sweep, *, has_items: bool) -> OwnerChanges:
+    """Return the portion with the "clear" of a sweep."""
+    change = Change(place.owner, sweep.cleared, "clear", 0, b"", b"", 0, not has_items)
+    version = place.position if has_items else sweep.through
+    return OwnerChanges(place.owner, place.position, version, [change], True, False, "", place.done_us, sweep.encode())
+
+
+def progress_to(portion: OwnerChanges, count: int) -> bytes:
+    """Return the sweep of a portion of gaps, of which the first `count` are done: some, but not all."""
+    rest, end = Sweep.decode(portion.sweep), portion.changes[count - 1].end
+    assert end is not None, "only the last gap is without an end"
+    return msgspec.structs.replace(rest, after=item_key(*end)).encode()
+
+
+def next_gaps(view: View, owners: Sequence[Sweeping]) -> Script[list[OwnerChanges]]:
+    """Return the next portion of each sweep."""
+    portions, found = [], []
+    for place, sweep, items in owners:
+        ranges = _ranges([(span.first, span.last) for span in sweep.spans], sweep.after)
+        try:
+            gaps, after = (yield from _read_gaps(view, place, ranges)) if items is None else _all_gaps(ranges, items)
+        except TimeTierError as error:
+            portions.append(unreadable(place.owner, place.position, error.message))
+            continue
+        has_later = items is None or any(item.version > place.position for item in items)
+        found.append((place, msgspec.structs.replace(sweep, after=after), gaps, has_later))
+    horizons = yield from _read_horizons(view, [place for place, *_ in found])  # last, since they rise
+    for (place, sweep, gaps, has_later), its in zip(found, horizons, strict=True):
+        if isinstance(its, TimeTierError):
+            portions.append(unreadable(place.owner, place.position, its.message))
+            continue
+        changes = _as_changes(place, _common(gaps, _ranges([_unexpired(span, *its) for span in sweep.spans])))
+        if changes and not has_later:
+            changes[-1] = changes[-1]._replace(is_last=True)
+        version = place.position if has_later else sweep.through
+        is_doubtful = any(_unexpired(span, *its) != _unexpired(span, its[0], MIN_TIMESTAMP) for span in sweep.spans)
+        portion = OwnerChanges(place.owner, place.position, version, changes, bool(changes) or is_doubtful)
+        portions.append(portion._replace(done_us=place.done_us, sweep=sweep.encode()))
+    return portions
+
+
+def _read_gaps(view: View, place: Place, ranges: list[_Range]) -> Script[tuple[list[_Range], bytes]]:
+    """Return the first gaps in some ranges, and the key up to which that is all of them."""
+    gaps: list[_Range] = []
+    for low, high in ranges:
+        if len(gaps) >= PORTION_GAPS:
+            return gaps, low
+        span = TimelineSpan(place.timeline, low, b"" if high == _END else high, oldest=True)
+        page = yield from read_span(view, span, PORTION_GAPS, view.settings.timeout_s)
+        keys = [item_key(item.timestamp, item.id) for item in page.items]
+        if page.next is not None:
+            reached = decode_token(page.next) + (b"\x00" if keys else b"")
+            return gaps + list(_gaps(low, reached, keys)), reached
+        gaps += _gaps(low, high, keys)
+    return gaps, _END
+
+
+def _all_gaps(ranges: list[_Range], items: Sequence[Item]) -> tuple[list[_Range], bytes]:
+    return list(_common(_gaps(b"", _END, [item_key(item.timestamp, item.id) for item in items]), ranges)), _END
+
+
+def _gaps(low: bytes, high: bytes, keys: Iterable[bytes]) -> Iterator[_Range]:
+    """Yield what some ascending keys leave of a range."""
+    for key in keys:
+        yield low, key
+        low = key + b"\x00"
+    if low < high:
+        yield low, high
+
+
+def _common(gaps: Iterable[_Range], ranges: list[_Range]) -> Iterator[_Range]:
+    for low, high in gaps:
+        yield from ((max(low, start), min(high, end)) for start, end in ranges if start < high and low < end)
+
+
+def _ranges(spans: Iterable[tuple[int, int]], after: bytes = b"") -> list[_Range]:
+    """Return the keys from `after` on within some first and last times, as disjoint and ascending ranges."""
+    ranges = ((max(after, timestamp_floor(first)), timestamp_floor(last + 1)) for first, last in joined_times(spans))
+    return [(low, high) for low, high in ranges if low < high]
+
+
+def joined_times(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return spans of first and last times that neither overlap nor touch, ascending."""
+    joined: list[tuple[int, int]] = []
+    for first, last in sorted(spans):
+        if joined and first <= joined[-1][1] + 1:
+            first, earlier_last = joined.pop()
+            last = max(last, earlier_last)
+        if first <= last:
+            joined.append((first, last))
+    return joined
+
+
+def _unexpired(span: DeletedTimes, horizon: int, former: int) -> tuple[int, int]:
+    """Return the times of a span whose gaps stem from deletions. `former`: the highest horizon that was lowered."""
+    if span.is_whole:
+        return span.first, span.last
+    # Items below a former horizon were written anew, and one instant is as near as a summary comes to naming them.
+    return max(span.first, horizon, former if span.width else horizon), span.last
+
+
+def _as_changes(place: Place, gaps: Iterable[_Range]) -> list[Change]:
+    changes = []
+    for low, high in gaps:
+        start, end = _first_item_from(low), None if high == _END else bound_position(high)
+        if start is not None and (end is None or start < end):
+            changes.append(Change(place.owner, place.position + 1, "clear_range", *start, b"", 0, False, end))
+    return changes
+
+
+def _first_item_from(low: bytes) -> tuple[int, bytes] | None:
+    """Return the least timestamp and id that an item at or above a bound can have, so that calls take it as `since`."""
+    timestamp, item_id = bound_position(low) or (MIN_TIMESTAMP, b"")
+    if len(item_id) <= MAX_ID_BYTES:
+        return timestamp, item_id
+    if stem := item_id[:MAX_ID_BYTES].rstrip(b"\xff"):
+        return timestamp, stem[:-1] + bytes((stem[-1] + 1,))
+    return (timestamp + 1, b"") if timestamp < MAX_TIMESTAMP else None
+
+
+def _read_horizons(view: View, places: Sequence[Place]) -> Script[list[tuple[int, int] | TimeTierError]]:
+    """Return for each place its horizon and its former horizon, or why they can't be read."""
+    if not places:
+        return []
+    table, timelines = table_in(places[0].timeline), [system_timeline(bucket_of(place.timeline)) for place in places]
+    found: list[list[int | TimeTierError]] = []
+    for key in (horizon_key(table), former_horizon_key(table)):  # in this order, as one may just turn into the other
+        read = yield from read_items(
+            view, ReadQueries(timelines, [key] * len(places)), shared_timeout_s(view), own=True
+        )
+        times = [int.from_bytes(item.value, "little", signed=True) if item else MIN_TIMESTAMP for item in read.items]
+        found.append([read.errors.get(at, time) for at, time in enumerate(times)])
+    return [
+        now if isinstance(now, TimeTierError) else former if isinstance(former, TimeTierError) else (now, former)
+        for now, former in zip(*found, strict=True)
+    ]

@@ -1,0 +1,350 @@
+"""Writes with an idempotency key, which any client may repeat. Replicas remember them: `replica/state/receipts.py`.
+
+Each request has a *tag*: a hash of the key and its scope, and one of what the request writes. A replica that finds the
+key in a receipt gives the first answer if the content is the same, and else refuses. So the log of each timeline
+decides which attempt is applied.
+
+The request id is a hash of the key, its scope and the whole call. If the call's bytes depend on the table's unit, or on
+the order of sets and dicts, it also has an *alias* that does not (`call_digests.py`). A receipt with either answers the
+request, whatever its tag. Release 0.8 knows calls only by these two, so they are what its clients and receipts share
+with this one.
+
+Each batch of `Table.write` has a key of its own for its id and alias. Its tags are made from the caller's key, and from
+the number of batches that each owner has had before (`idempotency/owner_turns.py`).
+
+A `OnceKey` has no tag. Its alias is a hash of the key alone. So the first call with it answers all others, and a
+replica that finds the alias with another id says that the call has differed.
+
+An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
+effect after the caller was told that none did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import repeat
+from operator import add
+from types import MappingProxyType
+from typing import Any, Self
+from uuid import UUID
+
+import msgspec
+from msgspec.structs import replace
+from xxhash import xxh32_digest
+
+from ..errors import InvalidRequest, ItemExists, KeyReused, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
+from ..keys import MAX_VALUE_BYTES, split_timeline
+from ..messages import APPEND, DELETE, ONLY_REPLAY, PUT
+from ..placement.topology import Topology
+from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
+from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
+from ..timelines.holds import Hold
+from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, TAGS_AND_HOLDS, without_tag
+from ..timelines.times import MICROSECONDS
+from .batch import version_conflict
+from .write_requests import PlainPuts, UnsureConflict, WriteRequest, are_versions, mutations_in, timelines_in
+
+Outcomes = list[int | TimeTierError]
+WriteOne = Callable[[WriteRequest], Awaitable[int]]
+ReadVersion = Callable[[bytes], Awaitable[int]]
+WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
+
+_HASH_BYTES = 16 - len(KEYED)
+_USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class IdempotencyKey(str):
+    """A checked key. Equal keys of another `scope` have nothing to do with it.
+
+    `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
+    gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
+    of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
+    `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets.
+
+    For a batch of `Table.write`, `whole` is the caller's key. `turns`: by owner, how many batches it has had before;
+    `turn` for the owners that are not in it.
+    """
+
+    scope = ""
+    origin = b""
+    hold_in: Callable[[int], Hold] | None = None
+    whole: IdempotencyKey | None = None
+    turns: Mapping[bytes, int] = MappingProxyType({})
+    turn = 0
+    is_first = False
+    refusal: TimeTierError | None = None
+    digest = b""
+    unordered_form: Callable[[bytes], bytes | None] | None = None
+
+    @classmethod
+    def of(cls, key: str | UUID | None) -> Self | None:
+        """Check the argument `idempotency_key`. Raises InvalidRequest."""
+        if key is None or isinstance(key, cls):
+            return key
+        if not isinstance(key, str | UUID) or not key:
+            raise InvalidRequest(f"idempotency_key={key!r}: pass a str that is not empty, or a UUID")
+        return cls(key)
+
+    def with_(self, **changes: Any) -> Self:
+        """Return a copy with other attributes."""
+        changed = str.__new__(type(self), self)  # `copy` takes ten times as long
+        vars(changed).update(vars(self), **changes)
+        return changed
+
+    def to_bytes(self) -> bytes:
+        """Return the key as UTF-8."""
+        return self.encode(errors="surrogatepass")
+
+    def request_id_for(self, content: object) -> bytes:
+        """Return the id that all attempts of a call with this content share."""
+        call = self.scope, self.to_bytes(), content
+        return KEYED + sha256(_encode(call)).digest()[:_HASH_BYTES]
+
+    def applied_to(self, requests: Sequence[WriteRequest], topology: Topology) -> Sequence[WriteRequest]:
+        """Give the requests of a call, at most one for each timeline, their ids. Large values may be heads already."""
+        request_id = self._id_for(requests)
+        alias = self._alias_for(requests)
+        is_open = TAGS_AND_HOLDS.is_open(topology.cluster_version)
+        last_ids = self._last_ids(requests, topology.buckets) if is_open else []
+        if type(requests) is PlainPuts and self.refusal is None and not alias:
+            requests.request_id, requests.tags = request_id, last_ids
+            return requests
+        each = list(requests)
+        for request, last in zip(each, last_ids or repeat(b""), strict=False):
+            request.request_id, request.alias = request_id, alias + last
+            if self.refusal is not None or request.only_replays:
+                request.if_version = ONLY_REPLAY
+        return each
+
+    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
+        """Return for each request what follows its alias; [] for nothing."""
+        if type(requests) is PlainPuts:
+            contents = map(add, requests.keys, _shortened_all(requests.values))
+        else:
+            contents = map(_content_for_timeline, requests)
+        if not self.turns:
+            return list(map(self._start_of_tag(self.turn).__add__, map(xxh32_digest, contents)))
+        turns = list(map(self.turn_of, timelines_in(requests)))
+        starts = {turn: self._start_of_tag(turn) for turn in set(turns)}
+        return list(map(add, map(starts.get, turns), map(xxh32_digest, contents)))
+
+    def turn_of(self, timeline: bytes) -> int:
+        """Return how many batches of its `Table.write` a timeline has had before this one."""
+        return self.turns.get(split_timeline(timeline)[2], self.turn)
+
+    def _start_of_tag(self, turn: int) -> bytes:
+        key = (self.whole or self).to_bytes()
+        return (TAG + sha256(_encode((self.scope, key, turn) if turn else (self.scope, key))).digest())[:TAG_KEY_BYTES]
+
+    def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        return self.request_id_for(_content_of(requests))
+
+    def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        """Return the alias of a call, b"" if it needs none.
+
+        That of appends without a time is the id that they have in a table of microseconds. So there they need none.
+        """
+        if self.digest:
+            # A digest may come over HTTP. No receipt could answer a call with other appends.
+            appends = [(one.timeline, one.kinds.count(APPEND)) for one in requests if APPEND in one.kinds]
+            return self.request_id_for(("call", self.digest, appends))
+        if type(requests) is PlainPuts or not any(APPEND in one.kinds and _has_other_unit(one) for one in requests):
+            return b""
+        usual = [replace(one, keys=_in_usual_unit(one.keys)) for one in requests]
+        return self.request_id_for(_content_of(usual))
+
+    def note_answer(self, *, differed: bool) -> None:
+        """Record whether a call with this key was answered in the place of one with another id."""
+
+    def error_for(self, error: TimeTierError) -> TimeTierError:
+        """Return the error of the call, given that of this attempt: "surely not applied" speaks for all attempts."""
+        if self.refusal is not None and isinstance(error, VersionConflict):
+            return self.refusal
+        if not isinstance(error, Unavailable) or self.is_first:
+            return error
+        return OutcomeUnknown(
+            f"this attempt failed ({_cause_in(error)}), but another one with its idempotency key may have been "
+            "applied: retry with the same key",
+            retry_after_s=error.retry_after_s,
+            **_group_in(error),
+        )
+
+
+class OnceKey(IdempotencyKey):
+    """An `idempotency_key` that stands for one write to a timeline, whatever its content: `OnceKey("reply/42")`.
+
+    The first call with it is applied. Later calls write nothing to that timeline and get the first one's answer, for
+    `storage.keys_for` (24 hours). If they append more items than the first, its last position is repeated for these.
+    `Table.write` does not take such a key.
+    """
+
+    _differed: list[bool]  # shared with the copies that a call makes
+
+    def __new__(cls, key: str | UUID) -> Self:
+        made = super().__new__(cls, str(IdempotencyKey.of(key or "")))
+        made._differed = [False]
+        return made
+
+    @property
+    def differed(self) -> bool:
+        """Whether the last call with this object was not applied, because a call with other arguments came first."""
+        return self._differed[0]
+
+    def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        # Calls that are equal by their digests must not count as different.
+        return self._of_group().request_id_for(("once", self.digest or _content_of(requests)))
+
+    def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
+        return self._of_group().request_id_for("once")
+
+    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
+        return [] if self.hold_in is None else [self.hold_in(buckets).listed()] * len(requests)
+
+    def _of_group(self) -> IdempotencyKey:
+        return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
+
+    def note_answer(self, *, differed: bool) -> None:
+        self._differed[0] = differed
+
+
+def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
+    """Return the error of a keyed write of which an earlier attempt may have been applied, or may still be.
+
+    Only the timeline's log speaks for all attempts. It has the receipts behind `ItemExists` and `KeyReused`, and it
+    never returns to a version that it has passed. But it may yet reach an `if_version` that lies ahead.
+    """
+    is_passed = isinstance(error, VersionConflict) and error.version > if_version
+    if is_passed or isinstance(error, ItemExists | KeyReused | OutcomeUnknown):
+        return error
+    advice = "The write may or may not have been applied: read before you retry"
+    return OutcomeUnknown(f"{_cause_in(error)}. {advice}", **_group_in(error))
+
+
+def _group_in(error: TimeTierError) -> dict[str, str]:
+    """Return the field that names a group that is down, if the error has it."""
+    return {"group": group} if (group := error.fields.get("group")) else {}
+
+
+def _cause_in(error: TimeTierError) -> str:
+    return error.message.replace("; the write was not applied", "")
+
+
+def _has_other_unit(request: WriteRequest) -> bool:
+    return any(len(key) == len(_USUAL_UNIT) and key != _USUAL_UNIT for key in request.keys)
+
+
+def _content_of(requests: Sequence[WriteRequest]) -> object:
+    """Return all that a call writes. Ids made from it are on disk, so it must stay the same in later releases."""
+    first = requests[0]
+    columns: Sequence[object]
+    if len(requests) == 1:
+        columns, values = (first.timeline, first.if_version, first.kinds, first.keys), first.values
+    else:
+        conditions, counts, kinds, keys, values = mutations_in(requests, range(len(requests)))
+        columns = timelines_in(requests), conditions, counts, kinds, keys
+    return columns, _shortened_all(values), first.keep_last, first.by_item
+
+
+def _content_for_timeline(request: WriteRequest) -> bytes:
+    """Return what a tag is made from, which must stay the same too. A version as a condition is no part of it."""
+    values, asks_for_item = _shortened_all(request.values), request.by_item and request.if_version < 0
+    if request.kinds == bytes((PUT,)) and not asks_for_item:
+        return request.keys[0] + values[0]
+    return _encode((request.kinds, _in_usual_unit(request.keys), values, request.keep_last, asks_for_item))
+
+
+def _in_usual_unit(keys: list[bytes]) -> list[bytes]:
+    return [_USUAL_UNIT if len(key) == len(_USUAL_UNIT) else key for key in keys]
+
+
+def _shortened_all(values: list[bytes]) -> list[bytes]:
+    for value in values:
+        if len(value) == HEAD_BYTES or len(value) > MAX_VALUE_BYTES:
+            return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
+    return values
+
+
+def shortened(value: bytes) -> bytes:
+    """Return the same bytes for a large value and for the head of any upload of it."""
+    is_large = len(value) > MAX_VALUE_BYTES
+    return fingerprint(Head(b"", 0, 0, len(value), checksum_of(value)).encode() if is_large else value)
+
+
+def nothing_instead_of(request: WriteRequest) -> WriteRequest:
+    """Return an attempt of a keyed request that changes nothing. It ends with `is_unchanged` unless another has won."""
+    if_version = ONLY_REPLAY if request.if_version == ONLY_REPLAY else -1
+    return WriteRequest(
+        request.timeline, bytes((DELETE,)), [NO_ITEM_KEY], [b""], if_version, request.request_id, alias=request.alias
+    )
+
+
+async def write_one_once(
+    write: WriteOne, read_version: ReadVersion, topology: Topology, request: WriteRequest, key: IdempotencyKey
+) -> int:
+    """Apply a request under a key, by a function that sends requests. Return its version, or raise its error.
+
+    `read_version`: a strong read, whose result `write` then passes on as seen.
+    """
+    (attempt,) = key.applied_to([request], topology)
+    is_in_doubt = False
+    try:
+        try:
+            version = await write(attempt)
+        except UnsureConflict:
+            is_in_doubt = True
+            attempt = nothing_instead_of(request)
+            attempt.alias = without_tag(attempt.alias)  # it ends this call, and leaves the key to one that succeeds
+            version = await write(attempt)
+        except VersionConflict as conflict:
+            if key.is_first or not attempt.alias or conflict.version <= attempt.if_version:
+                raise
+            version = await _later_answer(conflict, write, read_version, attempt)
+    except TimeTierError as error:
+        raise after_doubt(key.error_for(error)) if is_in_doubt else key.error_for(error) from None
+    key.note_answer(differed=attempt.differed)
+    if attempt.is_unchanged:
+        raise version_conflict(request.timeline, version, request.if_version)
+    return version
+
+
+async def _later_answer(
+    conflict: VersionConflict, write: WriteOne, read_version: ReadVersion, request: WriteRequest
+) -> int:
+    """Return the answer of a call that has used the key after the version of a conflict. Without one, raise that.
+
+    A replica that lags can tell that a condition has failed for good, and still lack such a receipt.
+    """
+    current = await read_version(request.timeline)
+    if current > conflict.version:
+        # It can't be applied any more, so no value has to travel again.
+        request.values, request.guard, request.known_size_bytes = [b""] * len(request.keys), NO_GUARD, -1
+        try:
+            return await write(request)
+        except VersionConflict as again:
+            if again.version < current:
+                request.if_version = ONLY_REPLAY  # which a majority decides, at the price of a Prepare
+                with suppress(VersionConflict):
+                    return await write(request)
+    raise conflict
+
+
+async def write_all_once(
+    write: WriteAll, topology: Topology, requests: Sequence[WriteRequest], key: IdempotencyKey
+) -> Outcomes:
+    """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
+    try:
+        outcomes = await write(attempts := key.applied_to(requests, topology))
+    except TimeTierError as error:
+        raise key.error_for(error) from None
+    key.note_answer(differed=type(attempts) is not PlainPuts and any(one.differed for one in attempts))
+    if are_versions(outcomes):
+        return outcomes
+    outcomes = [one if isinstance(one, int) else key.error_for(one) for one in outcomes]
+    if key.refusal is not None and all(one is key.refusal for one in outcomes):
+        raise key.refusal
+    if isinstance(first := outcomes[0], KeyReused) and all(isinstance(one, KeyReused) for one in outcomes):
+        raise first
+    return outcomes

@@ -1,0 +1,36 @@
+"""Reads and writes of stored items that raise their errors, for scripts. *Pure*."""
+
+from __future__ import annotations
+
+from ..errors import TimeTierError
+from ..keys import MIN_TIMESTAMP, timestamp_floor
+from ..scripting.effects import Script
+from ..scripting.view import View
+from .read_requests import ItemResults, ReadQueries
+from .reads_and_writes import read_items, read_pages, write
+from .write_requests import WriteRequest
+
+
+def write_one(view: View, request: WriteRequest, timeout_s: float, *, any_time: bool = False) -> Script[int]:
+    """Apply a request, and return its version."""
+    (outcome,) = yield from write(view, [request], timeout_s, any_time=any_time)
+    if isinstance(outcome, TimeTierError):
+        raise outcome
+    return outcome
+
+
+def read_stored(view: View, timelines: list[bytes], keys: list[bytes], timeout_s: float) -> Script[ItemResults]:
+    """Read items as they are stored. These reads don't count as an application's."""
+    found = yield from read_items(view, ReadQueries(timelines, keys), timeout_s, own=True)
+    if found.errors:
+        raise found.errors[min(found.errors)]
+    return found
+
+
+def read_version(view: View, timeline: bytes, timeout_s: float) -> Script[int]:
+    """Return the version of a timeline."""
+    empty_page = ReadQueries([timeline], [timestamp_floor(MIN_TIMESTAMP)], [1])
+    found = yield from read_pages(view, empty_page, timeout_s, own=True)
+    if found.errors:
+        raise found.errors[0]
+    return found.versions[0]

@@ -1,0 +1,113 @@
+"""`TableUnit`: what a table's timestamps count, and the rule that refuses numbers in another unit (*pure*).
+
+A timestamp in the wrong unit is valid, but decades away: its item expires at once or sinks never, and as a bound it
+takes all items or none. The years 2001 to 2099 have a separate range of numbers in each unit, so a number in the range
+of another unit is a mistake. Small numbers, from programs that count 1, 2, 3, are in none of the ranges.
+
+The rule is for bare numbers only. Dates say what they mean, and so do items and positions, by which whatever is stored
+can be read, copied and deleted. So it is applied where a caller's arguments are read, and not by the replicas.
+"""
+
+from __future__ import annotations
+
+import operator
+from bisect import bisect
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple, Protocol
+
+from ..errors import InvalidRequest
+from ..placement.topology import CHECKED_UNITS, TablePolicy
+from ..timelines.times import is_digits
+
+_FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
+_UNITS = {1: "seconds", 1_000: "milliseconds", 1_000_000: "microseconds", 1_000_000_000: "nanoseconds"}
+_EDGES = [edge_s * unit for unit in _UNITS for edge_s in (_FIRST_S, _END_S)]
+_BETWEEN_EDGES = [None, *(one for unit in _UNITS for one in (unit, None))]
+_YEAR_S = 31_556_952
+
+
+class TablePolicies(Protocol):
+    """What a client knows of the tables at present. It is replaced, and never changed."""
+
+    @property
+    def cluster_version(self) -> int: ...
+
+    def policy(self, table: str) -> TablePolicy | None: ...
+
+
+class TableUnit(NamedTuple):
+    """The unit in which a call converts its times: `per_second` of them make a second in the `table`.
+
+    `checks_deleted_spans`: the rule holds for their bounds. `checks_all`: it holds for all writes and bounds.
+    """
+
+    table: str
+    per_second: int
+    checks_deleted_spans: bool = False
+    checks_all: bool = False
+
+    @classmethod
+    def of(cls, table: str, policy: TablePolicy, cluster_version: int) -> TableUnit:
+        """While an upgrade is unfinished no table can declare that it has no times. So only losses are refused then."""
+        checks_all = CHECKED_UNITS.is_open(cluster_version) or policy.retention > 0
+        return cls(table, policy.per_second, policy.has_times, policy.has_times and checks_all)
+
+    @property
+    def unchecked(self) -> TableUnit:
+        """The same unit, for numbers that are known to be in it."""
+        return TableUnit(self.table, self.per_second)
+
+    def refusal(self, name: str, given: Any) -> InvalidRequest | None:
+        """Return the error if a valid argument is a bare number in another unit. `name`: of the argument or option."""
+        if given is None or not self.checks_all:
+            return None
+        if type(given) is not int:
+            if hasattr(type(given), "__index__"):
+                given = operator.index(given)
+            elif is_digits(given):
+                given = int(given)
+            else:
+                return None
+        meant = other_unit(given, self.per_second)
+        return None if meant is None else self._error(name, given, meant)
+
+    def check(self, name: str, given: Any) -> None:
+        """Raise the `refusal`, if there is one."""
+        if (refusal := self.refusal(name, given)) is not None:
+            raise refusal
+
+    def _error(self, name: str, number: int, meant: int) -> InvalidRequest:
+        own = self.per_second
+        return InvalidRequest(
+            f"{name}={number} is {_date(number / own)} in table {self.table!r}, which counts {_UNITS[own]}. If it is "
+            f"in {_UNITS[meant]} ({_date(number / meant)}), pass {number * own // meant}, or a date. To name an item "
+            "that is stored with this timestamp, pass its id too, or the item. If the table's timestamps are no "
+            f"times, run `timetier tables set {self.table} --timestamps numbers`",
+            reason="other unit",
+        )
+
+
+def changed_unit(table: str, per_second: int) -> InvalidRequest:
+    """Return the error for a call whose times were converted before the table got this unit."""
+    return InvalidRequest(
+        f"table {table!r} counts {_UNITS.get(per_second, 'another unit')} now, but the times of this call are in "
+        "another unit: repeat it, with dates or with numbers in that unit"
+    )
+
+
+def other_unit(timestamp: int, own: int) -> int | None:
+    """Return the unit that a timestamp seems to be in, unless that is `own`. Units are given as counts per second."""
+    meant = _BETWEEN_EDGES[bisect(_EDGES, timestamp)]
+    return None if meant == own or own not in _UNITS else meant
+
+
+def are_plain(least: int, greatest: int, own: int) -> bool:
+    """Return whether it is certain that no number of a range is in another unit than `own`."""
+    return greatest < _FIRST_S or (_FIRST_S * own <= least and greatest < _END_S * own)
+
+
+def _date(seconds: float) -> str:
+    """Return the date of a time since 1970, the year alone if it is beyond what Python's dates reach."""
+    if seconds < 250_000_000_000:
+        return str((datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)).date())
+    return f"the year {1970 + int(seconds / _YEAR_S):_}"

@@ -1,0 +1,41 @@
+"""The versions at which watches begin: only what a majority proves counts."""
+
+from __future__ import annotations
+
+from random import Random
+
+from fakes.client_model import make_topology
+from support.client_settings import client_settings
+from support.play_script import play_script
+from timetier.cluster.keys import timeline_key
+from timetier.cluster.messages import AskVersions, Message, Open, Versions, pack_i64
+from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
+from timetier.cluster.scripting.view import View
+from timetier.cluster.transport.current_versions import current_versions
+
+BALLOT = (0, (0, 1, 1))
+NAMES = [timeline_key(b"moments", owner, 1024) for owner in (b"same", b"behind", b"open", b"accepted", b"moved")]
+
+
+def found(*answers: Versions | CallFailed) -> dict[bytes, int]:
+    view = View(make_topology(), now=lambda: 0.0, random=Random(1), settings=client_settings())
+
+    def carry_out(effect: list[Call] | Sleep) -> list[Message | CallFailed]:
+        assert isinstance(effect, list)
+        assert [call.message for call in effect] == [AskVersions(NAMES)] * 2, "two of three are a majority"
+        return list(answers)
+
+    return play_script(current_versions(view, NAMES, 1.0), carry_out).versions
+
+
+def test_only_what_both_answers_prove_is_found() -> None:
+    first = Versions(pack_i64([4, 7, 5, 2, -1]), [Open(2, BALLOT), Open(3, BALLOT)], [1, 1, 1])
+    second = Versions(pack_i64([4, 6, 5, 2, 9]), [Open(1, BALLOT), Open(3, BALLOT)], [1, 1, 1])
+    assert found(first, second) == {NAMES[0]: 4, NAMES[1]: 7, NAMES[3]: 3}
+
+
+def test_a_failed_call_and_a_replica_that_was_replaced_prove_nothing() -> None:
+    fine = Versions(pack_i64([1] * 5), [], [1, 1, 1])
+    assert len(found(fine, fine)) == 5
+    assert found(fine, CallFailed("storage-0-1", "away", sent=False)) == {}
+    assert found(fine, Versions(pack_i64([1] * 5), [], [2, 1, 1])) == {}
