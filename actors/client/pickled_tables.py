@@ -9,15 +9,17 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 
 from ...cluster.client import pickling
-from ...cluster.client.arguments import table_bytes, timeline_of
-from ...cluster.client.changes import BaseWatch, Change
+from ...cluster.client.arguments import timeline_of
+from ...cluster.client.changes import BaseWatch
 from ...cluster.client.store_interface import UNKNOWN_BUCKETS, TableStore
 from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
 from ...cluster.client.table import AsyncTable
 from ...cluster.client.typed.codec import Codec, codec_of
 from ...cluster.client.warned import Warned
 from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
+from ...cluster.keys import table_bytes
 from ...cluster.placement.topology import TablePolicy
+from ...cluster.transport.changes import Change
 from ...cluster.transport.table_unit import TablePolicies
 from ...cluster.version import CLUSTER_VERSION
 from ..runtime.blocking_calls import in_thread

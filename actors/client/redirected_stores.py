@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial, wraps
 from typing import Any, Self, TypeVar
 
-from ...cluster.client.arguments import table_bytes
 from ...cluster.client.changes import OwnersLike
 from ...cluster.client.loop_thread import run_on
 from ...cluster.client.store import AsyncStore
@@ -23,7 +22,7 @@ from ...cluster.client.typed.codec import Codec, codec_of
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.connection.following import FollowingClient
 from ...cluster.errors import InvalidRequest, Unavailable
-from ...cluster.keys import Identifier
+from ...cluster.keys import Identifier, table_bytes
 from ...cluster.timelines.packed_items import Item
 from ..runtime.store_choice import local_store_for
 from .connection import connect_application

@@ -26,7 +26,6 @@ from ...cluster.admin.disk_use import ask_space
 from ...cluster.admin.explanation import Explanation
 from ...cluster.admin.item_places import Places, find_places
 from ...cluster.admin.tiers import Survey, survey
-from ...cluster.client.arguments import table_bytes
 from ...cluster.config.model import Config
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.dashboard import pages
@@ -40,7 +39,7 @@ from ...cluster.dashboard.tiers import tiers, totals
 from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_owner, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from ...cluster.http.gateway.tls import Certificate
-from ...cluster.keys import owner_bytes, timeline_key
+from ...cluster.keys import owner_bytes, table_bytes, timeline_key
 from ...cluster.large.explanation import explain_with_parts
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event

@@ -23,7 +23,6 @@ from typing import Any
 
 from ..carriers.base import Carrier
 from ..catalog.horizon_lowering import explained_horizons
-from ..client.arguments import table_bytes
 from ..errors import Expired, InvalidRequest, TimeTierError, Unavailable, VersionConflict
 from ..keys import (
     MIN_TIMESTAMP,
@@ -32,6 +31,7 @@ from ..keys import (
     owner_text,
     split_item_key,
     split_timeline,
+    table_bytes,
     timeline_key,
     timestamp_floor,
 )

@@ -26,7 +26,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ..blocks.link import FENCE_KEY, decode_horizon, encode_horizon, former_horizon_key, hold_key, horizon_key
-from ..client.arguments import erase_request
 from ..errors import InvalidRequest, TimeTierError, Unavailable, VersionConflict
 from ..keys import (
     MIN_TIMESTAMP,
@@ -48,6 +47,7 @@ from ..timelines.fences import LOWERED_HORIZONS, new_expiry_id
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
+from ..transport.write_requests import erase_request
 from .erasure_records import ErasedOwner, find_records
 from .timeline_listing import ListedTimeline, list_timelines, patient_call
 

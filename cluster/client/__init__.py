@@ -12,3 +12,5 @@ what both do.
 `owner_erasure.py` erases an owner, and `erasure_records.py` remembers that.
 `chunk_*.py` migrate the large values of earlier releases.
 """
+
+from . import changes, former_paths, types  # noqa: F401  (see `former_paths.py`)

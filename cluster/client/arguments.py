@@ -20,12 +20,10 @@ from ..keys import (
     MAX_CALL_BYTES,
     MAX_ID_BYTES,
     MAX_OWNER_BYTES,
-    MAX_TABLE_BYTES,
     MAX_TIMESTAMP,
     MAX_VALUE_BYTES,
     MIN_ITEM_KEY_BYTES,
     MIN_TIMESTAMP,
-    TABLE_NAME,
     TEXT_OR_BYTES,
     Identifier,
     check_id,
@@ -36,10 +34,9 @@ from ..keys import (
     timeline_key,
     timestamp_floor,
 )
-from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ..messages import APPEND, DELETE, PUT, WIPE
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import chunks_at
-from ..timelines.deleted_spans import span_key
 from ..timelines.times import MICROSECONDS, Time, checked_timestamp
 from ..transport.columns import item_columns, put_columns, timeline_keys_of
 from ..transport.read_requests import ReadQueries
@@ -80,23 +77,6 @@ class GroupedWrites(NamedTuple):
         for request in requests:
             request.if_version = version
         return requests
-
-
-def table_bytes(name: str) -> bytes:
-    """Encode the name of a table as bytes. Raises InvalidRequest or TooLarge."""
-    if not isinstance(name, str):
-        raise InvalidRequest(f"table={name!r} is a {type(name).__name__}: pass str")
-    if not name:
-        raise InvalidRequest("table is empty: pass its name")
-    try:
-        raw = str.encode(name)
-    except UnicodeEncodeError:
-        raise InvalidRequest(f"table={name!r} can't be encoded as UTF-8") from None
-    if len(raw) > MAX_TABLE_BYTES:
-        raise TooLarge(f"table has {len(raw)} bytes, the limit is {MAX_TABLE_BYTES} bytes", limit=MAX_TABLE_BYTES)
-    if not TABLE_NAME.fullmatch(name):
-        raise InvalidRequest(f"table={name!r}: use only A-Z a-z 0-9 _ . - and don't start with _")
-    return raw
 
 
 def checked_key(timestamp: Place, item_id: Identifier, per_second: int) -> bytes:
@@ -190,14 +170,6 @@ def wipe_request(table: bytes, buckets: int, owner: Identifier, if_version: int 
     """Create a request that deletes a whole timeline. Raises InvalidRequest or TooLarge."""
     timeline = timeline_of(table, owner, buckets)
     return WriteRequest(timeline, bytes((WIPE,)), [b""], [b""], checked_if_version(if_version))
-
-
-def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int, keep_last: int = 0) -> WriteRequest:
-    """Create a request that deletes the items with low <= item key < high, except the newest `keep_last`.
-
-    `if_version`: -1 for none.
-    """
-    return WriteRequest(timeline, bytes((ERASE,)), [span_key(low, high)], [b""], if_version, keep_last=keep_last)
 
 
 def append_request(

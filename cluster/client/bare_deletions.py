@@ -20,9 +20,9 @@ from ..messages import APPEND, DELETE, ERASE, WIPE
 from ..timelines.deleted_spans import span_of
 from ..transport.batch import describe_timeline
 from ..transport.keyed_writes import IdempotencyKey, Outcomes
+from ..transport.pages import Page
 from ..transport.spans import TimelineSpan
 from ..transport.write_requests import WriteRequest
-from .types import Page
 
 ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]
 WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey | None], Awaitable[Outcomes]]

@@ -10,48 +10,23 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from itertools import islice
 from numbers import Integral, Real
 from types import TracebackType
-from typing import Any, Generic, Literal, NamedTuple, Self
+from typing import Any, Generic, Self
 from uuid import UUID
 
 from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES, Identifier
 from ..support.formatting import seconds
 from ..timelines.packed_items import V
+from ..transport.changes import (
+    Change,
+    Kind,  # noqa: F401  (see `former_paths.py`)
+)
 from . import arguments
 from .watch_marks import NO_CLUSTER, WatchMark
 
 LONGEST_TIMEOUT_S = 1e9  # a longer time-out counts as none
 
-Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
 OwnersLike = Identifier | Iterable[Identifier]
-
-
-class Change(NamedTuple, Generic[V]):
-    """One change of a timeline, as returned by `Table.watch`.
-
-    `owner`: as it was passed to `watch`. `version`: of the timeline after this change. `kind` is one of:
-
-    * "put": the item with `timestamp`, `id` and `value` was written, or replaced.
-    * "delete": the item with `timestamp` and `id` was deleted, if it existed.
-    * "clear": the whole timeline was deleted.
-    * "clear_range": all items from (`timestamp`, `id`) up to but not including `end` were deleted. `end` is also a pair
-      of timestamp and id, or None for no upper bound.
-    * "restart": forget what you know of this timeline. Its items follow as "put", maybe mixed with new changes. With
-      the next `is_last` you have all of them, or the newest ones if the watch has a `restart_limit`.
-
-    Fields that a kind does not name mean nothing. `written_us`: when the change was written, in microseconds since
-    1970; 0 for a restart. `is_last`: no further change has this version, so a watch can resume after it.
-    """
-
-    owner: Any
-    version: int
-    kind: Kind
-    timestamp: int
-    id: bytes
-    value: V
-    written_us: int = 0
-    is_last: bool = True
-    end: tuple[int, bytes] | None = None
 
 
 class BaseWatch(ABC, Generic[V]):

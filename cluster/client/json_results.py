@@ -16,7 +16,7 @@ from ..errors import BadValue, InvalidRequest, TimeTierError
 from ..keys import Identifier, owner_bytes
 from ..placement.topology import TablePolicy
 from ..support.formatting import text_fields
-from .changes import Change
+from ..transport.changes import Change
 from .typed.pydantic_models import dump_model
 
 _TIMESTAMPS = {"timestamp", "end_timestamp", "newest", "expired_before"}

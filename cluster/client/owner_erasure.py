@@ -14,10 +14,10 @@ from ..catalog.owner_tables import tables_of_owner
 from ..catalog.table_drop import require_table
 from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
-from ..keys import owner_text, timeline_key
+from ..keys import owner_text, table_bytes, timeline_key
 from ..scripting.drive import drive
 from ..transport.spans import TimelineSpan
-from .arguments import table_bytes, wipe_request
+from .arguments import wipe_request
 from .store_interface import TableStore
 from .types import Erasure
 

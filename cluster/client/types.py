@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any, Generic, NamedTuple
 
-from ..keys import Identifier, encode_token, item_key
-from ..timelines.packed_items import Item, V
+from ..keys import Identifier
+from ..timelines.packed_items import (
+    Item,  # noqa: F401  (see `former_paths.py`)
+    V,
+)
 from ..timelines.times import Time
-from ..transport.columns import page_tokens
-from ..transport.read_requests import PageResults
+from ..transport.pages import Page  # noqa: F401  (see `former_paths.py`)
 from .bounds import Place
-
-
-class Page(NamedTuple, Generic[V]):
-    """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
-
-    `next`: the token for the next page (see `Table.timeline`), None at the end. Large items may shorten any page. With
-    `oldest_first` so may concurrent writes, and behind very many deleted items it can even be empty.
-    """
-
-    items: list[Item[V]]
-    version: int
-    next: str | None
 
 
 class Put(NamedTuple, Generic[V]):
@@ -96,20 +85,6 @@ class ItemAddress(NamedTuple):
 AddressLike = ItemAddress | tuple[Identifier, Place] | tuple[Identifier, Place, Identifier]
 AppendLike = tuple[Identifier, V] | tuple[Identifier, V, Time | None]
 PutLike = Put[V] | tuple[Identifier, Place, V] | tuple[Identifier, Place, V, Identifier]
-
-
-_new_page: Callable[[tuple[list[Item], int, str | None]], Page] = partial(tuple.__new__, Page)  # like `_make`, but in C
-
-
-def to_pages(results: PageResults) -> list[Page[Any]]:
-    """Convert results to pages."""
-    tokens = page_tokens(results.items, bytes(results.more))
-    if tokens is None:
-        tokens = [
-            encode_token(item_key(items[-1].timestamp, items[-1].id)) if more else None
-            for items, more in zip(results.items, results.more, strict=True)
-        ]
-    return list(map(_new_page, zip(results.items, results.versions, tokens, strict=True)))
 
 
 class Erasure(dict[str, int | None]):

@@ -23,11 +23,11 @@ from ..timelines.chunks import is_in_chunks, is_reference
 from ..timelines.heads import head_of, length_of
 from ..timelines.packed_items import Item
 from ..transport.columns import has_head
+from ..transport.pages import Page
 from ..transport.read_requests import ItemResults, PageResults, ReadQueries
 from ..transport.single_calls import write_one
 from ..transport.write_requests import PlainPuts, WriteRequest, bytes_in
 from .feeds import FeedQuery, MergedItems
-from .types import Page
 
 T = TypeVar("T")
 

@@ -13,12 +13,12 @@ from typing import Annotated, Literal, NamedTuple, Protocol
 from msgspec import Meta, Struct, field
 
 from ..catalog.table_changes import ChangesPage
-from ..client.changes import Change
 from ..errors import InvalidRequest
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
 from ..messages.changes import DELETION_SUMMARIES
 from ..support.backoff import doubled_s
 from ..timelines.partitions import PARTITIONS
+from ..transport.changes import Change
 
 MOST_AT_ONCE = 1_000  # owners in one call, and workers of one group
 LEAST_TAKEOVER_S, MOST_TAKEOVER_S = 0.5, 3_600.0

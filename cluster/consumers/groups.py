@@ -22,9 +22,8 @@ from typing import NamedTuple
 import msgspec
 
 from ..catalog.table_changes import earliest_of, positions_in, read_changes
-from ..client.arguments import table_bytes
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
-from ..keys import bucket_of, item_key, timeline_key
+from ..keys import bucket_of, item_key, table_bytes, timeline_key
 from ..messages import DELETE, PUT
 from ..messages.changes import DELETION_SUMMARIES
 from ..scripting.effects import Script, Sleep

@@ -16,8 +16,6 @@ from ..blocks.link import horizon_key
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
 from ..catalog.timeline_listing import patient_call
-from ..client.changes import Change
-from ..client.watches.watch import changes_of
 from ..errors import Unavailable
 from ..keys import (
     MAX_TIMESTAMP,
@@ -48,6 +46,7 @@ from ..scripting.effects import CallFailed, Script, reason_of
 from ..scripting.view import View
 from ..timelines.heads import length_of
 from ..timelines.packed_items import Item
+from ..transport.changes import Change, changes_of
 from ..transport.columns import has_head
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages

@@ -21,7 +21,6 @@ from typing import ClassVar, NamedTuple
 import msgspec
 
 from ..blocks.link import former_horizon_key, horizon_key
-from ..client.changes import Change
 from ..errors import InvalidRequest, TimeTierError
 from ..gates import Gate
 from ..keys import (
@@ -42,6 +41,7 @@ from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.deleted_spans import bound_position
 from ..timelines.packed_items import Item
+from ..transport.changes import Change
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items
 from ..transport.spans import TimelineSpan, read_span

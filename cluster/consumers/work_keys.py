@@ -18,12 +18,11 @@ from typing import Annotated, Any
 import msgspec
 
 from ..catalog.erasure_records import digest_of
-from ..client.arguments import table_bytes
-from ..client.changes import Change
 from ..errors import InvalidRequest, Rejected
-from ..keys import item_key, owner_bytes, timeline_key
+from ..keys import item_key, owner_bytes, table_bytes, timeline_key
 from ..timelines.holds import Hold
 from ..timelines.partitions import partition_of
+from ..transport.changes import Change
 from ..transport.keyed_writes import IdempotencyKey, OnceKey
 from .group_calls import checked_group
 from .positions import POSITION, RECORD, position_timelines

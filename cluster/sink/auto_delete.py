@@ -11,14 +11,13 @@ counts. Only those that have too many, or may have more in blocks than was count
 from __future__ import annotations
 
 from ..catalog.timeline_listing import find_idle, list_timelines
-from ..client.arguments import erase_request
 from ..errors import TimeTierError, VersionConflict
 from ..keys import bucket_prefix
 from ..placement.bucket_set import BucketSet
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..transport.reads_and_writes import write
-from ..transport.write_requests import wipe_of
+from ..transport.write_requests import erase_request, wipe_of
 from .run import SinkRun, TableSink
 from .storage_calls import current_versions
 

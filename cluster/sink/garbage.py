@@ -35,12 +35,12 @@ from math import log2
 import msgspec
 
 from ..catalog.drop_links import notes_timeline
-from ..client.types import Page, to_pages
 from ..errors import TimeTierError, VersionConflict
 from ..keys import item_key, parts_table
 from ..messages import DELETE
 from ..scripting.effects import Script, Sleep
 from ..support import formatting
+from ..transport.pages import Page, to_pages
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_pages, write
 from ..transport.single_calls import read_stored

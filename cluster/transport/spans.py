@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from ..client.types import Page
 from ..errors import TimeTierError
 from ..keys import encode_token, item_key
 from ..messages import OK, Message, ReadSpan, ReadSpans, SpanPart, SpanParts, pack_u32
@@ -15,6 +14,7 @@ from ..scripting.view import View
 from ..timelines.packed_items import Item
 from .batch import MAX_MESSAGE_ITEMS, Response
 from .first_round import ask_first_choices, time_left_s
+from .pages import Page
 from .read_requests import ReadQueries
 from .reads_and_writes import ReadBatch, read_pages
 from .write_requests import picked

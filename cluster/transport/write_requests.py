@@ -13,7 +13,8 @@ from typing import Any, TypeVar, overload
 import msgspec
 
 from ..errors import Rejected, VersionConflict
-from ..messages import PUT, WIPE, pack_i64, pack_u32
+from ..messages import ERASE, PUT, WIPE, pack_i64, pack_u32
+from ..timelines.deleted_spans import span_key
 from ..timelines.fences import NO_GUARD
 from .lanes import ListShape
 from .table_unit import TableUnit
@@ -223,3 +224,11 @@ class WriteShape(ListShape):
 
     def errors(self, results: list[Any]) -> list[Any]:
         return [] if are_versions(results) else [result for result in results if type(result) is not int]
+
+
+def erase_request(timeline: bytes, low: bytes, high: bytes, if_version: int, keep_last: int = 0) -> WriteRequest:
+    """Create a request that deletes the items with low <= item key < high, except the newest `keep_last`.
+
+    `if_version`: -1 for none.
+    """
+    return WriteRequest(timeline, bytes((ERASE,)), [span_key(low, high)], [b""], if_version, keep_last=keep_last)

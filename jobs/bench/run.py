@@ -17,9 +17,9 @@ import numpy as np
 
 from ...cluster.client.store import AsyncStore
 from ...cluster.client.table import AsyncTable
-from ...cluster.client.types import Page
 from ...cluster.errors import TimeTierError, Unavailable
 from ...cluster.timelines.packed_items import Item
+from ...cluster.transport.pages import Page
 from .data import PER_OWNER, Dataset, Key, Write
 from .report import figures, merging, sample, storage_counters
 from .workloads import WORKLOADS, Bench, Timing, Workload, check, check_pages, load

@@ -65,7 +65,7 @@ async def _reset_horizon(cluster: ClusterOptions, table: str) -> None:
     from ...actors.client.connection import connect_async
     from ...cluster.catalog.horizon_lowering import lower_horizon
     from ...cluster.catalog.table_drop import require_table
-    from ...cluster.client.arguments import table_bytes
+    from ...cluster.keys import table_bytes
     from ...cluster.scripting.drive import drive
 
     table_bytes(table)

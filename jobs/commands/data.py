@@ -25,8 +25,8 @@ from .common import (
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Table
-    from ...cluster.client.types import Page
     from ...cluster.timelines.packed_items import Item
+    from ...cluster.transport.pages import Page
 
 id_option = click.option(
     "--id", "item_id", default="", help="Id that distinguishes items with the same timestamp.  [default: empty]"
@@ -252,7 +252,7 @@ def _bound(before: str | None) -> str | int | None:
 
 
 def _rest(opened: Table, owner: bytes, page: Page) -> Page:
-    from ...cluster.client.types import Page
+    from ...cluster.transport.pages import Page
 
     items = list(page.items)
     while page.next is not None:

@@ -235,7 +235,7 @@ async def _plan_drop(namespace: str, name: str) -> TableSize:
     from ...actors.client.connection import connect_async
     from ...cluster.catalog.table_drop import require_table
     from ...cluster.catalog.table_listing import table_size
-    from ...cluster.client.arguments import table_bytes
+    from ...cluster.keys import table_bytes
     from ...cluster.scripting.drive import drive
 
     table_bytes(name)

@@ -12,10 +12,11 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 from ...cluster.catalog.owner_pages import OwnersPage
-from ...cluster.client.types import AddressLike, Page
+from ...cluster.client.types import AddressLike
 from ...cluster.errors import TimeTierError
 from ...cluster.keys import MIN_TIMESTAMP
 from ...cluster.timelines.packed_items import Item
+from ...cluster.transport.pages import Page
 from .rows import ItemBatch
 
 ITEMS_A_PAGE = 10_000  # reading as many items costs about as much as a page of owners, which may scan all buckets

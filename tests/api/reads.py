@@ -13,9 +13,9 @@ import pytest
 from timetier import to_json
 from timetier.cluster.admin.explain import MAX_ITEM_BLOCKS
 from timetier.cluster.admin.explanation import BOTH, COLD, LIVE, STORAGE
-from timetier.cluster.client.types import Page
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.transport.pages import Page
 
 from .bad_values import BadValues, stored
 from .model import BOUNDS, DAY_S, POLICIES, START_S, Key, Owner, raw

@@ -22,8 +22,9 @@ from ...consumers.state import Delivery, Options, Outcome
 from ...consumers.work_keys import work_key
 from ...errors import InvalidRequest, OutcomeUnknown
 from ...timelines.packed_items import V
+from ...transport.changes import Change
 from ...transport.keyed_writes import OnceKey
-from ..changes import Change, checked_timeout
+from ..changes import checked_timeout
 from .worker import Worker
 
 T = TypeVar("T")

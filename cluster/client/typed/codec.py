@@ -14,8 +14,9 @@ from ...errors import BadValue, Corrupt, InvalidRequest, Unavailable, with_resul
 from ...keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES
 from ...timelines.packed_items import Item
 from ...transport.keyed_writes import IdempotencyKey
+from ...transport.pages import Page
 from ..batches import Batch
-from ..types import Page, in_put_order
+from ..types import in_put_order
 from .encodings import Encoding, bad_value, encoding_of
 
 T = TypeVar("T")

@@ -27,18 +27,16 @@ from contextlib import suppress
 
 from ...blocks.link import horizon_key
 from ...errors import Unavailable
-from ...keys import MIN_TIMESTAMP, bucket_of, item_key, split_item_key, system_timeline, timestamp_floor
-from ...messages import DELETE, ERASE, WIPE, WatchedEntry
+from ...keys import MIN_TIMESTAMP, bucket_of, item_key, system_timeline, timestamp_floor
 from ...scripting.drive import drive
 from ...scripting.view import View
 from ...timelines.chunks import is_whole
-from ...timelines.deleted_spans import bound_position, span_of
-from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.packed_items import Item
 from ...transport.batch import WORK_TIMEOUT_FACTOR
+from ...transport.changes import Change, changes_of
 from ...transport.current_versions import CurrentVersions, current_versions
 from ...transport.read_requests import PageResults, ReadQueries
-from ..changes import BaseWatch, Change, Kind
+from ..changes import BaseWatch
 from ..store_interface import TableStore, check_loop
 from ..watch_marks import WatchMark
 from ..whole_values import WholeValues
@@ -382,24 +380,3 @@ async def _update_horizons(store: TableStore, cursors: Sequence[WatchCursor]) ->
     for cursor, position in zip(cursors, positions, strict=True):
         cursor.horizon = horizons[bucket_of(cursor.timeline)]  # lower than before if it was reset
         cursor.checked = position
-
-
-def changes_of(owner: str | bytes, entry: WatchedEntry, horizon: int) -> list[Change]:
-    """Return the changes of an entry, without items that have expired."""
-    changes = []
-    for kind, key, value in zip(entry.kinds, entry.keys, entry.values, strict=True):
-        if key == NO_ITEM_KEY:
-            continue
-        if kind == ERASE:
-            low, high = map(bound_position, span_of(key))
-            first = low or (MIN_TIMESTAMP, b"")
-            changes.append(Change(owner, entry.version, "clear_range", *first, b"", entry.written, False, high))
-            continue
-        timestamp, item_id = split_item_key(key) if key else (0, b"")
-        name: Kind = "clear" if kind == WIPE else "delete" if kind == DELETE else "put"
-        if name == "put" and timestamp < horizon:
-            continue
-        changes.append(Change(owner, entry.version, name, timestamp, item_id, value, entry.written, is_last=False))
-    if changes:
-        changes[-1] = changes[-1]._replace(is_last=True)
-    return changes

@@ -30,7 +30,7 @@ from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
 from ...client.typed.codec import codec_of
-from ...client.types import Erasure, IssuedLink, IssuedToken, Page
+from ...client.types import Erasure, IssuedLink, IssuedToken
 from ...client.warned import Warned, pass_on
 from ...client.watch_marks import WatchMark
 from ...consumers.group_calls import GroupCalls, checked_group
@@ -53,6 +53,7 @@ from ...keys import (
     owner_bytes,
     split_item_key,
     split_timeline,
+    table_bytes,
     timestamp_floor,
 )
 from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
@@ -61,6 +62,7 @@ from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
 from ...timelines.request_stamps import TAGS_AND_HOLDS
 from ...transport.keyed_writes import IdempotencyKey
+from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...transport.spans import TimelineSpan
 from ...transport.write_requests import WriteRequest
@@ -171,7 +173,7 @@ class RemoteStore(TableStore):
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
         if self._closed:
             raise InvalidRequest("the store is closed: connect again")
-        raw, facts = arguments.table_bytes(name), self._policies.facts
+        raw, facts = table_bytes(name), self._policies.facts
         if name not in facts.tables and "*" not in facts.tables:
             raise Forbidden(f"the token {facts.name!r} is not for table {name!r}, only for {', '.join(facts.tables)}")
         policy = self._policies.policy(name)
@@ -195,7 +197,7 @@ class RemoteStore(TableStore):
         progress: Callable[[int, int], None] | None = None,
         idempotency_key: str | UUID | None = None,
     ) -> DroppedTable:
-        path, key = _path(arguments.table_bytes(name)), IdempotencyKey.of(idempotency_key)
+        path, key = _path(table_bytes(name)), IdempotencyKey.of(idempotency_key)
         dropped = await self._call("DELETE", path, types.DroppedTable, effect="drop", key=key)
         if progress is not None:
             progress(1, 1)  # a gateway reports only the end

@@ -15,12 +15,13 @@ from typing import Protocol
 import msgspec
 from msgspec import UNSET
 
-from ...client.changes import BaseWatch, Change
+from ...client.changes import BaseWatch
 from ...client.store_interface import check_loop
 from ...client.watch_marks import NO_CLUSTER, WatchMark
 from ...errors import OutcomeUnknown, ProtocolError, Unauthorized, Unavailable
 from ...keys import owner_bytes
 from ...support.backoff import Backoff
+from ...transport.changes import Change
 from ..schema import events
 from ..schema.consumers import change_of
 from ..schema.errors import Problem, error_of

@@ -13,13 +13,13 @@ from typing import Any
 from ...client.feeds import FeedQuery, MergedItems
 from ...client.item_conditions import pop_once
 from ...client.table import AsyncTable, unit_of, with_unit
-from ...client.types import Page
 from ...client.whole_values import PAGE_BYTES, memory_from
 from ...keys import MAX_VALUE_BYTES
 from ...messages import ITEM_BYTES
 from ...timelines.packed_items import Item
 from ...transport.columns import has_head
 from ...transport.keyed_writes import IdempotencyKey
+from ...transport.pages import Page
 from ...transport.spans import TimelineSpan
 from ...transport.write_requests import WriteRequest
 from .limits import Call

@@ -7,9 +7,9 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 
 import msgspec
 
-from ...client.changes import Change
 from ...keys import owner_bytes
 from ...timelines.chunks import is_whole
+from ...transport.changes import Change
 from ..schema import events, json_values
 from ..schema.large_json import PIECE_BYTES
 from ..schema.names import split

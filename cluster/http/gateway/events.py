@@ -18,7 +18,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from ...client.arguments import timeline_of
-from ...client.changes import Change, watched_timelines
+from ...client.changes import watched_timelines
 from ...client.watch_marks import NO_CLUSTER, starts_of
 from ...client.watches.watch import OUTAGE_PAUSE_S, STEPS_PER_TURN, AsyncWatch
 from ...client.whole_values import PAGE_BYTES
@@ -27,6 +27,7 @@ from ...keys import owner_bytes
 from ...timelines.chunks import is_whole
 from ...timelines.heads import is_head, length_of
 from ...timelines.packed_items import Item
+from ...transport.changes import Change
 from ..schema import events
 from ..schema.errors import problem_of
 from ..schema.names import joined, split

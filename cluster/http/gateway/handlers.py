@@ -18,7 +18,6 @@ from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.idempotency.call_digests import with_digest
 from ...client.owner_erasure import checked_tables, spread_erasures
 from ...client.table import unit_of, unless_refused
-from ...client.types import Page, to_pages
 from ...client.whole_values import joined_bytes
 from ...errors import (
     Corrupt,
@@ -35,6 +34,7 @@ from ...scripting.drive import drive
 from ...timelines.heads import length_of
 from ...timelines.packed_items import Item
 from ...transport.columns import has_head
+from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
 from ...transport.spans import TimelineSpan, version_if_short
 from ...transport.write_requests import WriteRequest

@@ -7,9 +7,8 @@ from typing import Any
 
 from msgspec import UNSET
 
-from ...client.arguments import table_bytes
 from ...errors import InvalidRequest
-from ...keys import owner_bytes, owner_text
+from ...keys import owner_bytes, owner_text, table_bytes
 from ..schema import types
 from ..schema.names import joined
 from .derived_tokens import sign

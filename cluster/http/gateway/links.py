@@ -9,9 +9,9 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ...client.arguments import item_address, table_bytes
+from ...client.arguments import item_address
 from ...errors import Unauthorized
-from ...keys import owner_bytes, split_item_key
+from ...keys import owner_bytes, split_item_key, table_bytes
 from ..schema import types
 from ..schema.names import joined, time_of
 from .derived_tokens import sign

@@ -11,10 +11,10 @@ from ...catalog.table_drop import DroppedTable
 from ...catalog.table_listing import TableFacts
 from ...catalog.table_listing import list_tables as list_named_tables
 from ...client import owner_erasure
-from ...client.arguments import checked_limit, table_bytes, timeline_of
+from ...client.arguments import checked_limit, timeline_of
 from ...client.types import Erasure
 from ...errors import Forbidden, InvalidRequest
-from ...keys import owner_bytes, owner_text
+from ...keys import owner_bytes, owner_text, table_bytes
 from ...scripting.drive import drive
 from .rights import ALL_TABLES, Rights
 

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...client import arguments
-from ...client.types import Page, to_pages
 from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
-from ...keys import decode_token, owner_bytes, timeline_key
+from ...keys import decode_token, owner_bytes, table_bytes, timeline_key
 from ...scripting.drive import drive
 from ...timelines.packed_items import Item
 from ...timelines.times import MICROSECONDS
+from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
 from ...transport.reads_and_writes import read_pages
 from .revocations import Revocations
@@ -201,7 +201,7 @@ def _check(store: AsyncStore, rights: Rights) -> None:
         raise TooLarge(f"a token is for at most {MAX_TABLES} tables, or for all: '{ALL_TABLES}'", limit=MAX_TABLES)
     for table in rights.tables:
         if table != ALL_TABLES:
-            arguments.table_bytes(table)
+            table_bytes(table)
             store.view.routing.policy(table)
 
 

@@ -1,4 +1,4 @@
-"""Bodies and results of the routes of consumer groups, as far as `consumers/group_calls.py` does not have them (*pure*).
+"""Bodies and results of the routes of consumer groups, beside those of `consumers/group_calls.py` (*pure*).
 
 Write docstrings for users: they appear in the OpenAPI document.
 """
@@ -9,9 +9,9 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, field
 
-from ...client.changes import Change
 from ...consumers import group_calls as calls
 from ...timelines.partitions import PARTITIONS
+from ...transport.changes import Change
 from . import events
 from .names import joined, split
 from .results import value_fields

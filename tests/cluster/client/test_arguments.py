@@ -17,7 +17,7 @@ from timetier.cluster.client.bounds import before_key
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.types import Put
 from timetier.cluster.errors import InvalidRequest, Rejected, TooLarge
-from timetier.cluster.keys import encode_token
+from timetier.cluster.keys import encode_token, table_bytes
 from timetier.cluster.messages import ReadItems, ReadPages, Write, encode, pack_i64, pack_u32
 from timetier.cluster.transport.read_requests import ReadQueries
 from timetier.cluster.transport.reads_and_writes import WriteRequest
@@ -91,7 +91,7 @@ CALLS: list[Callable[[Any, Any, Any], Any]] = [
     lambda name, five, value: arguments.item_queries(TABLE, BUCKETS, [(name, five, name), (name, five)]),
     lambda name, five, value: arguments.page_queries(TABLE, BUCKETS, [name, "bob"], arguments.checked_limit(five)),
     lambda name, five, value: ReadQueries(
-        [arguments.timeline_of(arguments.table_bytes("moments"), name, BUCKETS)],
+        [arguments.timeline_of(table_bytes("moments"), name, BUCKETS)],
         [before_key(five, 1)],
         [arguments.checked_limit(five)],
     ),
@@ -116,8 +116,8 @@ def test_a_table_and_a_page_token_are_what_they_hold_whatever_their_type() -> No
     token = encode_token(b"\x80" + bytes(7) + b"\0\1")
     for kind in (np.str_, Text):
         assert before_key(kind(token), 1) == before_key(token, 1)
-        assert type(arguments.table_bytes(kind("moments"))) is bytes
-        assert arguments.table_bytes(kind("moments")) == b"moments"
+        assert type(table_bytes(kind("moments"))) is bytes
+        assert table_bytes(kind("moments")) == b"moments"
 
 
 @pytest.mark.parametrize("value", NO_VALUES, ids=lambda value: type(value).__name__)

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from timetier.cluster.client.changes import Change
 from timetier.cluster.client.feeds import FeedItem
 from timetier.cluster.client.sync_store import Table
 from timetier.cluster.errors import InvalidRequest, VersionConflict
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP
 from timetier.cluster.placement.topology import TablePolicy
+from timetier.cluster.transport.changes import Change
 
 NS = 1_000_000_000
 LAST_ID = b"\xff" * 255

@@ -18,7 +18,7 @@ from fakes.watch_model import WatchModel
 from support.client_settings import client_settings
 from support.virtual_time import run
 from support.waiting import wait_for
-from timetier.cluster.client.changes import BaseWatch, Change
+from timetier.cluster.client.changes import BaseWatch
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.client.table import AsyncTable
@@ -27,6 +27,7 @@ from timetier.cluster.client.watches.watch import AsyncWatch
 from timetier.cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable, VersionConflict
 from timetier.cluster.keys import MIN_TIMESTAMP
 from timetier.cluster.messages import Message, ReadPages, WatchChanges
+from timetier.cluster.transport.changes import Change
 
 
 @asynccontextmanager

@@ -11,13 +11,14 @@ import msgspec
 import pytest
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from support.waiting import wait_for
-from timetier.cluster.client.changes import BaseWatch, Change
+from timetier.cluster.client.changes import BaseWatch
 from timetier.cluster.client.watches import watch
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key
 from timetier.cluster.messages import DELETE, ERASE, PUT
 from timetier.cluster.replica.queries import watchers as node_changes
 from timetier.cluster.replica.writes.expired_writes import ExpiredWrites
 from timetier.cluster.timelines.deleted_spans import span_key
+from timetier.cluster.transport.changes import Change
 from timetier.cluster.transport.reads_and_writes import WriteRequest
 
 EXPIRED = NOW_US - 2 * POLICY.retention

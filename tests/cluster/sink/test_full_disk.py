@@ -12,7 +12,6 @@ from clusters.storage_cluster import POLICY, StorageCluster
 from fakes.small_disk import LimitedFiles, SmallDisk, small_disk
 from support.client_settings import client_settings
 from support.read_answers import keys_of, values_of
-from timetier.cluster.client.types import to_pages
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import PUT
@@ -21,6 +20,7 @@ from timetier.cluster.scripting.view import View
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
+from timetier.cluster.transport.pages import to_pages
 from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.transport.reads_and_writes import WriteRequest, read_pages, write
 

@@ -10,7 +10,6 @@ import pytest
 from clusters.storage_cluster import POLICY, StorageCluster
 from support.client_settings import client_settings
 from support.read_answers import keys_of
-from timetier.cluster.client.types import to_pages
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.keys import item_key, timeline_key
 from timetier.cluster.messages import DELETE, PUT
@@ -20,6 +19,7 @@ from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.sink.storage_calls import read_links
+from timetier.cluster.transport.pages import to_pages
 from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.transport.reads_and_writes import WriteRequest, read_pages, write
 

@@ -13,11 +13,11 @@ from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.arguments import erase_request
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, item_key, timeline_key, timestamp_floor
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.timelines.deleted_spans import DeletedSpan
 from timetier.cluster.transport.reads_and_writes import write
+from timetier.cluster.transport.write_requests import erase_request
 from timetier.jobs.commands.explain import explanation_text
 
 RUINED = Path(__file__).parent / "testdata" / "least_bound.tar.xz"

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
-from timetier.cluster.client.types import to_pages
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.scripting.view import View
+from timetier.cluster.transport.pages import to_pages
 from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.transport.reads_and_writes import WriteRequest, read_pages, write
 

@@ -13,7 +13,6 @@ from support.client_settings import client_settings
 from support.read_answers import keys_of
 from timetier.cluster.admin.verify import VerifyReport, verify_replicas
 from timetier.cluster.backup.restore_calls import RestoreSettings
-from timetier.cluster.client.types import to_pages
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import load_config
 from timetier.cluster.keys import split_timeline, timeline_key, timestamp_floor
@@ -28,6 +27,7 @@ from timetier.cluster.sink.run import TableSink
 from timetier.cluster.sink.script import sink
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.deleted_spans import span_key
+from timetier.cluster.transport.pages import to_pages
 from timetier.cluster.transport.read_requests import ReadQueries, ReadQuery
 from timetier.cluster.transport.reads_and_writes import WriteRequest, read_pages, write
 

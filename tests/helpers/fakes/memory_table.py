@@ -15,11 +15,12 @@ import pyarrow.csv
 import pyarrow.ipc
 import pyarrow.parquet
 from timetier.cluster.catalog.owner_pages import OwnerFacts, OwnersPage
-from timetier.cluster.client.types import AddressLike, Page, Put, PutLike
+from timetier.cluster.client.types import AddressLike, Put, PutLike
 from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
 from timetier.cluster.keys import owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.transport.pages import Page
 from timetier.jobs.loading.load import LoadReport, load_file
 from timetier.jobs.loading.rows import Columns
 

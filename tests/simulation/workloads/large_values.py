@@ -18,7 +18,6 @@ from timetier.cluster.catalog.horizon_lowering import lower_horizon
 from timetier.cluster.client import whole_values
 from timetier.cluster.client.arguments import append_request
 from timetier.cluster.client.batches import Batch
-from timetier.cluster.client.types import Page
 from timetier.cluster.errors import Corrupt, Expired, ItemExists, OutcomeUnknown, Unavailable, VersionConflict
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline, split_item_key, system_timeline, timestamp_floor
 from timetier.cluster.large import reading, upload
@@ -30,6 +29,7 @@ from timetier.cluster.scripting.effects import Script, Sleep
 from timetier.cluster.sink import large_values
 from timetier.cluster.timelines import heads
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.transport.pages import Page
 from timetier.cluster.transport.single_calls import write_one
 from timetier.cluster.transport.write_requests import WriteRequest
 

@@ -7,11 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 from timetier.cluster import errors
-from timetier.cluster.client.types import Appended, Page
+from timetier.cluster.client.types import Appended
 from timetier.cluster.errors import Corrupt, OutcomeUnknown, TimeTierError, Unavailable, WriteManyError
 from timetier.cluster.http.schema import types
 from timetier.cluster.http.schema.errors import CODES, Problem, code_of, error_of, problem_of
 from timetier.cluster.timelines.packed_items import Item
+from timetier.cluster.transport.pages import Page
 
 
 def sent(error: TimeTierError) -> Any:
