@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
 
 from ..cluster.catalog.table_listing import written_tables
 from ..cluster.client.loop_thread import LoopThread
-from ..cluster.client.sync_store import Store, documented_by
+from ..cluster.client.sync_store import Store
+from ..cluster.client.twins import blocking
 from ..cluster.client.types import GatewayAccess
 from ..cluster.config.fields import parse_duration
 from ..cluster.connection.local_connection import LocalClient
@@ -217,28 +218,12 @@ class LocalStore(Store):
         assert self._connection is not None, "it can't be pickled"
         return cast(AsyncLocalStore, self._connection.store).folder  # a forked child need not connect for this
 
-    @documented_by(AsyncLocalStore.gateway)
-    def gateway(self, port: int = 0) -> GatewayAccess:
-        return self.run(self._local.gateway(port))
-
-    @documented_by(AsyncLocalStore.set_policy)
-    def set_policy(self, table: str, **policy: Any) -> None:
-        self.run(self._local.set_policy(table, **policy))
-
-    @documented_by(AsyncLocalStore.sink)
-    def sink(
-        self, *, before: int | str | None = None, by_event_time: bool = False, purge: bool = False
-    ) -> dict[str, Any]:
-        return self.run(self._local.sink(before=before, by_event_time=by_event_time, purge=purge))
-
-    @documented_by(AsyncLocalStore.confirm_clock)
-    def confirm_clock(self) -> None:
-        self.run(self._local.confirm_clock())
-
-    @documented_by(AsyncLocalStore.advance_clock)
-    def advance_clock(self, by: timedelta | float | str) -> None:
-        self.run(self._local.advance_clock(by))
+    gateway = blocking(AsyncLocalStore.gateway)
+    set_policy = blocking(AsyncLocalStore.set_policy)
+    sink = blocking(AsyncLocalStore.sink)
+    confirm_clock = blocking(AsyncLocalStore.confirm_clock)
+    advance_clock = blocking(AsyncLocalStore.advance_clock)
 
     @property
-    def _local(self) -> AsyncLocalStore:
+    def _twin(self) -> AsyncLocalStore:
         return cast(AsyncLocalStore, self._store)
