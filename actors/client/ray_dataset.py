@@ -19,11 +19,12 @@ import pyarrow.dataset as ds
 
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import access_to
-from ...cluster.datasets.cold_scan import ColdScan
+from ...cluster.datasets.cold_scan import ColdScan, selected_blocks
 from ...cluster.datasets.dataset import DatasetColumns
+from ...cluster.datasets.live_blocks import Fragment
 from ...cluster.datasets.repeatable_reads import RepeatableRead
 from ...cluster.datasets.table_data import LiveData, WholeTable
-from ...cluster.datasets.table_dataset import candidates, selection_of
+from ...cluster.datasets.table_dataset import candidates, selection_of, uses_column
 from ...cluster.datasets.whole_table import Selection, TableScan
 from ...cluster.errors import ConfigError, InvalidRequest
 from .journal_actor import JournalActor
@@ -33,6 +34,8 @@ StoreFactory = Callable[[], Store]
 
 Projection = dict[str, str] | None
 """The columns that Ray asks for, each with the name that it is to have; None for all."""
+
+ReadCold = Callable[[LiveData, StoreFactory, Projection], Iterator[pa.Table]]
 
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
 
@@ -55,9 +58,12 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
 
 
 class _ProjectingSource:
-    """The methods by which Ray Data leaves the choice of columns to a source. Ray 2.55 leaves it their names, too."""
+    """The methods by which Ray Data leaves filters and the choice of columns to a source; Ray 2.55 also their names."""
 
     projection: Projection = None
+
+    def supports_predicate_pushdown(self) -> bool:
+        return True
 
     def supports_projection_pushdown(self) -> bool:
         return True
@@ -91,9 +97,6 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
 
         def estimate_inmemory_data_size(self) -> None:
             return None
-
-        def supports_predicate_pushdown(self) -> bool:
-            return True
 
         def get_read_tasks(self, parallelism: int, *_: Any, **options: Any) -> list[Any]:
             # Ray also asks for tasks that it only counts. It passes a context for those that it runs.
@@ -192,17 +195,40 @@ def _datasource(data: LiveData, place: StoreFactory) -> Any:
             return _DECODED * sum(fragment.nbytes for fragment in data.fragments)
 
         def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[Any]:
-            tasks, projection = [], self.projection
+            tasks, projection, predicate = [], self.projection, self.get_current_predicate()
+            fragments, read = _filtered(data, predicate, projection)
             schema = _projected(data.shape.schema.empty_table(), projection).schema
-            for part in np.array_split(np.arange(len(data.fragments)), max(1, min(parallelism, len(data.fragments)))):
-                mine = data._replace(fragments=[data.fragments[at] for at in part])
+            for part in np.array_split(np.arange(len(fragments)), max(1, min(parallelism, len(fragments)))):
+                mine = data._replace(fragments=[fragments[at] for at in part])
                 size = _DECODED * sum(fragment.nbytes for fragment in mine.fragments)
-                rows = None if any(not f.is_whole for f in mine.fragments) else sum(f.rows for f in mine.fragments)
+                is_counted = predicate is None and all(fragment.is_whole for fragment in mine.fragments)
+                rows = sum(fragment.rows for fragment in mine.fragments) if is_counted else None
                 metadata = BlockMetadata(num_rows=rows, size_bytes=size, exec_stats=None, input_files=None)
-                tasks.append(ReadTask(_bound(_read, mine, place, projection), metadata, schema=schema))
+                tasks.append(ReadTask(_bound(read, mine, place, projection), metadata, schema=schema))
             return tasks
 
     return ColdData()  # type: ignore[no-untyped-call]
+
+
+def _filtered(data: LiveData, predicate: Any, projection: Projection) -> tuple[list[Fragment], ReadCold]:
+    """Return the blocks that may have rows which meet a predicate of Ray Data, and the function that reads those rows.
+
+    A task may run another release. So it is sent a local function, whose code goes with it.
+    """
+    if predicate is None:
+        return data.fragments, _read
+    schema, (condition, others) = data.shape.schema, _split_predicate(predicate)
+    selection = Selection() if condition is None else selection_of(condition, schema)
+    needs_values = projection is None or others or uses_column("value", schema, list(projection), condition)
+    columns = None if needs_values else {name: name for name in schema.names if name != "value"}
+
+    def read(mine: LiveData, place: StoreFactory, projection: Projection) -> Iterator[pa.Table]:
+        from ray.data.block import BlockAccessor
+
+        for rows in _read(mine, place, columns):
+            yield _projected(BlockAccessor.for_block(rows).filter(predicate), projection)  # type: ignore[attr-defined]
+
+    return list(selected_blocks(data.fragments, selection)), read
 
 
 def _read(data: LiveData, place: StoreFactory, projection: Projection) -> Iterator[pa.Table]:

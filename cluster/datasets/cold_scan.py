@@ -10,12 +10,26 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
+from ..blocks.link import may_overlap
 from ..errors import Unavailable
 from ..keys import owner_text
 from .dataset import fragment_file
 from .large_values import has_heads, with_large_values
-from .live_blocks import Fragment
+from .live_blocks import Fragment, LiveBlock
 from .whole_table import Selection, TableScan
+
+
+def selected_blocks(fragments: Sequence[Fragment], selection: Selection) -> Iterator[Fragment]:
+    """Yield the fragments without the blocks that lie outside a selection's spans of time."""
+
+    def overlaps(rows: Fragment | LiveBlock) -> bool:
+        return selection.oldest <= rows.newest and rows.oldest <= selection.newest
+
+    for fragment in filter(overlaps, fragments):
+        if blocks := [
+            one for one in fragment.blocks() if overlaps(one) and may_overlap(one.written, selection.written)
+        ]:
+            yield Fragment.of(blocks)
 
 
 class ColdScan:
@@ -28,11 +42,10 @@ class ColdScan:
         self._fragments = fragments
 
     def stored(self, selection: Selection) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of the fragments that reach into a selection's span of time, with heads."""
-        for fragment in self._fragments:
-            if fragment.newest >= selection.oldest and fragment.oldest <= selection.newest:
-                with pa.ipc.open_file(fragment_file(fragment, self._table.shape, self._table.source.read)) as reader:
-                    yield from reader.read_all().combine_chunks().to_batches()
+        """Yield the rows of the blocks that reach into a selection's spans of time, with heads."""
+        for fragment in selected_blocks(self._fragments, selection):
+            with pa.ipc.open_file(fragment_file(fragment, self._table.shape, self._table.source.read)) as reader:
+                yield from reader.read_all().combine_chunks().to_batches()
 
     def joined(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Yield the same rows with whole values. Raises Unavailable if one is gone: cold datasets never change."""

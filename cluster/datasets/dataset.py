@@ -3,7 +3,7 @@
 A dataset is a list of fragments (`live_blocks.py`), each of which looks like an Arrow IPC file in a virtual file
 system. The file is created when it is opened: the fragment's blocks are read, verified, and joined
 unchanged; only a block with hidden rows is decoded, filtered and encoded again. Each fragment has known minimum and
-maximum timestamps, so a filter on `timestamp` opens only the fragments that it needs.
+maximum timestamps and write times, so a filter on these opens only the fragments that it needs.
 
 Memory: one fragment (4 MiB of encoded blocks, 8 from an object store) for each file that Arrow has open
 (`fragment_readahead`, 4 by default), as many again for files that it has opened for their schema and will reopen, and
@@ -64,11 +64,16 @@ class DatasetColumns:
     def __hash__(self) -> int:
         return hash(tuple(self.schema.types))
 
-    def between(self, oldest: int, newest: int) -> ds.Expression:
-        """Return the condition that the timestamp is within these bounds, inclusive."""
-        kind = self.schema.field("timestamp").type
-        low, high = pa.scalar(oldest, pa.int64()).cast(kind), pa.scalar(newest, pa.int64()).cast(kind)
-        return (pc.field("timestamp") >= low) & (pc.field("timestamp") <= high)
+    def guarantee(self, fragment: Fragment) -> ds.Expression:
+        """Return a condition that all rows of a fragment meet."""
+        by_time = self._between("timestamp", fragment.oldest, fragment.newest)
+        written = fragment.written()
+        return by_time if written is None else by_time & self._between("written", *written)
+
+    def _between(self, column: str, first: int, last: int) -> ds.Expression:
+        kind = self.schema.field(column).type
+        low, high = pa.scalar(first, pa.int64()).cast(kind), pa.scalar(last, pa.int64()).cast(kind)
+        return (pc.field(column) >= low) & (pc.field(column) <= high)
 
     def cast(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Convert rows of a block to these columns. Raises InvalidRequest."""
@@ -123,7 +128,7 @@ def open_dataset(name: str, fragments: Sequence[Fragment], shape: DatasetColumns
         kind.make_fragment(
             handler.path(at),
             filesystem=filesystem,
-            partition_expression=shape.between(fragment.oldest, fragment.newest),
+            partition_expression=shape.guarantee(fragment),
         )
         for at, fragment in enumerate(fragments)
     ]

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from ..blocks.link import Block, Link
+from ..blocks.link import WRITE_TIMES, Block, Link
 from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
@@ -53,6 +53,7 @@ class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
     wiped: list[tuple[bytes, int]]
     cold_group: int
     erased: list[tuple[bytes, DeletedSpan]] = []
+    written: Annotated[tuple[int, int] | None, WRITE_TIMES] = None
 
     @property
     def is_whole(self) -> bool:
@@ -72,6 +73,24 @@ class Fragment(NamedTuple):
     nbytes: int
     is_whole: bool
     encoded: bytes
+
+    @staticmethod
+    def of(blocks: Sequence[LiveBlock]) -> Fragment:
+        """Return the fragment of at least one block."""
+        return Fragment(
+            min(block.oldest for block in blocks),
+            max(block.newest for block in blocks),
+            sum(block.rows for block in blocks),
+            sum(block.length for block in blocks),
+            all(block.is_whole for block in blocks),
+            _encoder.encode(sorted(blocks, key=lambda block: (block.file, block.offset))),
+        )
+
+    def written(self) -> tuple[int, int] | None:
+        """Return the bounds of their write times, None if a block has none."""
+        spans = [block.written for block in self.blocks()]
+        times = [time for span in spans for time in span or ()]
+        return None if None in spans else (min(times), max(times))
 
     def blocks(self) -> list[LiveBlock]:
         """Decode the blocks, which are sorted by file and offset."""
@@ -158,6 +177,7 @@ def _live(
         wiped=wiped[low:high],
         cold_group=link.cold_group,
         erased=[one for one in spans if one[1].meets(block.low, block.high)],
+        written=block.written,
     )
 
 
@@ -189,7 +209,6 @@ class _FragmentBuilder:
         self._blocks: list[bytes] = []
         self._oldest: list[int] = []
         self._newest: list[int] = []
-        self._rows: list[int] = []
         self._lengths: list[int] = []
 
     def add(self, blocks: Iterable[LiveBlock], routing: Routing) -> None:
@@ -202,7 +221,6 @@ class _FragmentBuilder:
             self._blocks.append(_encoder.encode(block))
             self._oldest.append(block.oldest)
             self._newest.append(block.newest)
-            self._rows.append(block.rows)
             self._lengths.append(block.length)
 
     def fragments(self) -> list[Fragment]:
@@ -227,15 +245,7 @@ class _FragmentBuilder:
 
     def _fragment(self, part: Sequence[int]) -> Fragment:
         decode = msgspec.msgpack.Decoder(LiveBlock).decode
-        blocks = sorted((decode(self._blocks[at]) for at in part), key=lambda block: (block.file, block.offset))
-        return Fragment(
-            min(self._oldest[at] for at in part),
-            max(self._newest[at] for at in part),
-            sum(self._rows[at] for at in part),
-            sum(self._lengths[at] for at in part),
-            all(block.is_whole for block in blocks),
-            _encoder.encode(blocks),
-        )
+        return Fragment.of([decode(self._blocks[at]) for at in part])
 
 
 def visible_rows(batch: pa.RecordBatch, block: LiveBlock) -> pa.RecordBatch:

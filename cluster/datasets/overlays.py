@@ -28,6 +28,7 @@ from ..messages import (
     BucketOverlay,
     Message,
     Overlay,
+    RowFilter,
     Settle,
     Settled,
     pack_i64,
@@ -50,6 +51,7 @@ class OverlaySettings:
     `settle_timeout_s`: to settle open entries. `attempts`: how often a replica is asked again for buckets with
     open entries, or with links that it lacks. `back_off_s`: pause before that, doubling. `fragment_bytes`: encoded
     blocks that a reader reads at a time from disks; `range_bytes`: from an object store, gaps included.
+    `wanted`: see `AskOverlay`.
     """
 
     buckets: int = 64
@@ -60,6 +62,7 @@ class OverlaySettings:
     back_off_s: float = 0.02
     fragment_bytes: int = 4 << 20
     range_bytes: int = 8 << 20
+    wanted: RowFilter | None = None
 
 
 @dataclass(slots=True)
@@ -68,7 +71,7 @@ class HiddenRows:
 
     `items`: by (owner, item key), rows of a lower version are hidden. `wiped`: by owner, rows up to this version are
     deleted; `deleted_spans`: by owner, so are these spans. `horizon`: rows with a lower timestamp have expired.
-    `opens`: open entries by timeline.
+    `opens`: open entries by timeline. `busy`, `quiet`: see `BucketOverlay`; None unless all replicas named it.
     """
 
     bucket: int
@@ -79,6 +82,8 @@ class HiddenRows:
     wiped: dict[bytes, int] = field(default_factory=dict)
     deleted_spans: dict[bytes, DeletedSpans] = field(default_factory=dict)
     opens: dict[bytes, int] = field(default_factory=dict)
+    busy: dict[bytes, int | None] = field(default_factory=dict)
+    quiet: int = 0
 
     def take(self, part: BucketOverlay) -> None:
         """Add a part that continues this one. Raises ProtocolError."""
@@ -100,6 +105,8 @@ class HiddenRows:
         for one in part.erased:
             self.deleted_spans[split_timeline(part.timelines[one.index])[2]] = one.deleted_spans
         self.opens.update(zip(part.opens, entries, strict=True))
+        self.busy.update(part.busy)
+        self.quiet += part.quiet
 
     def join(self, other: HiddenRows) -> None:
         """Merge the facts of another replica. The links of the later version are kept."""
@@ -112,6 +119,10 @@ class HiddenRows:
             self.wiped[owner] = max(version, self.wiped.get(owner, 0))
         for owner, deleted_spans in other.deleted_spans.items():
             self.deleted_spans[owner] = joined(deleted_spans, self.deleted_spans.get(owner, ()))
+        self.quiet = max(self.quiet, other.quiet)
+        for timeline in self.busy.keys() | other.busy.keys():
+            ours, theirs = self.busy.get(timeline), other.busy.get(timeline)
+            self.busy[timeline] = None if ours is None or theirs is None else max(ours, theirs)
 
 
 class _ReplicaQuery:
@@ -128,8 +139,8 @@ class _ReplicaQuery:
         self._table = table
         self._cursor = b""
 
-    def query(self, limit_bytes: int) -> AskOverlay:
-        return AskOverlay(self._table, pack_u32(self.left), self._cursor, limit_bytes)
+    def query(self, settings: OverlaySettings) -> AskOverlay:
+        return AskOverlay(self._table, pack_u32(self.left), self._cursor, settings.answer_bytes, settings.wanted)
 
     def take(self, answer: Overlay) -> None:
         """Process a response. Raises ProtocolError."""
@@ -268,7 +279,7 @@ def read_group_overlays(
                 raise Unavailable(f"no majority of the replicas responded about hidden rows of cold blocks ({reason})")
             asked.append(_ReplicaQuery(waiting.pop(0), table, buckets))
         open_ones = [one for one in asked if one.left]
-        calls = [Call(o.node, o.query(settings.answer_bytes), settings.call_timeout_s) for o in open_ones]
+        calls = [Call(o.node, o.query(settings), settings.call_timeout_s) for o in open_ones]
         answers: list[Message] = yield calls
         for one, answer in zip(open_ones, answers, strict=True):
             try:

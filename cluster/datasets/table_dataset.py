@@ -21,7 +21,7 @@ from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP
 from .arrow_threads import pulled_by_arrow
 from .dataset import VirtualFiles
 from .large_values import has_heads
-from .whole_table import Selection
+from .whole_table import ALL_TIMES, Selection
 
 MAX_FILTERED_OWNERS = 1_000  # the analysis of a filter takes quadratic time
 
@@ -97,8 +97,8 @@ def candidates(
     scan: Scan, selection: Selection, columns: Any, condition: ds.Expression | None
 ) -> Iterator[pa.RecordBatch]:
     """Yield rows to which the caller must apply `condition` and `columns`: a head stays where neither would show it."""
-    filters_values = _uses_values(scan.schema, [], condition)
-    needs_values = filters_values or _uses_values(scan.schema, columns, None)
+    filters_values = uses_column("value", scan.schema, [], condition)
+    needs_values = filters_values or uses_column("value", scan.schema, columns, None)
     for batch in scan.stored(selection):
         if not (needs_values and has_heads(batch)):
             yield batch
@@ -109,9 +109,9 @@ def candidates(
                 yield from scan.joined(wanted)
 
 
-def _uses_values(schema: pa.Schema, columns: Any, condition: ds.Expression | None) -> bool:
-    """Return whether a scan depends on the column `value`: then Arrow can't plan the same with another in its place."""
-    without = schema.set(schema.get_field_index("value"), pa.field("", pa.list_(pa.int8())))
+def uses_column(column: str, schema: pa.Schema, columns: Any, condition: ds.Expression | None) -> bool:
+    """Return whether a scan depends on a column: then Arrow can't plan the same with another in its place."""
+    without = schema.set(schema.get_field_index(column), pa.field("", pa.list_(pa.int8())))
     try:
         real, other = (ds.dataset(one.empty_table()).scanner(columns, condition) for one in (schema, without))
     except pa.ArrowException:
@@ -120,11 +120,11 @@ def _uses_values(schema: pa.Schema, columns: Any, condition: ds.Expression | Non
 
 
 def selection_of(condition: ds.Expression, schema: pa.Schema) -> Selection:
-    """Return owners and a span of time outside of which no row meets a condition.
+    """Return owners and spans of time outside of which no row meets a condition.
 
     Arrow has no way to take a condition apart, but it tells whether one can hold where another is guaranteed.
     """
-    owner, timestamp = pc.field("owner"), pc.field("timestamp")
+    owner = pc.field("owner")
     kind, local = ds.IpcFileFormat(), fs.LocalFileSystem()
 
     def may_hold(guarantees: Iterable[ds.Expression]) -> bool:
@@ -134,17 +134,22 @@ def selection_of(condition: ds.Expression, schema: pa.Schema) -> Selection:
         except pa.ArrowInvalid:  # an instant that the condition's unit can't express
             return True
 
-    def bound(end: int, sign: int) -> int:
-        """Return a timestamp beyond which, towards `end`, no row meets the condition."""
+    def bound(column: str, end: int, sign: int) -> int:
+        """Return a time beyond which, towards `end`, no row meets the condition."""
         proven, unproven = end, ~end
         while abs(proven - unproven) > 1:
             middle = (proven + unproven) // 2
-            instant = pa.scalar(middle, pa.int64()).cast(schema.field("timestamp").type)
-            if may_hold([timestamp > instant if sign > 0 else timestamp < instant]):
+            instant = pa.scalar(middle + sign, pa.int64()).cast(schema.field(column).type)
+            if may_hold([pc.field(column) >= instant if sign > 0 else pc.field(column) <= instant]):
                 unproven = middle
             else:
                 proven = middle
         return proven
+
+    def span(column: str) -> tuple[int, int]:
+        if not uses_column(column, schema, [], condition):
+            return ALL_TIMES
+        return bound(column, MIN_TIMESTAMP, -1), bound(column, MAX_TIMESTAMP, 1)
 
     names, owners = sorted(_names_in(condition)), None
     if 0 < len(names) <= MAX_FILTERED_OWNERS:
@@ -152,7 +157,8 @@ def selection_of(condition: ds.Expression, schema: pa.Schema) -> Selection:
         gaps = [(owner > marks[at]) & (owner < marks[at + 1]) for at in range(len(marks) - 1)]
         if not may_hold([owner < marks[0], *gaps, owner > marks[-1]]):
             owners = frozenset(name for name in names if 0 < len(name) <= MAX_OWNER_BYTES)
-    return Selection(owners, bound(MIN_TIMESTAMP, -1), bound(MAX_TIMESTAMP, 1))
+    written = span("written")
+    return Selection(owners, *span("timestamp"), written=None if written == ALL_TIMES else written)
 
 
 def _names_in(condition: ds.Expression) -> set[bytes]:

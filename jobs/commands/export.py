@@ -31,6 +31,12 @@ _ENDINGS = {".parquet": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv"
 @click.option("--after", type=TIME, metavar="TIME", help="Only items newer than this; a bare date counts as --since.")
 @click.option("--before", type=TIME, metavar="TIME", help="Only items older than this timestamp or ISO date.")
 @click.option(
+    "--written-since",
+    type=TIME,
+    metavar="TIME",
+    help="Only items written or replaced from this ISO date, or microseconds since 1970, on. It shows no deletions.",
+)
+@click.option(
     "--format",
     "given_format",
     type=click.Choice(["parquet", "jsonl", "csv"]),
@@ -45,6 +51,7 @@ def export(
     since: int | str | None,
     after: int | str | None,
     before: int | str | None,
+    written_since: int | str | None,
     given_format: str | None,
     overwrite: bool,
     cluster: ClusterOptions,
@@ -56,6 +63,9 @@ def export(
 
     It has each item of all tiers once, in no order, with all that was written before the command began. At the end the
     command prints the `timetier load` that takes the file back byte for byte.
+
+    It also prints the --written-since for a next export that misses no write. That time lies two hours back, so the two
+    files may have items in common.
     """
     if not uri:
         raise click.UsageError("URI is empty: pass a file, or - for standard output")
@@ -69,6 +79,7 @@ def export(
     from ...cluster.scripting.drive import drive
     from ...cluster.scripting.shares import Connection, Runner, TaskLost
     from ..export import FORMATS, ExportFile, Tally
+    from ..export_increments import next_written_since, read_group_clocks, why_early, written_span
     from ..export_shares import ExportOrder, exported_pieces
 
     file = None if uri == "-" else ExportFile(uri, overwrite=overwrite)  # before the working directory changes
@@ -84,6 +95,11 @@ def export(
         selection = _selection(source, owners, since, after, before)
         access = access_to(source.asynchronous)
         store.run(drive(require_table(access.view, table), access.carrier))  # with a `default_table` any name opens
+        clocks = store.run(drive(read_group_clocks(access.view, table, selection), access.carrier))  # before any item
+        selection = selection._replace(written=written_span(written_since, clocks))
+        following = next_written_since(clocks)
+        if written_since is not None and (reason := why_early(clocks)):
+            warn(reason)
         order = ExportOrder(table, source.policy, selection, file_format)
         runner = Runner(Connection(access.view, access.carrier))  # a task that is killed could not take back its output
         if file and not owners and isinstance(connected := source.asynchronous.store, ClusterStore):
@@ -106,10 +122,14 @@ def export(
     load = _load_command(
         name, table, file_format, per_second, tally.longest_value, cluster, name_format=file_format != by_name
     )
-    text = f"exported {formatting.count(tally.items, 'item')}, {formatting.size(size)}; to load them again:\n{load}"
+    text = (
+        f"exported {formatting.count(tally.items, 'item')}, {formatting.size(size)}\n"
+        f"to export later writes: --written-since {following}\n"
+        f"to load the items again:\n{load}"
+    )
     if file:
         result = {"uri": name, "format": file_format, "items": tally.items, "bytes": size, "load": load}
-        show(result, text, as_json=cluster.as_json)
+        show(result | {"next_written_since": following}, text, as_json=cluster.as_json)
     else:
         note(text)
     return 0

@@ -171,7 +171,7 @@ class Reads(BadValues):
             assert item.tier == STORAGE or key in timeline.maybe_cold, item
 
     def dataset(self, table: str, *, asynchronous: bool = False, **options: Any) -> None:
-        """Read all items, then those of one owner and from one instant on."""
+        """Read all items, then those from one instant on: of one owner, of all, and by the time of their write."""
         handle = self.direct.table(table)
         dataset = self.loop.run(handle.asynchronous.dataset(**options)) if asynchronous else handle.dataset(**options)
         rows = sorted(
@@ -183,7 +183,8 @@ class Reads(BadValues):
             with pytest.raises(InvalidRequest, match="not UTF-8"):
                 self.loop.beside(dataset.to_table)
             return
-        assert sorted(_rows_in(self.loop.beside(dataset.to_table))) == rows
+        everything = self.loop.beside(dataset.to_table)
+        assert sorted(_rows_in(everything)) == rows
         if rows:
             owner, first = rows[len(rows) // 2][:2]
             name, instant = pa.scalar(owner).cast(dataset.schema[0].type), pa.scalar(first).cast(dataset.schema[1].type)
@@ -191,6 +192,10 @@ class Reads(BadValues):
             assert sorted(_rows_in(self.loop.beside(some.to_table))) == [
                 row for row in rows if row[0] == owner and row[1] >= first
             ]
+            written = everything["written"].sort()[len(rows) // 2]
+            for condition in pc.field("timestamp") >= instant, pc.field("written") >= written:
+                found = self.loop.beside(dataset.filter(condition).to_table)
+                assert sorted(_rows_in(found)) == sorted(_rows_in(everything.filter(condition))), condition
 
     def ray_dataset(self, table: str) -> None:
         with pytest.raises(InvalidRequest, match="Ray"):

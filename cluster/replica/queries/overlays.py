@@ -12,6 +12,8 @@ acknowledged entry, at least one replica of any majority reports either the fact
 The answer is computed in slices (`slices.py`). A timeline that is not in memory, has no row within the windows and no
 record after its meta row is answered from its meta row, and is not loaded: most timelines with cold blocks are of this
 kind.
+
+A scan with a filter gets other facts in the same frame: see `busy_timelines.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +26,18 @@ from itertools import islice, pairwise
 from ...blocks.link import EvictionRule, Link, evict_up_to
 from ...errors import InvalidRequest, Unavailable
 from ...keys import bucket_prefix, split_item_key, split_timeline, system_timeline, timeline_hash, timestamp_floor
-from ...messages import ERASE, WIPE, AskOverlay, BucketOverlay, Erased, Overlay, pack_i64, pack_u32, unpack_u32
+from ...messages import (
+    ERASE,
+    NO_BALLOT,
+    WIPE,
+    AskOverlay,
+    BucketOverlay,
+    Erased,
+    Overlay,
+    pack_i64,
+    pack_u32,
+    unpack_u32,
+)
 from ...timelines.deleted_spans import DeletedSpans
 from ..state.core import Core
 from ..state.engine import NAME
@@ -40,7 +53,9 @@ from ..state.rows import (
     version_of,
     written_of,
 )
+from ..state.sink_bounds import table_prefix
 from ..state.timeline import Timeline
+from .busy_timelines import BusyTimelines, Step
 from .slices import PinnedTimeline, Slices, read_pinned
 
 MAX_ANSWER_BYTES = 8 << 20  # regardless of the requested limit; a timeline is never split
@@ -68,6 +83,8 @@ class _Part:
     opens: list[bytes] = field(default_factory=list)
     open_entries: list[int] = field(default_factory=list)
     erased: list[Erased] = field(default_factory=list)
+    busy: dict[bytes, int] = field(default_factory=dict)
+    quiet: int = 0
     size: int = 0
     after: int = 0
     looked: int = 0  # timelines scanned
@@ -106,6 +123,8 @@ class _Part:
             self.opens,
             pack_i64(self.open_entries),
             self.erased,
+            self.busy,
+            self.quiet,
         )
 
 
@@ -132,7 +151,7 @@ class Overlays:
         cursor = message.cursor
         for bucket in buckets:
             room = limit_bytes - size, TIMELINES_PER_ANSWER - seen
-            part, rest = yield from self._bucket(bucket, message.table, cursor, room)
+            part, rest = yield from self._bucket(bucket, message, cursor, room)
             parts.append(part.message())
             cursor = b""
             size += part.size + sum(map(len, parts[-1].links)) + 64
@@ -153,7 +172,9 @@ class Overlays:
             part.add_open(system.key, system.chosen + 1)
         return part
 
-    def _bucket(self, bucket: int, table: bytes, cursor: bytes, room: tuple[int, int]) -> Slices[tuple[_Part, bytes]]:
+    def _bucket(
+        self, bucket: int, message: AskOverlay, cursor: bytes, room: tuple[int, int]
+    ) -> Slices[tuple[_Part, bytes]]:
         """Return the bucket's part from `cursor` on, and where to continue, b"" at the end.
 
         A cursor is a timeline, or the system timeline and the index of a link. `room`: the part ends after this many
@@ -162,23 +183,47 @@ class Overlays:
         system = system_timeline(bucket)
         is_at_links = not cursor or cursor.startswith(system)
         while True:
-            part = self._begin(bucket, table)
+            part = self._begin(bucket, message.table)
+            search = None
+            if message.wanted is not None:
+                search = BusyTimelines(self.core, part.links, message.wanted)
+                part.links = search.links
             if is_at_links:
                 first = int.from_bytes(cursor[len(system) :], "big")
                 part.sent_links = part.links.encoded(first)
                 if (following := first + len(part.sent_links)) < len(part.links.links):
                     return part, system + following.to_bytes(4, "big")
-            rest = yield from self._fill(part, table, b"" if is_at_links else cursor, room)
+            prefix, start = table_prefix(bucket_prefix(bucket), message.table), b"" if is_at_links else cursor
+            if search is None:
+                rest = yield from self._fill(part, prefix, start, room)
+            else:
+                rest = yield from self._name_busy(part, search.steps(prefix, start), room)
             if rest is not None:
                 return part, rest
 
-    def _fill(self, part: _Part, table: bytes, cursor: bytes, room: tuple[int, int]) -> Slices[bytes | None]:
+    def _name_busy(self, part: _Part, steps: Iterator[Step], room: tuple[int, int]) -> Slices[bytes | None]:
+        """Do the same as `_fill` for a scan with a filter."""
+        system, (most_bytes, most_timelines) = system_timeline(part.bucket), room
+        for busy, quiet, looked, following in steps:
+            for timeline in busy:
+                part.busy[timeline.key] = timeline.chosen + (timeline.accepted != NO_BALLOT)
+                part.size += len(timeline.key) + 16
+                part.after = max(part.after, timeline.last_write_batch)
+            part.quiet += quiet
+            part.looked += looked
+            if not following or part.size >= most_bytes or part.looked >= most_timelines:
+                return following
+            yield
+            if self.core.timeline(system).chosen != part.system_version:
+                return None
+        raise AssertionError("the last step has no cursor")
+
+    def _fill(self, part: _Part, prefix: bytes, cursor: bytes, room: tuple[int, int]) -> Slices[bytes | None]:
         """Fill the part. Return where to continue; None if a link was chosen since the part began."""
         if not part.links.links:
             return b""
         windows = _Windows(part.links.links)
         system = system_timeline(part.bucket)
-        prefix = bucket_prefix(part.bucket) + bytes((len(table),)) + table
         at = META + (cursor or prefix)
         while self.core.timeline(system).chosen == part.system_version:
             meta_rows = list(islice(self.core.engine.scan(at, META + prefix_end(prefix)), _META_ROWS_AT_ONCE))

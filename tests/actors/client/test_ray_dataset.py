@@ -130,6 +130,8 @@ def test_large_values_are_whole_and_only_read_if_asked_for(store: Store) -> None
     for items in datasets:
         renamed = items.select_columns(["value"]).rename_columns({"value": "body"})
         assert {row["body"] for row in renamed.take_all()} == set(values)
+        first = min(row["written"] for row in items.select_columns(["written"]).take_all())
+        assert [items.filter(expr=one).count() for one in (col("written") >= first, col("written") < first)] == [2, 0]
         assert items.filter(expr=col("value") == values[0]).select_columns(["owner"]).take_all() == [{"owner": b"a"}]
     access = access_to(table.asynchronous)
     without_parts = wipe_of(timeline_key(b"large+", b"a", access.view.routing.topology.buckets), -1)

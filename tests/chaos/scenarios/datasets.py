@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
+import pyarrow.compute as pc
 import timetier
 from timetier import OutcomeUnknown, Table
 
@@ -25,6 +26,7 @@ def arrow_datasets(context: Context) -> None:
     timelines[1].delete_range()
     expect(_cold_rows(context, table), _old(_wanted(timelines)), f"cold dataset of {table.name}")
     timelines[2].put_many()
+    _check_filters(context, table, _wanted(timelines))
     expect(_all_rows(context, table), _wanted(timelines), f"dataset of {table.name}")
     drop(context, table)
     expect(_all_rows(context, table) + _cold_rows(context, table), [], f"datasets of {table.name} after its drop")
@@ -52,6 +54,7 @@ def _scan_until_sunk(context: Context, table: Table, timelines: list[TableTimeli
     wanted, began = _wanted(timelines), time.monotonic()
     while True:
         expect(_all_rows(context, table), wanted, f"dataset of {table.name}")
+        _check_filters(context, table, wanted)
         cold = _cold_rows(context, table)
         expect(cold, [row for row in _old(wanted) if row in cold], f"cold dataset of {table.name}")
         if cold == _old(wanted):
@@ -59,8 +62,14 @@ def _scan_until_sunk(context: Context, table: Table, timelines: list[TableTimeli
         context.pause(min(10.0, max(1.0, (time.monotonic() - began) / 3)))  # scans and the sink share the nodes' time
 
 
-def _all_rows(context: Context, table: Table) -> list[Row]:
-    return context.retry(lambda: _rows(table.dataset(text=True).to_table().to_pylist()))
+def _check_filters(context: Context, table: Table, wanted: list[Row]) -> None:
+    """Scans with a filter on times list no timelines."""
+    expect(_all_rows(context, table, pc.field("timestamp") < SINK_BEFORE), _old(wanted), f"old rows of {table.name}")
+    expect(_all_rows(context, table, pc.field("written") > 0), wanted, f"written rows of {table.name}")
+
+
+def _all_rows(context: Context, table: Table, condition: Any = None) -> list[Row]:
+    return context.retry(lambda: _rows(table.dataset(text=True).to_table(filter=condition).to_pylist()))
 
 
 def _cold_rows(context: Context, table: Table) -> list[Row]:

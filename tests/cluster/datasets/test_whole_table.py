@@ -28,11 +28,12 @@ from timetier.cluster.datasets import whole_table
 from timetier.cluster.datasets.access import TableAccess
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.dataset import DatasetColumns
+from timetier.cluster.datasets.merged_items import MergedItems
 from timetier.cluster.datasets.table_dataset import TableDataset, selection_of
 from timetier.cluster.datasets.whole_table import Selection, TableScan
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, timeline_key
-from timetier.cluster.messages import AskItems, AskOwners, Message
+from timetier.cluster.messages import AskItems, AskOverlay, AskOwners, Message
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.scripting.drive import run_from_thread
 
@@ -42,7 +43,7 @@ STEP = POLICY.window // 10
 OWNERS = [f"owner-{number}" for number in range(12)]
 NODES = ["storage-0-0", "storage-0-1", "storage-0-2"]
 Rows = dict[tuple[str, int, bytes], bytes]
-OWNER, TIMESTAMP = pc.field("owner"), pc.field("timestamp")
+OWNER, TIMESTAMP, WRITTEN = pc.field("owner"), pc.field("timestamp"), pc.field("written")
 
 
 @pytest.fixture
@@ -134,13 +135,13 @@ def test_writes_and_sinks_between_any_two_batches(
     owners = neighbours(tiers, 9)
     rows = fill(tiers, owners, sunk=30)
     resumed: list[bool] = []
-    give_up = whole_table._Part.give_up
+    give_up = MergedItems.give_up
 
-    def noting(part: whole_table._Part) -> object:
-        resumed.append(part._last is not None)
+    def noting(part: MergedItems) -> object:
+        resumed.append(part.sunk.has_begun)
         return give_up(part)
 
-    monkeypatch.setattr(whole_table._Part, "give_up", noting)
+    monkeypatch.setattr(MergedItems, "give_up", noting)
     allowed: dict[tuple[str, int, bytes], set[bytes | None]] = {place: {value} for place, value in rows.items()}
     batches = []
     for step, batch in enumerate(table.dataset().to_batches()):
@@ -192,20 +193,21 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
             await asyncio.gather(*(cluster.put(timeline, {item_key(50): None}) for timeline in timelines))
             policy, run = cluster.view.routing.policy("t"), partial(run_from_thread, asyncio.get_running_loop())
             named = frozenset(owner.encode() for owner in owners)
-            for to, hears, only in ((2, False, None), (1, True, named)):
+            selections = Selection(), Selection(named), Selection(oldest=0), Selection(written=(0, MAX_TIMESTAMP))
+            for to, hears, selection in zip((2, 1, 2, 1), (False, True, True, False), selections, strict=True):
                 cluster.hears = hears
                 asked = 0
 
                 async def before(_node: str, message: Message, to: int = to) -> None:
                     nonlocal asked
-                    asked += isinstance(message, AskItems)
-                    if isinstance(message, AskItems) and asked % 3 == 1:
+                    asked += isinstance(message, AskItems | AskOverlay)
+                    if isinstance(message, AskItems | AskOverlay) and asked % 3 == 1:
                         await cluster.move(to, batches=1)
 
                 listing = partial(list_timelines, cluster.view)
                 access = TableAccess("t", policy, cluster.view, HookedCarrier(cluster, before), listing)
                 scan = TableScan(access, run, DatasetColumns(policy, text=False, times=False))
-                assert await asyncio.to_thread(rows_of, scan.batches(Selection(only))) == rows
+                assert await asyncio.to_thread(rows_of, scan.batches(selection)) == rows
                 await cluster.move(to)
 
     asyncio.run(body())
@@ -230,6 +232,8 @@ def test_one_replica_is_behind_and_another_is_away(tiers: TiersInThread) -> None
 
         on_loop(tiers, partial(network.cut, others[0], "client"))
         on_loop(tiers, partial(tiers.tiers.client.view.trust, deaf))
+        sunk = {place: value for place, value in rows.items() if place[1] < STEP}
+        assert rows_of(watched(tiers, nothing).batches(Selection(newest=STEP - 1))) == sunk, deaf
         assert rows_of(watched(tiers, nothing).batches(Selection())) == rows, deaf
         on_loop(tiers, network.heal)
 
@@ -308,9 +312,9 @@ def test_duckdb_polars_and_pandas_read_it_and_their_filters_skip_work(
     assert cost(by_duckdb("owner in ('owner-3', 'owner-7', 'nobody')"), 80)[:2] == (False, 3)
     assert cost(by_polars(pl.col("owner") == "owner-3"), 40) == (False, 1, 2)
     assert cost(by_polars(pl.col("owner").is_in(["owner-3", "owner-7"])), 80)[:2] == (False, 2)
-    assert cost(by_duckdb(f"timestamp >= '{at(20)}'"), 240) == (True, 12, 0)
-    assert cost(by_duckdb(f"timestamp < '{at(5)}'"), 60) == (True, 12, every // 2)
-    assert cost(by_polars(pl.col("timestamp") >= at(15)), 300) == (True, 12, every // 2)
+    assert cost(by_duckdb(f"timestamp >= '{at(20)}'"), 240) == (False, 12, 0)
+    assert cost(by_duckdb(f"timestamp < '{at(5)}'"), 60) == (False, 0, every // 2)
+    assert cost(by_polars(pl.col("timestamp") >= at(15)), 300) == (False, 12, every // 2)
     assert cost(by_duckdb("owner <> 'owner-3'"), 440) == (True, 12, every)
     assert len(connection.sql("select * from items limit 3").fetchall()) == items.head(3).num_rows == 3
     assert connection.sql("select count(*) from items a join items b using (owner, timestamp)").fetchall() == [(480,)]
@@ -329,14 +333,16 @@ def test_duckdb_polars_and_pandas_read_it_and_their_filters_skip_work(
         (~OWNER.isin([b"a"]), Selection()),
         (OWNER >= "a", Selection()),
         (pc.field("value") == b"a", Selection()),
+        ((WRITTEN >= 5) & (WRITTEN < 9) & (TIMESTAMP > 0), Selection(None, 1, written=(5, 8))),
+        ((WRITTEN >= 5) | (TIMESTAMP > 0), Selection()),
+        (WRITTEN > TIMESTAMP, Selection()),
         (pc.starts_with(OWNER, "a"), Selection()),
     ],
     ids=str,
 )
 def test_what_a_filter_selects(condition: ds.Expression, expected: Selection) -> None:
     found = selection_of(condition, DatasetColumns(POLICY, text=False, times=False).schema)
-    assert (found.owners, found.buckets) == (expected.owners, None)
-    assert 0 <= expected.oldest - found.oldest <= 1 and 0 <= found.newest - expected.newest <= 1
+    assert found == expected
 
 
 def test_a_filter_in_another_unit_than_the_tables_selects_its_span() -> None:
@@ -390,7 +396,8 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: TiersInThread, m
     def loads_nothing(after_s: float) -> bool:
         time.sleep(after_s)
         on_loop(tiers, lambda: [core._timelines.pop(key, None) for core in cores for key in keys])
-        assert rows_of(watched(tiers, before).batches(Selection())) == rows
+        for selection in Selection(), Selection(oldest=0):
+            assert rows_of(watched(tiers, before).batches(selection)) == rows
         return not any(core.holds(key) for core in cores for key in keys)
 
     # For a while after a start, the replicas load timelines for their own work. A scan that did would do so each time.

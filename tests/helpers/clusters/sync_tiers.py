@@ -142,6 +142,19 @@ class TiersInThread:
         """Wait for a condition, which is evaluated on the nodes' loop."""
         self.thread.run(wait_for(condition, what, timeout_s))
 
+    @contextmanager
+    def writing_at(self, time_us: int) -> Iterator[None]:
+        """Give all writes of the block this write time."""
+        cores = [service._life.replica.core for service in self.tiers.storage.services.values()]
+        clocks = [core.wall_us for core in cores]
+        for core in cores:
+            core.wall_us = lambda: time_us
+        try:
+            yield
+        finally:
+            for core, clock in zip(cores, clocks, strict=True):
+                core.wall_us = clock
+
     def evicted(self) -> list[int]:
         """Return the number of rows that each storage node has evicted."""
         return self.tiers.storage.rows_evicted()

@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
+import itertools
 import json
 import os
+import re
 import shlex
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,10 +23,12 @@ from clusters.sync_tiers import TiersInThread, tiers_in_thread
 from support.old_chunks import OldUpload, put_in_chunks, reserve
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
+from timetier.cluster.messages import ClockReading
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.command_line import commands
 from timetier.jobs.commands.common import ClusterOptions, run_command
 from timetier.jobs.export import FORMATS
+from timetier.jobs.export_increments import next_written_since, why_early
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.sample import SAMPLE, SAMPLE_COLUMNS
 
@@ -175,6 +180,41 @@ def test_owners_and_a_span_select_items(shell: Shell) -> None:
     assert shell.keys("--owner", "a", "--since", "1", "--before", "2") == [("a", 1)]
 
 
+def test_each_export_takes_up_where_the_one_before_has_left_off(shell: Shell) -> None:
+    table, hour_us = shell.tiers.table(), 3_600_000_000
+
+    def write(hours: float, owner: str, at: int) -> int:
+        with shell.tiers.writing_at(written := time.time_ns() // 1_000 + int(hours * hour_us)):
+            table.put(owner, at, b"")
+        return written
+
+    for owner, at in itertools.product("abcd", (1, 2)):
+        write(-24, owner, at)
+    shell.tiers.sink_all(8)
+    first = json.loads(shell.run("export", "t", "first.csv", "--json"))
+    since = first["next_written_since"]
+    assert first["items"] == 8 and shell.keys("--written-since", since) == []
+    write(-1.9, "a", 1)  # it was under way, and the clocks were set back
+    shell.tiers.sink_all(1)
+    replaced = write(0, "b", 1)
+    write(0, "new", -5)
+    table.delete("c", 1)
+    assert shell.keys("--written-since", since) == [("a", 1), ("b", 1), ("new", -5)]
+    assert re.search(r"later writes: --written-since (\S+)", shell.errors)[1] >= since
+    assert shell.keys("--written-since", since, "--owner", "a", "--owner", "d") == [("a", 1)]
+    assert shell.keys("--written-since", since, "--before", "0") == [("new", -5)]
+    assert shell.keys("--written-since", str(replaced)) == [("b", 1), ("new", -5)]
+    assert shell.keys("--written-since", str(replaced + 1)) == [("new", -5)]
+
+
+def test_the_next_export_does_not_go_by_a_clock_that_has_jumped() -> None:
+    day_us = 86_400_000_000
+    right = ClockReading(10 * day_us, 10 * day_us, 10 * day_us, 0, 0)
+    jumped = ClockReading(99 * day_us, 99 * day_us, 9 * day_us, 0, 90 * day_us)
+    assert next_written_since([right]) == "1970-01-10T22:00:00Z" and not why_early([right])
+    assert next_written_since([right, jumped]) == "1970-01-09T22:00:00Z" and "--confirm" in why_early([right, jumped])
+
+
 def test_what_is_refused_changes_no_file(shell: Shell) -> None:
     Path("old.csv").write_text("old")
     for arguments, status, words in [
@@ -185,6 +225,8 @@ def test_what_is_refused_changes_no_file(shell: Shell) -> None:
         (["t", "-", "--json"], 2, "--json needs a file"),
         (["t", "new.csv", "--owner", ""], 1, "owner is empty"),
         (["t", "new.csv", "--after", "2", "--before", "1"], 2, "no time lies within"),
+        (["t", "new.csv", "--written-since", "2200-01-01"], 1, "lies in the future"),
+        (["t", "new.csv", "--written-since", "2024-01-15T09:30"], 2, "has no time zone"),
         (["t", "new.csv", "--since", "1700000000"], 1, "If it is in seconds"),
     ]:
         assert shell.run("export", *arguments, status=status) == b"" and words in shell.errors

@@ -1,0 +1,157 @@
+"""What a replica tells a scan with a filter about one table in one bucket (*pure*); see `datasets/whole_table.py`.
+
+The scan gets the blocks that may have wanted rows, and the names of the *busy* timelines, which it reads one by one. Of
+all others it takes the rows in those blocks. A timeline is busy if the storage tier has a wanted row of it, or anything
+that may hide a row of those blocks: another row in their span of keys, a wipe, or a deleted span.
+
+Rows count from the moment they are accepted, and leave only when a later row, a deletion or a link takes their place.
+So a timeline that no replica of a majority names, at the same version of the links, has every acknowledged write of a
+wanted item in the blocks. Write times are those of the rows themselves: nothing assumes that clocks run forward.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+import msgspec
+
+from ...keys import MAX_TIMESTAMP, timestamp_floor
+from ...messages import ERASE, WIPE, RowFilter
+from ..state.core import Core
+from ..state.engine import NAME
+from ..state.link_index import TableLinks
+from ..state.row_kinds import ITEM, META
+from ..state.rows import VERSION_BYTES, TimelineMeta, end_of_rows, log_key, prefix_end, written_of
+from ..state.timeline import Timeline
+
+_TIMELINES_AT_ONCE = 128  # one seek may pass over the evicted rows of them all
+_ROWS_PER_TIMELINE = 16  # whose write times are checked in the time that it takes to look at a timeline
+_ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)  # item keys
+
+
+class Step(NamedTuple):
+    """The result of one slice. `quiet`: how many others it has passed. `looked`: its cost, in timelines.
+
+    `following`: where to continue, b"" at the end.
+    """
+
+    busy: list[Timeline]
+    quiet: int
+    looked: int
+    following: bytes
+
+
+class BusyTimelines:
+    """The search in one bucket, valid while its links stay the same. `links`: only with wanted blocks, no owners."""
+
+    def __init__(self, core: Core, links: TableLinks, wanted: RowFilter) -> None:
+        self._core = core
+        self._wanted = wanted
+        self.links = TableLinks(horizon=links.horizon)
+        for link in links.links:
+            if blocks := [block for block in link.blocks if block.may_have(wanted.low, wanted.high, wanted.written)]:
+                self.links.links.append(msgspec.structs.replace(link.without_owners(), blocks=blocks))
+        blocks = [block for link in self.links.links for block in link.blocks]
+        self._span = (wanted.low, wanted.high) if wanted.written is None else None  # any row in it makes busy
+        if wanted.written is not None and blocks:
+            low, high = min(block.low for block in blocks), max(block.high for block in blocks)
+            self._span = max(wanted.low, low), min(wanted.high, end_of_rows(b"", high))
+
+    def steps(self, table: bytes, cursor: bytes) -> Iterator[Step]:
+        """Search the timelines with a table prefix. `cursor`: b"", or that of a step: a timeline, or a place in it."""
+        core, end = self._core, prefix_end(table)
+        at = cursor or table
+        while at:
+            first = _timeline_in(at, len(table)) if at != table else at
+            scan = islice(core.engine.scan(META + first, META + end), _TIMELINES_AT_ONCE + 1)
+            keys = [name[1:] for name, _ in scan]
+            following = keys.pop() if len(keys) > _TIMELINES_AT_ONCE else b""
+            stop = following or end
+            while at < stop:
+                busy, rows, at = self._written_within(at, stop, len(table))
+                count = bisect_right(keys, at, key=lambda key: key + _ABOVE_ALL)
+                passed, keys = keys[:count], keys[count:]
+                busy.update(self._busy_among(passed, stop))
+                quiet, looked = len(set(passed) - busy), count + rows // _ROWS_PER_TIMELINE
+                yield Step(self._states(busy), quiet, looked, at if at < stop else following)
+            at = following
+
+    def _busy_among(self, keys: list[bytes], stop: bytes) -> list[bytes]:
+        """Return those of some neighbours that are busy for another reason than a write time.
+
+        This is done in one slice, since a wipe may take the place of tombstones.
+        """
+        for key in keys if self._core.quarantine.has_timelines else ():
+            self._core.quarantine.require_free(key)
+        return [*self._with_rows(keys, stop), *(self._with_deletions(keys) if self.links.links else ())]
+
+    def _with_rows(self, keys: Sequence[bytes], stop: bytes) -> set[bytes]:
+        """Return those of some neighbours that have a row in the span. All their rows lie below `stop`."""
+        found: set[bytes] = set()
+        if self._span is None or not keys:
+            return found
+        (low, high), seek, name = self._span, self._core.engine.seeker(ITEM + stop), b""
+        for key in keys:
+            prefix = ITEM + key
+            if name < prefix + low:
+                row = next(seek(prefix + low), None)
+                if row is None:
+                    break
+                name = row[NAME]
+            if name < prefix + high:
+                found.add(key)
+        return found
+
+    def _with_deletions(self, keys: Sequence[bytes]) -> Iterator[bytes]:
+        """Yield the timelines that may have a wipe or a deleted span, also in an open entry."""
+        core, absent = self._core, []
+        for key in keys:
+            if (held := core.peek(key)) is None:
+                absent.append(key)
+            elif held.wiped or held.deleted_spans or _is_deleting(held):
+                yield key
+        rows = core.engine.get_many([META + key for key in absent])
+        metas = {key: TimelineMeta.decode(row) for key, row in zip(absent, rows, strict=True) if row is not None}
+        later = core.engine.get_many([log_key(key, meta.chosen + 1) for key, meta in metas.items()])
+        for (key, meta), record in zip(metas.items(), later, strict=True):
+            if meta.wiped or meta.deleted_spans or record is not None:  # then the row lags, or an entry is open
+                yield key
+
+    def _written_within(self, at: bytes, stop: bytes, table_bytes: int) -> tuple[set[bytes], int, bytes]:
+        """Check a slice of rows. Return the timelines with a wanted one, the number of rows, and where to go on."""
+        wanted = self._wanted
+        if wanted.written is None:
+            return set(), 0, stop
+        earliest, latest = wanted.written
+        rows = self._core.engine.slice_once(ITEM + at, ITEM + stop, self._core.settings)
+        if not rows:
+            return set(), 0, stop
+        found: set[bytes] = set()
+        for name in [name[1:] for name, row in rows if earliest <= written_of(row) <= latest]:
+            key = _timeline_in(name, table_bytes)
+            if wanted.low <= name[len(key) : -VERSION_BYTES] < wanted.high:
+                found.add(key)
+        last = rows[-1][NAME][1:]
+        key = _timeline_in(last, table_bytes)
+        is_done = key in found or last >= key + wanted.high
+        at = key + _ABOVE_ALL if is_done else max(last + b"\x00", key + wanted.low)
+        return found, len(rows), at
+
+    def _states(self, keys: set[bytes]) -> list[Timeline]:
+        """Return the states of timelines, without loading them into memory."""
+        core, ordered = self._core, sorted(keys)
+        absent = {timeline.key: timeline for timeline in core.read_absent(ordered)} if keys else {}
+        return [absent.get(key) or core.read_only(key) for key in ordered]
+
+
+def _timeline_in(name: bytes, table_bytes: int) -> bytes:
+    """Return the timeline that a name begins with: a table prefix, the length of the owner, and the owner."""
+    return name[: table_bytes + 1 + name[table_bytes]]
+
+
+def _is_deleting(timeline: Timeline) -> bool:
+    """Return whether the open entry has a wipe or a deleted span."""
+    return (record := timeline.record) is not None and (WIPE in record.kinds or ERASE in record.kinds)
