@@ -55,7 +55,7 @@ class Bridge:
     @property
     def is_deferred(self) -> bool:
         """Whether the table must not be used yet, as while pytest collects an application's tests."""
-        return getattr(self._table, "_is_deferred", False)
+        return getattr(self._asynchronous, "is_deferred", False)
 
     @property
     def table(self) -> AsyncTable[bytes]:
@@ -63,10 +63,14 @@ class Bridge:
 
         It is opened on first use, since unpickling must not connect, and again in a forked child or another test.
         """
-        inner = self._table.asynchronous if isinstance(self._table, Table) else self._table
-        if self._opened is None or self._opened[0] is not inner.store:
-            self._opened = inner.store, inner.plain or inner
+        store = self._asynchronous.store
+        if self._opened is None or self._opened[0] is not store:
+            self._opened = store, store.table(self._table.name)
         return self._opened[1]
+
+    @property
+    def _asynchronous(self) -> AsyncTable[Any]:
+        return self._table.asynchronous if isinstance(self._table, Table) else self._table
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the result in a thread."""

@@ -6,7 +6,7 @@ from typing import cast
 
 from ...cluster.client.store import AsyncStore
 from ...cluster.client.sync_store import Store
-from ...cluster.connection.following import FollowingClient
+from ...cluster.connection.following import Follower
 from . import redirection
 from .connection import connect_application
 
@@ -38,6 +38,6 @@ async def _connect_for_good(address: str | None, namespace: str) -> AsyncStore:
     if address is None:
         redirection.refuse_in_child_of_test()
     store = await connect_application(address, namespace=namespace)
-    if address is None and not isinstance(store, FollowingClient):  # the program may yet call `pytest.main()`
+    if address is None and not isinstance(store, Follower):  # the program may yet call `pytest.main()`
         redirection.state.fixed.add(store)
     return store

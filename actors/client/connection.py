@@ -21,7 +21,7 @@ from ...cluster.client.sync_store import Store
 from ...cluster.config.model import Config
 from ...cluster.config.tls import client_tls
 from ...cluster.connection.cluster_store import ClusterStore
-from ...cluster.connection.following import FollowingClient
+from ...cluster.connection.following import Follower
 from ...cluster.connection.local_connection import LocalClient
 from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
 from ...cluster.placement.topology import Topology
@@ -267,7 +267,7 @@ async def connect_application(address: str | None, *, namespace: str) -> Cluster
     """Like `connect_async`, but the connection follows a temporary local store to the next one, as no job may."""
     store = await connect_async(address, namespace=namespace, is_application=True)
     if isinstance(store, LocalClient) and store.greeting.temporary is not None:
-        return cast(LocalClient, FollowingClient(store, lambda: local_store_for(address, namespace)))
+        return cast(LocalClient, Follower(store, lambda: local_store_for(address, namespace)))
     return store
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Any, NamedTuple, cast
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, TypeVar, cast
 
 from ...cluster.client import pickling
 from ...cluster.client.arguments import timeline_of
@@ -14,9 +12,9 @@ from ...cluster.client.changes import BaseWatch
 from ...cluster.client.store_interface import UNKNOWN_BUCKETS, TableStore
 from ...cluster.client.sync_store import Store, _unpickled_store, _unpickled_table
 from ...cluster.client.table import AsyncTable
-from ...cluster.client.typed.codec import Codec, codec_of
-from ...cluster.client.warned import Warned
+from ...cluster.client.typed.codec import codec_of
 from ...cluster.client.watch_marks import NO_CLUSTER, WatchMark
+from ...cluster.connection.resolver import ResolvedTable, Resolver
 from ...cluster.keys import table_bytes
 from ...cluster.placement.topology import TablePolicy
 from ...cluster.transport.changes import Change
@@ -26,67 +24,57 @@ from ..runtime.blocking_calls import in_thread
 from ..runtime.ray_session import RayLocation
 from .connection import ClusterLocation
 
-# `write` reads its data on the caller's loop. Like `iterate` and `consume` it then makes some of these calls.
-_CALLS = {name: call for name, call in inspect.getmembers(AsyncTable, inspect.iscoroutinefunction) if name != "write"}
+T = TypeVar("T")
 
 
-class _PickledPolicy(NamedTuple):
-    """The `TablePolicies` of a store that has not connected yet."""
+class UnpickledStore(Resolver):
+    """The store of an unpickled `AsyncTable`, for any event loop. It resolves to the process's shared connection.
 
-    pickled: TablePolicy
-    cluster_version: int = CLUSTER_VERSION
-
-    def policy(self, table: str) -> TablePolicy:
-        return self.pickled
-
-
-class UnpickledStore:
-    """The store of an unpickled `AsyncTable`, for any event loop.
-
-    The table's calls run, whole, on the event loop of the process's shared connection, because they use its sockets and
-    its number of buckets. So this has only what a table needs of a `TableStore` outside of coroutines.
+    A caller that can't await must not wait for that. It gets this object instead, which has what a table needs of a
+    `TableStore` outside of coroutines, and is its own `TablePolicies`.
     """
 
-    buckets = UNKNOWN_BUCKETS  # until it connects, so `UnpickledWatch` makes its timelines' keys again
+    has_own_loop = True
+    buckets = UNKNOWN_BUCKETS  # so `UnpickledWatch` makes its timelines' keys again
     keys_every_write = False
 
     def __init__(self, place: Callable[[], Store], policy: TablePolicy, cluster_id: str) -> None:
         self.place = place
         self.cluster_id = cluster_id
-        self.warned = Warned()
-        self._policy = _PickledPolicy(policy)
-        self._connected: Store | None = None
+        self._pickled = policy
+        self._shared: Store | None = None
 
-    @property
-    def policies(self) -> TablePolicies:
-        """See `TableStore.policies`."""
-        return self._policy if self._connected is None else self._connected._store.policies
+    def current(self) -> TableStore:
+        return cast(TableStore, self)
+
+    async def connected(self) -> TableStore:
+        if self._shared is None:
+            self._shared = await in_thread(self.place)
+        return self._shared._store
+
+    async def forward(self, call: Coroutine[Any, Any, T]) -> T:
+        assert self._shared is not None, "the call is one of its connection"
+        return await asyncio.wrap_future(self._shared.begin(call))
 
     def table(self, name: str, *, values: object = "bytes", bad_values: str = "raise") -> AsyncTable[Any]:
         """Return the table that was pickled, without connecting."""
-        codec = codec_of(name, values, bad_values)
-        table = AsyncTable[Any](cast(TableStore, self), name, table_bytes(name), self._policy.pickled, codec)
-        for one in filter(None, (table, table.plain)):
-            vars(one).update({call: partial(self._run, name, one.codec, method) for call, method in _CALLS.items()})
-        return table
+        return ResolvedTable(self, name, codec_of(name, values, bad_values))
 
     def open_watch(self, table: str, *arguments: Any, **options: Any) -> BaseWatch:
         """See `TableStore.open_watch`."""
         return UnpickledWatch(self, table, *arguments, **options)
 
-    async def connected(self) -> Store:
-        """Return the store over this process's connection, which the first call opens."""
-        if self._connected is None:
-            self._connected = await in_thread(self.place)
-        return self._connected
+    @property
+    def policies(self) -> TablePolicies:
+        """See `TableStore.policies`."""
+        return self
 
-    async def _run(
-        self, name: str, codec: Codec | None, method: Callable[..., Any], /, *arguments: Any, **options: Any
-    ) -> Any:
-        store = await self.connected()
-        plain = store.table(name).asynchronous
-        table = plain if codec is None else AsyncTable(plain.store, name, table_bytes(name), plain.policy, codec)
-        return await asyncio.wrap_future(store.begin(method(table, *arguments, **options)))
+    @property
+    def cluster_version(self) -> int:
+        return CLUSTER_VERSION if self._shared is None else self._shared._store.policies.cluster_version
+
+    def policy(self, table: str) -> TablePolicy:
+        return (self._shared and self._shared._store.policies.policy(table)) or self._pickled
 
 
 class UnpickledWatch(BaseWatch):
@@ -124,25 +112,24 @@ class UnpickledWatch(BaseWatch):
         return None if self._watch is None else self._watch.take()
 
     async def begin(self) -> None:
-        store = await self._store.connected()
-        watch = self._inner_watch(store)
-        if watch is not None:
-            await asyncio.wrap_future(store.begin(watch.begin()))
+        if (watch := await self._inner_watch()) is not None:
+            await self._store.forward(watch.begin())
 
     async def wait(self) -> bool:
-        store = await self._store.connected()
-        watch = self._inner_watch(store)
-        return watch is not None and not watch.is_over and await asyncio.wrap_future(store.begin(watch.wait()))
+        watch = await self._inner_watch()
+        return watch is not None and not watch.is_over and await self._store.forward(watch.wait())
 
     async def aclose(self) -> None:
         self._closed = True
         if self._watch is not None:
-            await asyncio.wrap_future((await self._store.connected()).begin(self._watch.aclose()))
+            await self._store.forward(self._watch.aclose())
 
-    def _inner_watch(self, store: Store) -> BaseWatch | None:
+    async def _inner_watch(self) -> BaseWatch | None:
         """Return the watch on the shared connection, None if this one was closed before there was any."""
+        inner = await self._store.connected()
         if self._watch is None and not self._closed:
-            inner, raw = store.table(self._table).asynchronous.store, table_bytes(self._table)
+            inner.table(self._table)  # which refuses an unknown table
+            raw = table_bytes(self._table)
             keys = {old: timeline_of(raw, owner, inner.buckets) for old, owner in self._owners.items()}
             owners = {keys[old]: owner for old, owner in self._owners.items()}
             starts = {keys[old]: start for old, start in self._starts.items()}

@@ -93,7 +93,7 @@ class BulkWrite:
             return await self._on_loop(data)
 
     async def _on_loop(self, data: Any) -> int:
-        self._unit = await self._table._present_unit()
+        self._unit = self._table._unit
         if not isinstance(data, AsyncIterable):
             items = self._in_order_of_writing(data)
             try:

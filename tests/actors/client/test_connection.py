@@ -500,7 +500,7 @@ def test_every_coroutine_of_a_table_works_on_an_unpickled_one(table: Table) -> N
     copy = pickle.loads(pickle.dumps(table.asynchronous))
     for name, method in inspect.getmembers(AsyncTable):
         if inspect.iscoroutinefunction(method) and not name.startswith("_") and name != "write":  # it calls put_many
-            assert not inspect.ismethod(getattr(copy, name)), f"{name} would run on the wrong event loop"
+            assert getattr(type(copy), name) is not method, f"{name} would run on the wrong event loop"
 
 
 def test_a_watch_goes_on_when_the_node_that_answers_is_killed(store: Store) -> None:
