@@ -8,6 +8,7 @@ import contextlib
 import pytest
 import timetier
 from support.waiting import until
+from timetier.integrations.common import Bridge
 
 pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("error::UserWarning")]
 
@@ -50,6 +51,17 @@ def test_it_follows_under_asyncio(found):
                     assert (await application.table("t").append("a", b"x")).version == 1
 
     asyncio.run(main())
+
+
+def test_an_adapter_gets_another_table_for_the_next_store_and_so_drops_what_it_knew(found):
+    with found():
+        application = timetier.connect()
+        bridge = Bridge(application.table("t"))
+        first = bridge.table
+        assert bridge.table is first
+    with found(), application:
+        assert bridge.table is not first
+        assert bridge.run(bridge.table.append("a", b"x")).version == 1
 
 
 @pytest.mark.parametrize("kept", ["first", "second"])

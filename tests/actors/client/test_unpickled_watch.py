@@ -1,4 +1,4 @@
-"""The watch of an unpickled asyncio table, whose steps run on the event loop of another thread."""
+"""The watch and the `write` of an unpickled asyncio table, whose steps run on the event loop of another thread."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from fakes.client_model import POLICY, FixedSource, make_topology
+from fakes.client_model import POLICY, FixedSource, make_topology, open_store
 from fakes.watch_model import WatchModel
 from support.client_settings import client_settings
 from timetier.actors.client.pickled_tables import unpickled_async_table
+from timetier.cluster.client.bulk_writes import BulkWrite
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 
@@ -41,3 +42,17 @@ def test_its_marks_count_only_what_was_returned_whether_a_step_times_out_or_is_c
 
     with Store.open(connect) as store:
         asyncio.run(main(store))
+
+
+def test_write_reads_its_data_on_the_loop_of_its_caller_and_a_task_of_ray_data_needs_none() -> None:
+    loops = []
+
+    async def rows():
+        loops.append(asyncio.get_running_loop())
+        yield "alice", 1, "a"
+
+    with open_store()[0] as store, asyncio.Runner() as runner:
+        table = unpickled_async_table(lambda: store, "moments", POLICY).store.table("moments", values="text")
+        assert BulkWrite(table, ordered=False).blocking([("alice", 2, "b")], asyncio.run) == 1
+        assert runner.run(table.write(rows())) == 1 and loops == [runner.get_loop()]
+        assert [item.value for item in store.table("moments").iterate("alice")] == [b"b", b"a"]
