@@ -102,7 +102,7 @@ class AsyncLocalStore(LocalClient):
             raise InvalidRequest(f"port={port!r}: pass a number up to 65535, or 0 for any free one")
         return GatewayAccess(*await self.router_call("gateway", port, timeout_s=START_S))
 
-    async def set_policy(self, table: str, **policy: Any) -> None:
+    async def set_policy(self, /, table: str, **policy: Any) -> None:
         """Change the policy of a `table`, as `timetier tables set` does, but without asking.
 
         `policy`: keys of a table in the configuration, such as `retention="90d"` or `keep_last=100`; the others keep

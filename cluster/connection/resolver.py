@@ -99,7 +99,8 @@ class ResolvedTable(AsyncTable[Any]):
     async def write(self, data: Any, **options: Any) -> int:
         table = self.opened_in(await self._resolver.connected())
         # The data may be bound to the caller's loop. If the connection has another, only the batches go there.
-        return await (super() if self._resolver.has_own_loop else table).write(data, **options)
+        write = super().write if self._resolver.has_own_loop else table.write
+        return await write(data, **options)
 
 
 def _forwarded(method: Callable[..., Any]) -> Callable[..., Any]:

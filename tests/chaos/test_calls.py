@@ -102,7 +102,7 @@ def test_a_scenario_notices_a_lost_deletion(system: InProcessSystem, monkeypatch
 
 
 def test_a_scenario_notices_that_a_key_is_ignored(system: InProcessSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    append = Table.append
+    append = vars(Table)["append"]
     monkeypatch.setattr(Table, "append", lambda *arguments, idempotency_key: append(*arguments))
     with Store.open(system.connect) as store, pytest.raises(AssertionError, match="answer to append"):
         keys.repeated_job(Context(store, Calls(), {}, Notices(system.folder), "keys", Random(1), ballast=0))

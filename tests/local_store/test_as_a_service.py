@@ -128,7 +128,7 @@ def test_errors_name_a_suspended_helper_and_close_does_not_wait_for_it(tmp_path,
             lambda: append(store),
             lambda: table.timeline("a"),
             lambda: table.count("a"),
-            lambda: store.run(store._local.router_call("hello", timeout_s=0.1)),
+            lambda: store.run(store._twin.router_call("hello", timeout_s=0.1)),
             timetier.local,
         ):
             with pytest.raises(timetier.TimeTierError, match=f"process {host}, which is suspended"):

@@ -53,7 +53,7 @@ def test_a_folder_in_its_place_keeps_every_byte(tmp_path: Path, how: str) -> Non
         until(lambda: "replaced" in old.status()["nodes"]["storage-0-0"]["reason"], "it says so")
         # With all its files swapped, sockets and locks too, the folder looks like that of a closed store.
         with pytest.raises(timetier.Unavailable, match="has ended" if how == "content" else "replaced"):
-            old.run(old._local.router_call("set_table", "t", {"keep_last": 1}, False))
+            old.run(old._twin.router_call("set_table", "t", {"keep_last": 1}, False))
     assert contents(data) == before
     assert values(data) == [b"kept"]
 

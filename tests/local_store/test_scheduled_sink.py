@@ -65,7 +65,7 @@ def wait_for_unattended_start(folder):
 
 
 def sink_status(store):
-    return store.run(store._local.router_call("status"))["sink"]
+    return store.run(store._twin.router_call("status"))["sink"]
 
 
 def count_by_command(folder):

@@ -102,7 +102,7 @@ def test_everything_continues_when_the_first_process_ends(end, tmp_path_factory,
                 # An idle child, which ends with the test, must keep neither locks nor sockets.
                 first.run("import select; p = select.poll(); p.register(0, 0); os.fork() or (p.poll(), os._exit(0))")
                 store.advance_clock("91d")
-                sinking = store.begin(store._local.sink())
+                sinking = store.begin(store._twin.sink())
                 if end == "kill with its helper":
                     os.kill(first.process.pid, signal.SIGSTOP)  # it would start another one
                     os.kill(host_of(folder), signal.SIGKILL)

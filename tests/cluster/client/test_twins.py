@@ -26,8 +26,8 @@ def test_it_belongs_to_its_class_and_passes_for_no_coroutine_function(kind, name
 
 
 def test_help_and_type_hints_are_those_of_its_twin():
-    assert get_type_hints(Table.timeline) == get_type_hints(AsyncTable.timeline)
-    text = pydoc.plain(pydoc.render_doc(Table.get))
+    assert get_type_hints(vars(Table)["timeline"]) == get_type_hints(AsyncTable.timeline)
+    text = pydoc.plain(pydoc.render_doc(vars(Table)["get"]))
     assert "\nget(" in text and "timestamp: 'Place'" in text and "Return the item with this timestamp" in text
 
 
@@ -49,5 +49,5 @@ def test_editors_that_use_jedi_know_its_parameters_and_its_result(tmp_path):
     project = jedi.Project(tmp_path, added_sys_path=[str(Path(__file__).parents[3] / ".typing")])
     program = "import timetier\ntable: timetier.Table\ntable.timeline("
     (signature,) = jedi.Script(program, project=project).get_signatures()
-    assert [one.name for one in signature.params] == list(inspect.signature(Table.timeline).parameters)[1:]
+    assert [one.name for one in signature.params] == list(inspect.signature(vars(Table)["timeline"]).parameters)[1:]
     assert "next" in [one.name for one in jedi.Script(f"{program}'alice').", project=project).complete()]

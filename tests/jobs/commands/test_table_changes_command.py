@@ -47,7 +47,7 @@ def test_all_owners_come_first_and_then_the_changes(store: timetier.Store, capsy
 def test_following_outlasts_an_outage_and_ends_with_the_cursor(
     store: timetier.Store, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    changes = timetier.Table.changes
+    changes = vars(timetier.Table)["changes"]
     errors = [None, timetier.Unavailable("down"), timetier.Unavailable("down"), None, KeyboardInterrupt()]
 
     def with_errors(table: timetier.Table, *arguments: Any, **options: Any) -> Any:

@@ -106,7 +106,7 @@ def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TiersInThread]:
 def compared(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     """The owners of which an item was read so far."""
     owners: set[bytes] = set()
-    get_many = Table.get_many
+    get_many = vars(Table)["get_many"]
 
     def noting(table: Table, keys: Any) -> Any:
         owners.update(owner for owner, *_ in keys)
