@@ -7,7 +7,7 @@ for a running cluster what `salvage.py` is for a backup. Each step may be repeat
 |---|---|
 | an application's, or its parts | `large/mending.py`; erased items that are back are deleted again |
 | of consumer groups | `consumers/mending.py` |
-| the others of the store | see `OWN_TIMELINES`, to which each new one has to be added |
+| the others of the store | see `MENDS`, which has each kind of `timelines/internal.py` |
 
 Leases of backups are files, and policies are the Router's, so they depend on no timeline.
 """
@@ -23,7 +23,6 @@ from ..consumers.groups import Group
 from ..consumers.mending import delete_erased_items, group_of, mend_group, mend_list
 from ..consumers.positions import STATE_TABLE
 from ..errors import TimeTierError, Unavailable
-from ..http.gateway.revocations import revoke_all_request
 from ..keys import (
     decode_token,
     is_internal,
@@ -36,14 +35,18 @@ from ..keys import (
 )
 from ..large.chunk_notes import unannounced_request
 from ..large.mending import mend_large_values
+from ..messages import APPEND
 from ..scaling.placement_log import catch_up_with_nodes
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..sink.ownership import check_prefix, has_folders_token
 from ..sink.run_record import begin_anew, compare_all_next, read_record
 from ..sink.settings import SinkSettings
+from ..timelines.internal import Internal, kind_of
+from ..timelines.revocation_rows import INSTANT, RevocationRow
 from ..transport.single_calls import read_version, write_one
 from ..transport.spans import TimelineSpan, read_span
+from ..transport.write_requests import WriteRequest
 from .destinations import expect_any_backup
 
 _PAGE_ITEMS = 1_000
@@ -114,11 +117,12 @@ def _mend(view: View, timelines: Set[bytes], mending: Mending) -> Script[None]:
     elif table == STATE_TABLE:
         group = group_of(view, timeline)
         yield from (mend_list(view) if group is None else _mend_group(view, group, timelines, mending))
-    elif (own := own_timeline(timeline)) is None:
+    elif (kind := kind_of(timeline)) is None:
         raise Unavailable(f"{owner!r} belongs to a later release: run the command of that release")
     else:
-        if own.mend is not None:
-            yield from own.mend(view, timeline, mending)
+        own = MENDS[kind]
+        if own.script is not None:
+            yield from own.script(view, timeline, mending)
         mending.notes += [own.note] if own.note else []
         mending.advice += [own.advice] if own.advice else []
 
@@ -203,62 +207,49 @@ def _name_tokens(view: View, timeline: bytes, mending: Mending) -> Script[None]:
 
 
 def _revoke_subjects(view: View, timeline: bytes, _mending: Mending) -> Script[None]:
+    """After this floor, the log refuses all tokens that were issued before."""
     version = yield from read_version(view, timeline, view.settings.timeout_s)
-    yield from write_one(view, revoke_all_request(timeline, version), view.settings.timeout_s)
+    request = WriteRequest(timeline, bytes((APPEND,)), [INSTANT], [RevocationRow(floor=version).encode()])
+    yield from write_one(view, request, view.settings.timeout_s)
 
 
-class OwnTimeline(NamedTuple):
-    """A timeline of the table `_timetier`. `title`: for people. `note`, `advice`: see `Mending`."""
+class _Mend(NamedTuple):
+    """What follows from the loss of an internal timeline. `note`, `advice`: see `Mending`."""
 
-    title: str
-    mend: Callable[[View, bytes, Mending], Script[None]] | None = None
+    script: Callable[[View, bytes, Mending], Script[None]] | None = None
     note: str = ""
     advice: str = ""
 
 
-OWN_TIMELINES: Mapping[bytes, OwnTimeline] = {
-    b"sink": OwnTimeline(
-        "the record of the sink's runs",
+MENDS: Mapping[Internal, _Mend] = {
+    Internal.SINK: _Mend(
         _mend_sink_record,
         "the next run of the sink compares all files with all links, and begins a round of erasure",
     ),
-    b"dropped": OwnTimeline("the list of the files of dropped tables", _find_dropped_files),
-    b"chunks": OwnTimeline("the list of large values of earlier releases", _search_chunks),
-    b"prefixes": OwnTimeline("the record of the prefixes and backups that the cluster owns", _check_claims),
-    b"placement": OwnTimeline("the log of moving buckets", _mend_placement_log),
-    b"backups": OwnTimeline("the record of the folders of backups", _mend_destinations),
-    b"restore": OwnTimeline("the record of a restore", _search_chunks),
-    b"tokens": OwnTimeline("the tokens", _name_tokens),
-    b"revoked": OwnTimeline(
-        "the revocations of a token's subjects",
+    Internal.DROPPED: _Mend(_find_dropped_files),
+    Internal.CHUNKS: _Mend(_search_chunks),
+    Internal.PREFIXES: _Mend(_check_claims),
+    Internal.PLACEMENT: _Mend(_mend_placement_log),
+    Internal.BACKUPS: _Mend(_mend_destinations),
+    Internal.RESTORE: _Mend(_search_chunks),
+    Internal.TOKENS: _Mend(_name_tokens),
+    Internal.REVOKED: _Mend(
         _revoke_subjects,
         "where revocations may be missing, all tokens of subjects are revoked: their users have to sign in again",
     ),
-    b"rates": OwnTimeline(
-        "the rates of a token's subjects", note="links may not obey their subject's rates until it gets a new token"
-    ),
-    b"erased": OwnTimeline(
-        "the record of erased owners",
+    Internal.RATES: _Mend(note="links may not obey their subject's rates until it gets a new token"),
+    Internal.ERASED: _Mend(
         advice="records of erased owners may be missing, so a restore may bring such owners back: take a backup now "
         "and remove the earlier ones, or repeat `timetier erase` after restoring one of those",
     ),
-    b"erasures": OwnTimeline("the copies of the records of a bucket's erased owners", _distrust_copies),
-    b"probe": OwnTimeline("the timeline by which clients probe a storage group"),  # it has no items
-    b"batches": OwnTimeline(
-        "the record of writes with an idempotency key",
+    Internal.ERASURES: _Mend(_distrust_copies),
+    Internal.PROBE: _Mend(),  # it has no items
+    Internal.BATCHES: _Mend(
         note="a `write` that is repeated with its earlier idempotency key may fail, or store rows twice",
     ),
-    b"drops": OwnTimeline(
-        "the record of drops with an idempotency key",
+    Internal.DROPS: _Mend(
         note="a `drop_table` that is repeated with its earlier idempotency key may drop the table again",
     ),
-    b"leases": OwnTimeline("the leases of former consumer groups"),  # they have run out while it was lost
-    b"tables": OwnTimeline("the names of tables that gateways have reserved"),  # they reserve them again
+    Internal.LEASES: _Mend(),  # they have run out while it was lost
+    Internal.TABLES: _Mend(),  # they reserve them again
 }
-"""By the name of the owner, up to its first hyphen."""
-
-
-def own_timeline(timeline: bytes) -> OwnTimeline | None:
-    """Return what a timeline is, if it is one of `OWN_TIMELINES`."""
-    _, table, owner = split_timeline(timeline)
-    return OWN_TIMELINES.get(owner.partition(b"-")[0]) if table == b"_timetier" else None

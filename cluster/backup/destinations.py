@@ -19,12 +19,13 @@ import msgspec
 from ..catalog.erasure_records import RECORDS_IN_FOLDERS
 from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
-from ..keys import item_key, timeline_key
+from ..keys import item_key
 from ..messages import PUT
 from ..object_stores.access import Access
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
+from ..timelines.internal import Internal
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 from .erasure_files import Origin
@@ -161,7 +162,7 @@ def _change(view: View, key: bytes, kind: type[T], change: Callable[[T], T]) -> 
 
 
 def _timeline(view: View) -> bytes:
-    return timeline_key(b"_timetier", b"backups", view.routing.topology.buckets)
+    return Internal.BACKUPS.timeline(view.routing.topology.buckets)
 
 
 def _digest_of(target: Target) -> bytes:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from ..keys import item_key, timeline_key
+from ..keys import item_key
+from ..timelines.internal import Internal
 
 RECORD_KEY = item_key(0, b"run")
 POPPED_SHARE = 0.25  # the fraction of `erase_within` for which a popped item may be kept
@@ -52,4 +53,4 @@ class ErasureRounds(msgspec.Struct, frozen=True):
 
 def run_timeline(buckets: int) -> bytes:
     """Return the key of the timeline that records the sink's runs, in a cluster with `buckets` buckets."""
-    return timeline_key(b"_timetier", b"sink", buckets)
+    return Internal.SINK.timeline(buckets)

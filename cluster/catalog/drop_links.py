@@ -13,10 +13,11 @@ import msgspec
 
 from ..blocks.link import RECORDS_AT, Link, decode_link
 from ..errors import TimeTierError
-from ..keys import bucket_of, item_key, system_timeline, timeline_key
+from ..keys import bucket_of, item_key, system_timeline
 from ..messages import PUT, pack_i64
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_pages, write
 
@@ -85,7 +86,7 @@ def without_blocks(link: Link, versions: Mapping[int, int]) -> Link:
 
 def notes_timeline(buckets: int) -> bytes:
     """Return the key of the timeline of notes: a file's name is the id of an item, its cold group the value."""
-    return timeline_key(b"_timetier", b"dropped", buckets)
+    return Internal.DROPPED.timeline(buckets)
 
 
 def note_files(view: View, links: Iterable[Link]) -> Script[None]:

@@ -18,11 +18,12 @@ from contextlib import suppress
 import msgspec
 
 from ..errors import TimeTierError, VersionConflict
-from ..keys import item_key, timeline_key
+from ..keys import item_key
 from ..messages import DELETE, ONLY_REPLAY, PUT
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
 from ..timelines.fences import NO_ITEM_KEY, new_fence_id
+from ..timelines.internal import Internal
 from ..timelines.packed_items import Item
 from ..transport.keyed_writes import IdempotencyKey
 from ..transport.reads_and_writes import WriteRequest, write
@@ -57,7 +58,7 @@ _decode = msgspec.msgpack.Decoder(DropAnswer | _GuardedWipes).decode
 
 def drops_timeline(buckets: int) -> bytes:
     """Return the key of the timeline with an item for each drop. Its id is the request id of the answer."""
-    return timeline_key(b"_timetier", b"drops", buckets)
+    return Internal.DROPS.timeline(buckets)
 
 
 class DropRecord:

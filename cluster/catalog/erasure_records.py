@@ -23,10 +23,10 @@ from ..errors import TimeTierError, VersionConflict
 from ..gates import Gate
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
-from ..placement.bucket_timelines import timeline_in_bucket
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
 from ..transport.single_calls import read_stored, read_version, write_one
@@ -38,7 +38,6 @@ CHOSEN_TABLES = Gate(7)  # a restore by an earlier release takes each record for
 OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
 THE_ROUTER = "the Router"  # among the places that lack them
 
-_OWNER = b"erased"
 _PAGE_ITEMS = 1_000
 HAS_ALL_KEY = item_key(1)
 _MANY_OWNERS = 100
@@ -70,12 +69,12 @@ decode_record = msgspec.msgpack.Decoder(ErasedOwner).decode
 
 def erased_timeline(view: View) -> bytes:
     """Return the timeline with the records of all tables."""
-    return timeline_key(b"_timetier", _OWNER, view.routing.topology.buckets)
+    return Internal.ERASED.timeline(view.routing.topology.buckets)
 
 
 def copies_timeline(view: View, bucket: int) -> bytes:
     """Return the timeline with the copies of the records of a bucket's owners."""
-    return timeline_in_bucket(b"erasures", bucket, view.routing.topology.buckets)
+    return Internal.ERASURES.in_bucket(bucket, view.routing.topology.buckets)
 
 
 def _copies_of(view: View, table: str, owner: bytes) -> bytes:

@@ -11,16 +11,16 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..keys import decode_token, item_key, timeline_key
+from ..keys import decode_token, item_key
 from ..messages import DELETE, PUT
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from ..transport.single_calls import read_stored, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 from .group_calls import Heartbeat
 
-_OWNER = b"leases"
 _KEPT_US = 86_400_000_000  # far more than the longest lease, and than a jump of the clocks that raises no alarm
 _PAGE_ITEMS = 100
 
@@ -83,4 +83,4 @@ def remove_leases(view: View, keys: Sequence[bytes]) -> Script[None]:
 
 
 def _timeline(view: View) -> bytes:
-    return timeline_key(b"_timetier", _OWNER, view.routing.topology.buckets)
+    return Internal.LEASES.timeline(view.routing.topology.buckets)

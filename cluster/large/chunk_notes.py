@@ -14,11 +14,11 @@ from hashlib import blake2b
 
 from ..blocks.erasure_rounds import run_timeline
 from ..errors import TimeTierError, Unavailable
-from ..keys import bucket_of, item_key, timeline_key
+from ..keys import bucket_of, item_key
 from ..messages import DELETE, PUT
-from ..placement.bucket_timelines import timeline_in_bucket
 from ..scripting.effects import Script
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from ..transport.reads_and_writes import write
 from ..transport.write_requests import WriteRequest
 
@@ -28,18 +28,18 @@ _NOTES_AT_ONCE = 1_000
 
 def notes_timeline(view: View) -> bytes:
     """Return the key of the timeline that holds the notes."""
-    return timeline_key(b"_timetier", b"chunks", view.routing.topology.buckets)
+    return Internal.CHUNKS.timeline(view.routing.topology.buckets)
 
 
 def flag_timeline(view: View) -> bytes:
     """Return the key of the timeline that has a version once there may be notes. It never has an item."""
     buckets = view.routing.topology.buckets
-    return timeline_in_bucket(b"chunks", bucket_of(run_timeline(buckets)), buckets)
+    return Internal.CHUNKS.in_bucket(bucket_of(run_timeline(buckets)), buckets)
 
 
 def unannounced_timeline(buckets: int) -> bytes:
     """Return the key of the timeline that has a version once there may be chunks without a note, as after a restore."""
-    return timeline_key(b"_timetier", b"restore", buckets)
+    return Internal.RESTORE.timeline(buckets)
 
 
 def unannounced_request(buckets: int) -> WriteRequest:

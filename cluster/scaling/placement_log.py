@@ -15,7 +15,7 @@ from operator import attrgetter
 import msgspec
 
 from ..errors import InvalidRequest, OutcomeUnknown, ProtocolError, Unavailable, VersionConflict
-from ..keys import bucket_of, item_key, timeline_key
+from ..keys import bucket_of, item_key
 from ..messages import PUT, AskLives, Lives
 from ..node_names import in_tiers
 from ..placement.rebalancing import Rebalancing, checked_rate, moving_buckets
@@ -23,6 +23,7 @@ from ..placement.routing import Routing
 from ..placement.static_map.map import StaticMap
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 
@@ -30,7 +31,6 @@ TIMEOUT_S = 30.0
 SEAL_POLL_S = 0.02
 SEAL_WAIT_S = 30.0
 MAX_TURNS = 100
-_TABLE = b"_timetier"
 _KEY = item_key(0, b"placement")
 
 _decoder = msgspec.json.Decoder(Rebalancing)
@@ -40,7 +40,7 @@ _decoder = msgspec.json.Decoder(Rebalancing)
 def log_timeline(static_map: StaticMap) -> bytes:
     """Return the key of the timeline with the log, in a bucket that is in group 0 for every number of groups."""
     owners = static_map.owners(static_map.max_groups)
-    names = (timeline_key(_TABLE, b"placement-%d" % number, static_map.buckets) for number in count())
+    names = (Internal.PLACEMENT.timeline(static_map.buckets, b"%d" % number) for number in count())
     return next(name for name in names if owners[bucket_of(name)] == 0)
 
 

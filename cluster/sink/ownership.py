@@ -23,13 +23,14 @@ import msgspec
 
 from ..cold_placement import name_of
 from ..errors import ProtocolError, Rejected, TimeTierError, Unavailable
-from ..keys import item_key, timeline_key
+from ..keys import item_key
 from ..messages import PUT, AskFolderStamp, AskMarkers, FolderStamp, Marker, Markers, Pong, PutMarker
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.replicas import Patience, Query, ask_any
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
 from ..support.majority import is_majority
+from ..timelines.internal import Internal
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from .settings import SinkSettings
@@ -242,7 +243,7 @@ def _updated(recorded: list[str], stamps: list[str]) -> list[str]:
 
 
 def _timeline(view: View) -> bytes:
-    return timeline_key(b"_timetier", b"prefixes", view.routing.topology.buckets)
+    return Internal.PREFIXES.timeline(view.routing.topology.buckets)
 
 
 def _read_claims(view: View, settings: SinkSettings) -> Script[tuple[dict[str, _Claim], int]]:

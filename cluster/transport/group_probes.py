@@ -14,10 +14,10 @@ from typing import Any
 from ..errors import TimeTierError
 from ..keys import item_key
 from ..messages import DELETE, MISPLACED, QUARANTINED
-from ..placement.bucket_timelines import timeline_in_bucket
 from ..scripting.effects import Script, Sleep
 from ..scripting.health.outages import Outages
 from ..scripting.view import View
+from ..timelines.internal import Internal
 from .batch import RequestBatch
 from .read_requests import ReadQueries
 from .reads_and_writes import ItemBatch, WriteBatch
@@ -57,7 +57,7 @@ def _probe(view: View, outages: Outages, kind: Callable[[View, bytes], _Probe], 
         routing = view.routing
         if group >= routing.topology.storage_groups or not len(buckets := routing.buckets_of_storage_group(group)):
             break
-        probe = kind(view, timeline_in_bucket(b"probe", int(buckets[0]), routing.topology.buckets))
+        probe = kind(view, Internal.PROBE.in_bucket(int(buckets[0]), routing.topology.buckets))
         try:
             yield from probe.run()
         except TimeTierError:  # of the carrier; calls that are sent tell their callers more than a refusal would

@@ -197,8 +197,8 @@ def _timeline_lines(keys: Iterable[bytes]) -> list[str]:
 
 
 def _timeline_text(key: bytes) -> str:
-    from ...cluster.backup.dependents import own_timeline
     from ...cluster.consumers.positions import STATE_TABLE
+    from ...cluster.timelines.internal import kind_of
 
     bucket, table, owner = split_timeline(key)
     if not table:
@@ -206,8 +206,8 @@ def _timeline_text(key: bytes) -> str:
     if table == STATE_TABLE:
         group = owner.rpartition(b"/")[0]
         return one_line(f"the state of consumer group {group.decode()}") if group else "the list of consumer groups"
-    if (own := own_timeline(key)) is not None:
-        return own.title
+    if (kind := kind_of(key)) is not None:
+        return kind.title
     return one_line(f"owner {owner_text(owner)} in table {owner_text(main_table(table))}")
 
 

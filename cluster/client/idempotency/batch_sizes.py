@@ -12,10 +12,10 @@ The proposal goes to the bucket of the batch's first owner, so that a write need
 from __future__ import annotations
 
 from ...errors import TimeTierError
-from ...keys import bucket_of, timeline_key, timestamp_floor
+from ...keys import bucket_of, timestamp_floor
 from ...messages import APPEND, WIPE
-from ...placement.bucket_timelines import timeline_in_bucket
 from ...placement.topology import Topology
+from ...timelines.internal import Internal
 from ...transport.keyed_writes import IdempotencyKey, WriteOne
 from ...transport.write_requests import WriteRequest
 from ..arguments import appended_items
@@ -29,9 +29,9 @@ async def agree_on_size(
     `timeline`: of that row; b"" if the caller does not say.
     """
     if timeline:
-        record = timeline_in_bucket(b"batches", bucket_of(timeline), topology.buckets)
+        record = Internal.BATCHES.in_bucket(bucket_of(timeline), topology.buckets)
     else:
-        record = timeline_key(b"_timetier", b"batches", topology.buckets)
+        record = Internal.BATCHES.timeline(topology.buckets)
     request = WriteRequest(
         record,
         bytes((APPEND, WIPE)),

@@ -18,10 +18,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...keys import item_key, timeline_key, timestamp_floor
+from ...keys import item_key
 from ...messages import APPEND, ERASE, WIPE
 from ...scripting.drive import drive
 from ...timelines.deleted_spans import span_key
+from ...timelines.internal import Internal
+from ...timelines.revocation_rows import INSTANT, RevocationRow
 from ...transport.spans import TimelineSpan, read_span
 from ...transport.write_requests import WriteRequest
 from ..schema.types import MAX_TOKEN_LIFE_S
@@ -36,14 +38,6 @@ RETENTION_S = MAX_TOKEN_LIFE_S + 3_600
 _SEGMENT_ROWS, _SEGMENT_S = 1_000, 3_600
 _PAGE = 1_000
 _CLOSED = 1 << 62  # a floor above all versions
-_INSTANT = timestamp_floor(0)  # all rows share this timestamp, so they are ordered by id
-
-
-class _Row(msgspec.Struct, tag_field="format", tag=1, omit_defaults=True, forbid_unknown_fields=True):
-    """Either the hash of a revoked `subject`, or a `floor`."""
-
-    subject: bytes = b""
-    floor: int = 0
 
 
 @dataclass(slots=True)
@@ -65,7 +59,7 @@ class Revocations:
 
     def __init__(self, store: AsyncStore, digest: bytes) -> None:
         self._store = store
-        self._timeline = timeline_key(b"_timetier", b"revoked-" + digest[:16].hex().encode(), store.buckets)
+        self._timeline = Internal.REVOKED.timeline(store.buckets, digest[:16].hex().encode())
         self._revoked_at: dict[bytes, int] = {}  # by the hash of a subject: the version of its last row
         self._segments: deque[_Segment] = deque()
         self.version = 0  # of the last row in the copy
@@ -100,8 +94,8 @@ class Revocations:
                 await self._trim()
             finally:
                 self._is_trimming = False
-        row = msgspec.msgpack.encode(_Row(subject=hash_of(subject)))
-        await self._store.write_one(WriteRequest(self._timeline, bytes((APPEND,)), [_INSTANT], [row]), key)
+        row = RevocationRow(subject=hash_of(subject)).encode()
+        await self._store.write_one(WriteRequest(self._timeline, bytes((APPEND,)), [INSTANT], [row]), key)
 
     async def remove_all(self) -> None:
         """Empty the log of a revoked or expired parent. A floor remains for gateways that still have it cached."""
@@ -118,15 +112,15 @@ class Revocations:
             await self._remove(ERASE, span_key(b"", last.end), max(last.version, self._floor))
 
     async def _remove(self, kind: int, key: bytes, floor: int) -> None:
-        row = msgspec.msgpack.encode(_Row(floor=floor))
-        await self._store.write_one(WriteRequest(self._timeline, bytes((kind, APPEND)), [key, _INSTANT], [b"", row]))
+        row = RevocationRow(floor=floor).encode()
+        await self._store.write_one(WriteRequest(self._timeline, bytes((kind, APPEND)), [key, INSTANT], [b"", row]))
         self._raise_floor(floor)
 
     def _add(self, item: Item) -> None:
         try:
-            row = msgspec.msgpack.decode(item.value, type=_Row)
+            row = msgspec.msgpack.decode(item.value, type=RevocationRow)
         except msgspec.DecodeError:  # written by a later release, so assume that it revokes everybody
-            row = _Row(floor=item.version)
+            row = RevocationRow(floor=item.version)
         written_s = item.written_us / 1e6
         segment = self._segments[-1] if self._segments else None
         if segment is None or len(segment.subjects) >= _SEGMENT_ROWS or written_s > segment.first_s + _SEGMENT_S:
@@ -143,11 +137,6 @@ class Revocations:
             for subject in self._segments.popleft().subjects:
                 if self._revoked_at.get(subject, 0) <= self._floor:
                     self._revoked_at.pop(subject, None)
-
-
-def revoke_all_request(timeline: bytes, version: int) -> WriteRequest:
-    """Return the write after which a log refuses all tokens that were issued before this version of it."""
-    return WriteRequest(timeline, bytes((APPEND,)), [_INSTANT], [msgspec.msgpack.encode(_Row(floor=version))])
 
 
 def hash_of(subject: str) -> bytes:

@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ...errors import OutcomeUnknown, Unavailable
-from ...keys import item_key, timeline_key, timestamp_floor
+from ...keys import item_key, timestamp_floor
 from ...messages import ERASE, PUT, WIPE
 from ...timelines.deleted_spans import span_key
+from ...timelines.internal import Internal
 from ...transport.write_requests import WriteRequest
 from ..schema.types import MAX_TOKEN_LIFE_S
 from .revocations import hash_of
@@ -42,7 +43,7 @@ class SubjectRates:
 
     def __init__(self, store: AsyncStore, digest: bytes) -> None:
         self._store = store
-        self._timeline = timeline_key(b"_timetier", b"rates-" + digest[:16].hex().encode(), store.buckets)
+        self._timeline = Internal.RATES.timeline(store.buckets, digest[:16].hex().encode())
         self._trimmed_day = 0
         self._cached: dict[str, StoredRates | None] = {}
         self._cached_until = 0.0

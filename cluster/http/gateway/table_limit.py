@@ -17,16 +17,17 @@ from typing import TYPE_CHECKING
 
 from ...catalog.table_listing import table_names
 from ...errors import OutcomeUnknown, TimeTierError, TooLarge, Unavailable, VersionConflict
-from ...keys import MAX_BATCH_ITEMS, decode_token, item_key, timeline_key
+from ...keys import MAX_BATCH_ITEMS, decode_token, item_key
 from ...messages import DELETE, PUT
 from ...scripting.drive import drive
+from ...timelines.internal import Internal
 from ...transport.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from ...client.store import AsyncStore
 
-# This owner hashes to the same bucket as the tokens in every cluster, so writes need no additional storage group.
-TABLE, OWNER = b"_timetier", b"tables-97686"
+# With this, the timeline is in the bucket of the tokens in every cluster, so writes need no additional storage group.
+SUFFIX = b"97686"
 RESERVATION_GRACE_S = 60.0  # a name without data stays reserved this long, since its first write may be in flight
 CACHE_TTL_S = 5.0  # for the cached reservations and the cached list of tables
 _PAGE = 1_000
@@ -63,7 +64,7 @@ class TableLimit:
 
     @property
     def _timeline(self) -> bytes:
-        return timeline_key(TABLE, OWNER, self._store.buckets)
+        return Internal.TABLES.timeline(self._store.buckets, SUFFIX)
 
     async def _reserve(self, name: str, asked_at: float) -> None:
         """Reserve a name. Reads that began after `asked_at` are reused, so concurrent requests share them."""

@@ -18,8 +18,9 @@ import msgspec
 
 from ...client import arguments
 from ...errors import InvalidRequest, TooLarge, Unavailable, VersionConflict
-from ...keys import decode_token, owner_bytes, table_bytes, timeline_key
+from ...keys import decode_token, owner_bytes, table_bytes
 from ...scripting.drive import drive
+from ...timelines.internal import INTERNAL_TABLE, Internal
 from ...timelines.packed_items import Item
 from ...timelines.times import MICROSECONDS
 from ...transport.pages import Page, to_pages
@@ -37,7 +38,7 @@ MAX_TABLES = 32  # per token
 MAX_OLD_SECRETS = 10  # per token
 TOKEN = re.compile(r"tt_[A-Za-z0-9_-]{43}")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@:-]{0,63}")
-_TABLE, _OWNER = b"_timetier", b"tokens"
+_TABLE, _OWNER = INTERNAL_TABLE, Internal.TOKENS.owner
 _PAGE = 1_000
 _ATTEMPTS = 50  # each conflict means that another call has succeeded
 
@@ -239,4 +240,4 @@ async def _remove_subjects(store: AsyncStore, parent: Rights) -> None:
 
 def tokens_timeline(buckets: int) -> bytes:
     """Return the key of the timeline with all stored tokens."""
-    return timeline_key(_TABLE, _OWNER, buckets)
+    return Internal.TOKENS.timeline(buckets)

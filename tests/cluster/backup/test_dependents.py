@@ -7,7 +7,6 @@ state. `local_store/test_flipped_bits.py` gets there by real damage.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from clusters.large_values import TIMEOUT_S, collect, large, parts_and_manifests
 from clusters.prefix_cluster import PrefixCluster, new_stores
 from msgspec.structs import replace
 from support import fast_forward
-from timetier.cluster.backup.dependents import OWN_TIMELINES, LostItem, Mending, mend_dependents
+from timetier.cluster.backup.dependents import MENDS, LostItem, Mending, mend_dependents
 from timetier.cluster.backup.destinations import LastBackup, last_backup_in, record_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.blocks.erasure_rounds import run_timeline
@@ -44,6 +43,7 @@ from timetier.cluster.sink.ownership import folders_token
 from timetier.cluster.sink.run_record import Epoch, LostFile, read_record
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
+from timetier.cluster.timelines.internal import Internal
 from timetier.cluster.transport.single_calls import read_version, write_one
 from timetier.cluster.transport.spans import TimelineSpan, read_span
 from timetier.cluster.transport.write_requests import WriteRequest, wipe_of
@@ -412,12 +412,7 @@ def test_a_lost_claim_of_a_prefix_is_unmended_until_the_operator_adopts_it(tmp_p
 
 
 def test_each_of_the_stores_own_timelines_has_its_mend() -> None:
-    package, found = Path(timetier.__file__).parent, set[bytes]()
-    for path in [path for folder in ("cluster", "actors", "jobs") for path in (package / folder).rglob("*.py")]:
-        source = path.read_text()
-        found.update(name.encode() for name in re.findall(r'timeline_in_bucket\(b"(\w+)', source))
-        if 'b"_timetier"' in source and path.name not in ("dependents.py", "bucket_timelines.py", "backed_up.py"):
-            names = re.findall(r'(?:b"_timetier"|timeline_key\(_TABLE), b"(\w+)|^_OWNER\b.* = b"(\w+)', source, re.M)
-            assert names, path
-            found.update("".join(name).encode() for name in names)
-    assert found == set(OWN_TIMELINES)
+    assert set(MENDS) == set(Internal)
+    package = Path(timetier.__file__).parent
+    sources = [path for folder in ("cluster", "actors", "jobs") for path in (package / folder).rglob("*.py")]
+    assert [path.name for path in sources if '"_timetier"' in path.read_text()] == ["internal.py"], "use its catalog"

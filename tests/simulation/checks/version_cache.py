@@ -9,12 +9,12 @@ from timetier.cluster.catalog.drop_links import notes_timeline
 from timetier.cluster.consumers.positions import STATE_TABLE
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.large.chunk_notes import unannounced_timeline
-from timetier.cluster.placement.bucket_timelines import timeline_in_bucket
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
 from timetier.cluster.replica.state.version_tracker import VersionTracker
 from timetier.cluster.scaling.placement_log import log_timeline
+from timetier.cluster.timelines.internal import Internal
 from timetier.cluster.timelines.partitions import PARTITIONS
 
 from ..environment.disk import SimDisk, SimEngine
@@ -46,8 +46,8 @@ class VersionCacheChecks:
             ),
         ]
         own += [
-            timeline_in_bucket(name, at, BUCKETS)
-            for name in (b"probe", b"erasures", b"chunks")
+            kind.in_bucket(at, BUCKETS)
+            for kind in (Internal.PROBE, Internal.ERASURES, Internal.CHUNKS)
             for at in range(BUCKETS)
         ]
         owners += [TIMELINE, RESET_TIMELINE, *own]  # a backup asks for the parts of internal timelines too

@@ -16,6 +16,7 @@ from timetier.cluster.errors import Unavailable
 from timetier.cluster.http.gateway import table_limit
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import AskAges, AskOwners, AskTables
+from timetier.cluster.timelines.internal import INTERNAL_TABLE
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def stored(tiers: TiersInThread, *only: bytes) -> list[set[bytes]]:
             answer: Any = tiers.thread.run(storage.client.call(node, AskTables(bucket, list(only)), 300))
             names.update(answer.names)
             bucket = answer.next_bucket
-        found.append(names - {table_limit.TABLE})
+        found.append(names - {INTERNAL_TABLE})
     return found
 
 
@@ -90,8 +91,8 @@ def test_without_a_listing_the_reservations_decide(tiers: TiersInThread, monkeyp
 
 
 def test_reservations_lie_in_the_bucket_of_the_tokens() -> None:
-    owners = table_limit.OWNER, b"tokens"
-    assert len({bucket_of(timeline_key(table_limit.TABLE, owner, 131_072)) for owner in owners}) == 1
+    owners = b"tables-" + table_limit.SUFFIX, b"tokens"
+    assert len({bucket_of(timeline_key(INTERNAL_TABLE, owner, 131_072)) for owner in owners}) == 1
 
 
 def test_a_listing_asks_only_about_its_own_tables(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
