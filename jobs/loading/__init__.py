@@ -1,7 +1,7 @@
 """The work of `timetier load`: files become items of a table. Read `load.py` first; data flows in this order:
 
-1. `places.py` finds the files, but not those of `table_formats.py`; `unpacking.py`, `encodings.py` and `code_pages.py`
-   decompress and decode them.
+1. `places.py` finds the files, but not those of `table_formats.py`; `unpacking.py` and `encodings.py` decompress and
+   decode them.
 2. `sources.py` reads chunks of rows, text formats through `csv_files.py` with `csv_escapes.py`, `json_files.py` with
    `json_values.py` and `messenger_texts.py`, and `chat_files.py`.
 3. `rows.py` makes items of rows, with `column_names.py`, `item_fields.py`, `times.py`, `clock_texts.py`,

@@ -1,8 +1,7 @@
-"""Read text files of any encoding as UTF-8.
+"""Read text files of any encoding as UTF-8. `chardet` recognises the encoding; if it is not sure, the user names it.
 
-A byte-order mark and the zero bytes of UTF-16 identify the encoding for certain, and so does text that is valid UTF-8.
-All other encodings agree on what comes before the first byte above 127, so the choice is made there, from the text that
-follows; no file is read twice for this.
+All encodings but UTF-16 and UTF-32 agree on what comes before the first byte above 127, so the choice is made there,
+from the text that follows; no file is read twice for this.
 """
 
 from __future__ import annotations
@@ -10,23 +9,28 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from io import BufferedReader
 from typing import Any
 
 from ...cluster.errors import InvalidRequest
-from .code_pages import recognise, title
 from .unpacking import Blocks
 
 SAMPLE_BYTES = 1 << 20
 
 _BLOCK_BYTES = 256 << 10
-_BYTE_ORDER_MARKS = {  # the longer ones first: the mark of UTF-32 begins like that of UTF-16
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
+_RECOGNISED = (
+    *("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be"),
+    *("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257", "cp874"),
+    *("cp932", "euc_jis_2004", "gb18030", "big5hkscs", "cp949", "koi8-r", "cp866", "cp850", "iso8859-2", "mac-roman"),
+)
+# Any bytes are text in some code page, so `chardet` always answers. Below any of these limits it is often wrong.
+_LEAST_WORDS = 8  # different ones that are no valid UTF-8
+_LEAST_LEAD = 1.5  # how much more likely its answer is than any that reads differently
+_LEAST_CONFIDENCE = 0.03  # UTF-8 with damaged rows gets less, as some code page
+_MAX_SHOWN = 8
+_CELL = re.compile(rb"[ @-\xff]+")  # without digits and separators, which would dilute the evidence
+_WORD = re.compile(rb"[A-Za-z\x80-\xff]+")
 _INVALID = "\udcff"  # encodes to a byte that no UTF-8 has, so that the row is rejected
 
 
@@ -52,92 +56,74 @@ def as_utf8(file: Any, encoding: str | None, name: str, notes: list[str]) -> Buf
             raise InvalidRequest(
                 f"unknown --encoding {encoding!r}: pass a name such as utf-8, utf-16, cp1252 or shift_jis"
             ) from None
-    return BufferedReader(Blocks(file, _blocks(file, encoding, name, notes)), _BLOCK_BYTES)
+    return BufferedReader(
+        Blocks(file, _blocks(file, [encoding] if encoding else _RECOGNISED, name, notes)), _BLOCK_BYTES
+    )
 
 
-def _blocks(file: Any, encoding: str | None, name: str, notes: list[str]) -> Iterator[bytes]:
-    block = file.read(_BLOCK_BYTES)
-    marked = next(((mark, each) for mark, each in _BYTE_ORDER_MARKS.items() if block.startswith(mark)), None)
-    if marked and (encoding is None or encoding.replace("_", "-") in (marked[1], marked[1][:6], "utf-8-sig")):
-        block = block[len(marked[0]) :]
-        encoding = marked[1]
-        if encoding != "utf-8":
-            _add_note(notes, f"read as {title(encoding)} (by its byte-order mark)")
-    elif encoding is None and (encoding := _by_zero_bytes(block)):
-        _add_note(notes, f"read as {title(encoding)} (by its zero bytes)")
-    alike: list[str] = []
-    while encoding is None:  # so far all encodings agree
-        if not block:
-            return
-        if not block.isascii():
+def _blocks(file: Any, possible: Sequence[str], name: str, notes: list[str]) -> Iterator[bytes]:
+    """`possible`: the encodings in which the text so far reads the same. Later text may distinguish them."""
+    decoder, is_first = _decoder(possible[0]), True
+    while block := file.read(_BLOCK_BYTES):
+        if is_first and len(possible) > 1 and block.startswith(codecs.BOM_UTF8):
+            possible = ["utf-8"]  # the file names it itself, even if some of its rows are damaged
+        is_wide = is_first and b"\0" in block  # UTF-16 and UTF-32 have such bytes
+        if len(possible) > 1 and (is_wide or not block.isascii()) and not _agree(block, possible):
             block += file.read(SAMPLE_BYTES)
-            encoding, alike = _recognised(block, name, notes)
-            break
-        yield block
-        block = file.read(_BLOCK_BYTES)
-    if encoding in ("utf-8", "utf-8-sig", "ascii"):
-        while block:
-            yield block
-            block = file.read(_BLOCK_BYTES)
-        return
-    decoder = codecs.getincrementaldecoder(encoding)("timetier.invalid")
-    while block:
-        if _differ(block, alike):
-            encoding, alike = _recognised(block, name, notes, alike)  # so far these agreed
-            decoder = codecs.getincrementaldecoder(encoding)("timetier.invalid")
-        yield decoder.decode(block).encode("utf-8", "surrogateescape")
-        block = file.read(_BLOCK_BYTES)
-    yield decoder.decode(b"", final=True).encode("utf-8", "surrogateescape")
+            cells = dict.fromkeys(cell for cell in _CELL.findall(block) if not cell.isascii())
+            possible = _recognised(block if is_wide else b"\n".join(cells), possible, name, notes)
+            decoder = _decoder(possible[0])
+        if decoder is not None:
+            block = decoder.decode(block).encode("utf-8", "surrogateescape")
+        yield block.removeprefix(codecs.BOM_UTF8) if is_first else block
+        is_first = False
+    if decoder is not None:
+        yield decoder.decode(b"", final=True).encode("utf-8", "surrogateescape")
 
 
-def _add_note(notes: list[str], text: str) -> None:
-    if text not in notes:  # as a file is opened more than once
-        notes.append(text)
+def _decoder(encoding: str) -> codecs.IncrementalDecoder | None:
+    is_utf8 = encoding in ("utf-8", "utf-8-sig", "ascii")
+    return None if is_utf8 else codecs.getincrementaldecoder(encoding)("timetier.invalid")
 
 
-def _by_zero_bytes(beginning: bytes) -> str | None:
-    """Recognise UTF-16 without a byte-order mark: every second byte of Latin text, digits and line ends is zero."""
-    pairs = len(beginning) // 2
-    first, second = beginning[: 2 * pairs : 2].count(0), beginning[1 : 2 * pairs : 2].count(0)
-    if max(first, second) * 10 < pairs or min(first, second) * 10 > max(first, second) or not pairs:
-        return None
-    return "utf-16-le" if second > first else "utf-16-be"
+def _agree(text: bytes, encodings: Sequence[str]) -> bool:
+    first = text.decode(encodings[0], "replace")
+    return all(text.decode(other, "replace") == first for other in encodings[1:])
 
 
-def _recognised(block: bytes, name: str, notes: list[str], among: Sequence[str] = ()) -> tuple[str, list[str]]:
-    """Return the encoding of text that is not ASCII, and those in which it reads the same.
+def _recognised(sample: bytes, possible: Sequence[str], name: str, notes: list[str]) -> list[str]:
+    """Return the encoding of a sample, followed by those in which it reads the same. Raises InvalidRequest."""
+    from chardet import detect_all
 
-    Lines that are valid UTF-8 outweigh those that are not. `among`: the only possible encodings, if some are excluded.
-    """
-    is_cut = len(block) > SAMPLE_BYTES
-    if is_cut:  # perhaps within a character
-        block = block[:-3] + re.sub(rb"[\xc2-\xf4][\x80-\xbf]*\Z", b"", block[-3:])
-    lines = [line for line in re.split(rb"[\r\n]+", block) if not line.isascii()]
-    if len(lines) > 1 and is_cut:
-        del lines[-1]  # it may be cut
-    invalid = [line for line in lines if (_differ(line, among) if among else not _is_utf8(line))]
-    if 2 * len(invalid) <= len(lines) and not among:
-        return "utf-8", []
-    found = recognise(b"\n".join(invalid), *([among] if among else []))
-    if found.encoding is None:
-        raise InvalidRequest(
-            f"{name} is not UTF-8, and its encoding is not certain: pass --encoding with the one that reads correctly: "
-            + ", ".join(f"{each} ({text!r})" for each, text in found.readings.items())
-        )
-    encoding = among[0] if among and found.encoding == "utf-8" else found.encoding
-    if encoding != "utf-8":
-        notes[:] = [note for note in notes if "(no valid UTF-8)" not in note]
-        notes.append(f"read as {title(encoding)} (no valid UTF-8), such as {found.readings.get(encoding, '')!r}")
-    return encoding, found.alike
-
-
-def _differ(text: bytes, encodings: Sequence[str]) -> bool:
-    return len(encodings) > 1 and len({text.decode(each, "replace") for each in encodings}) > 1
+    answers = detect_all(
+        sample, include_encodings=possible, compat_names=False, ignore_threshold=True, no_match_encoding=possible[0]
+    )
+    likelihood = {answer["encoding"]: answer["confidence"] for answer in answers if answer["encoding"]}
+    best = next(iter(likelihood), "")
+    if best.startswith("utf") and likelihood[best] > 0.5:  # it has checked the bytes, and does not guess
+        alike, note = [best], f"read as {best}"
+    else:
+        alike = [each for each in likelihood if _agree(sample, [best, each])]
+        rivals = [each for each in likelihood if each not in alike]
+        no_utf8 = (word for word in _WORD.findall(sample) if word.decode(errors="ignore").encode() != word)
+        words = sorted(dict.fromkeys(word[:40] for word in no_utf8), key=len) or [b""]
+        needed = max([_LEAST_CONFIDENCE, *(_LEAST_LEAD * likelihood[each] for each in rivals)])
+        if len(words) < _LEAST_WORDS or likelihood.get(best, 0) < needed:
+            word = next((word for word in reversed(words) if rivals and not _agree(word, [best, rivals[0]])), words[-1])
+            raise _not_certain(name, word, [*likelihood, *(each for each in possible if not each.startswith("utf"))])
+        note = f"read as {best} (no valid UTF-8), such as {words[-1].decode(best, 'replace')!r}"
+    if _decoder(best):  # a file is opened more than once, and later text may correct the choice
+        notes[:] = [*(each for each in notes if not each.startswith(tuple(f"read as {one}" for one in possible))), note]
+    return alike
 
 
-def _is_utf8(line: bytes) -> bool:
-    try:
-        line.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+def _not_certain(name: str, word: bytes, encodings: Sequence[str]) -> InvalidRequest:
+    readings: dict[str, str] = {}
+    for encoding in encodings:
+        with suppress(UnicodeDecodeError):
+            readings.setdefault(word.decode(encoding), encoding)
+    choices = [f"{encoding} ({text!r})" for text, encoding in readings.items()][:_MAX_SHOWN]
+    return InvalidRequest(
+        f"{name} is not UTF-8, and its encoding is not certain: pass --encoding with the one that reads correctly, "
+        f"such as {', '.join([*choices, 'utf-8 (rejects the rows that are not)'])}"
+    )

@@ -310,7 +310,7 @@ def test_a_file_is_loaded_and_loading_it_again_changes_nothing(shell: Shell) -> 
 
 
 def test_a_file_of_which_nothing_can_be_loaded_is_no_success(shell: Shell) -> None:
-    (shell.folder / "noise.jsonl").write_bytes(b"\xff\n{\n")
+    (shell.folder / "noise.jsonl").write_bytes(b"noise\n{\n")
     report = shell.quick("load", "noise.jsonl", "--owner", "who", "--time", "at", status=1)
     assert (report["rows"], report["rejected"]) == (2, 2)
 

@@ -37,6 +37,7 @@ STATEMENT: Rows = [
     ("DE00", "2024-01-15", "", {"Begünstigter": "Café Süd", "Betrag": "-12.50"}),
     ("DE00", "2024-01-31", "", {"Begünstigter": "Firma", "Betrag": "2345.67"}),
 ]
+GERMAN = "Überweisung für Gebühren der Bäckerei Müller in Köln: größere Beträge zurück – 5 €"  # noqa: RUF001
 STATEMENT_TEXT = (
     "IBAN,Buchungstag,Begünstigter,Betrag\nDE00,2024-01-15,Café Süd,-12.50\nDE00,2024-01-31,Firma,2345.67\n"
 )
@@ -134,7 +135,12 @@ TEXT_FILES: dict[str, tuple[str, bytes, Columns, Rows]] = {
         USER,
         [("ada", "2024-01-15", "", {"x": '"Hello" she said'}), ("ben", "2024-01-16", "", {"x": "ok"})],
     ),
-    "Windows-1252": ("rows.csv", STATEMENT_TEXT.encode("cp1252"), Columns("IBAN", "Buchungstag"), STATEMENT),
+    "Windows-1252": (
+        "rows.csv",
+        f"user,at,x\nada,2024-01-15,{GERMAN}\n".encode("cp1252"),
+        USER,
+        [("ada", "2024-01-15", "", {"x": GERMAN})],
+    ),
     "UTF-16 of Excel": (
         "rows.tsv",
         codecs.BOM_UTF16_LE + STATEMENT_TEXT.replace(",", "\t").replace("\n", "\r\n").encode("utf-16-le"),

@@ -155,66 +155,66 @@ def test_unicode_is_recognised(tmp_path: Path, encoding: str, suffix: str) -> No
     assert read.notes == [] if encoding == "utf-8-sig" else len(read.notes) == 1
 
 
-def test_windows_1252_is_recognised_also_after_much_ascii(tmp_path: Path) -> None:
-    text = "u,at,x\n" + "a,1,plain\n" * 50_000 + "a,2,Café Süd\nb,3,größer\n"
-    read = Read(write(tmp_path / "rows.csv", text.encode("cp1252")))
-    assert [row["x"] for row in read.rows[-2:]] == ["Café Süd", "größer"]
-    assert read.notes == ["read as Windows-1252 (no valid UTF-8), such as 'Café Süd'"]
-    header = "IBAN,Buchungstag,Begünstigter\nDE00,2024-01-15,Café\n".encode("cp1252")
-    read = Read(write(tmp_path / "rows.csv", header), ("IBAN", "Buchungstag"))
-    assert read.rows == [{"IBAN": "DE00", "Buchungstag": "2024-01-15", "Begünstigter": "Café"}]
-
-
+GERMAN = ["Überweisung", "Gebühren für Bäckerei Müller", "Köln", "größere Beträge zurück"]
 TEXTS = {
-    "cp1252": "Société Générale\nPrélèvement février\nHôtel à Besançon\nÉlève\nNoël\nCœur\nFrédéric Lefèvre",
-    "cp1250": "Łódź\nKraków\nOpłata za przelew\nŻółć",
-    "cp1251": "Оплата по счёту\nМосква\nПолучатель",  # noqa: RUF001
-    "cp1254": "Açıklama\nŞükrü Yılmaz\nMuğla\nİşlem tarihi",  # noqa: RUF001
-    "cp932": "お支払い\n株式会社サンプル\nカード利用",
+    "cp1252": GERMAN,
+    "cp1250": ["Łódź", "Odsetki bieżące", "Śląsk", "Świętość", "Księgowość", "Pieniądze są dziś", "Miesiąc"],
+    "cp1251": ["Оплата по счёту", "Москва", "Получатель платежа", "Перевод между счетами"],
+    "cp1254": ["Açıklama", "Şükrü Yılmaz", "Muğla", "İşlem tarihi", "Alışveriş ödemesi", "Maaş"],  # noqa: RUF001
+    "cp932": ["お支払い", "株式会社サンプル", "カード利用", "お振込み", "手数料", "給与", "電気料金", "ありがとう"],
 }
+
+
+def csv_of(cells: list[str]) -> str:
+    return "u,at\n" + "".join(f"{cell},1\n" for cell in cells)
+
+
+def test_a_code_page_is_recognised_also_after_much_ascii(tmp_path: Path) -> None:
+    cells = ["plain"] * 50_000 + GERMAN
+    read = Read(write(tmp_path / "rows.csv", csv_of(cells), "cp1252"))
+    assert [row["u"] for row in read.rows] == cells
+    assert read.notes == ["read as cp1252 (no valid UTF-8), such as 'Überweisung'"]
 
 
 @pytest.mark.parametrize("encoding", TEXTS)
 def test_common_code_pages_are_recognised(tmp_path: Path, encoding: str) -> None:
-    lines = TEXTS[encoding].split("\n")
-    path = write(tmp_path / "rows.csv", b"u,at\n" + "".join(f"{line},1\n" for line in lines).encode(encoding))
-    assert [row["u"] for row in Read(path).rows] == lines
+    path = write(tmp_path / "rows.csv", csv_of(TEXTS[encoding]), encoding)
+    assert [row["u"] for row in Read(path).rows] == TEXTS[encoding]
 
 
 @pytest.mark.long
 def test_code_pages_that_agree_at_first_are_told_apart_later(tmp_path: Path) -> None:
-    lines = ["Café Süd", *["plain"] * 400_000, "Łódź", "Kraków", "Opłata za przelew", "Żółć", "Częstochowa"]
-    path = write(tmp_path / "rows.csv", "u,at\n" + "".join(f"{line},1\n" for line in lines), "cp1250")
-    read = Read(path)
-    assert [row["u"] for row in read.rows] == lines
-    assert [note.partition(" (")[0] for note in read.notes] == ["read as Windows-1250"]
-
-
-def test_an_encoding_that_is_not_certain_is_left_to_the_user(tmp_path: Path) -> None:
-    # Which of these is too close to call changes with the language models of `chardet`. None may be misread.
-    words = {"Où": "cp1252", "Tromsø": "cp1252", "août": "cp1252", "Čapek": "cp1250", "Đakovo": "cp1250"}
-    refused = 0
-    for word, encoding in words.items():
-        path = write(tmp_path / "rows.csv", f"u,at\n{word},1\n".encode(encoding))
-        try:
-            rows = Read(path).rows
-        except InvalidRequest as error:
-            refused += 1
-            choices = error.message.partition("pass --encoding with ")[2]
-            assert f" ('{word}')" in choices
-            assert choices.count("('") > 1
-            rows = Read(path, encoding=encoding).rows
-        assert rows == [{"u": word, "at": "1"}]
-    assert refused
+    cells = [*GERMAN, *["plain"] * 400_000, *TEXTS["cp1250"]]
+    read = Read(write(tmp_path / "rows.csv", csv_of(cells), "cp1250"))
+    assert [row["u"] for row in read.rows] == cells
+    assert [note.partition(" (")[0] for note in read.notes] == ["read as cp1250"]
+    with pytest.raises(InvalidRequest, match=r"pass --encoding .*cp1250 \('Łódź'\)"):
+        Read(write(tmp_path / "rows.csv", csv_of(cells[:-6]), "cp1250"))
 
 
 @pytest.mark.parametrize(
     ("text", "encoding"),
-    [("Gdańsk", "cp1250"), ("Kůň", "cp1250"), ("żona", "cp1250"), ("Şahin Çağla", "cp1254"), ("Noël", "cp1252")],
+    [
+        *((text, "cp1250") for text in ("Gdańsk", "Kůň", "żona", "Čapek", "Đakovo")),
+        *((text, "cp1252") for text in ("Noël", "Où", "Tromsø", "août")),
+        ("Çağla", "cp1254"),
+    ],
 )
-def test_few_words_with_several_readings_are_left_to_the_user(tmp_path: Path, text: str, encoding: str) -> None:
+def test_few_words_are_left_to_the_user(tmp_path: Path, text: str, encoding: str) -> None:
+    path = write(tmp_path / "rows.csv", csv_of([text]), encoding)
     with pytest.raises(InvalidRequest, match=f"pass --encoding .*'{text}'"):
-        Read(write(tmp_path / "rows.csv", f"u,at\n{text},1\n", encoding))
+        Read(path)
+    assert Read(path, encoding=encoding).rows == [{"u": text, "at": "1"}]
+
+
+@pytest.mark.parametrize("language", TEXTS)
+def test_utf8_with_a_damaged_row_is_not_taken_for_a_code_page(tmp_path: Path, language: str) -> None:
+    path = write(tmp_path / "rows.csv", csv_of(TEXTS[language]).encode() + b"caf\xe9 noir,1\n")
+    with pytest.raises(InvalidRequest, match=r"pass --encoding .* utf-8 \(rejects"):
+        Read(path)
+    read = Read(path, encoding="utf-8")
+    assert [row["u"] for row in read.rows] == TEXTS[language]
+    assert [reason for _, reason in read.rejects] == ["not UTF-8"]
 
 
 def test_turkish_names_do_not_become_icelandic(tmp_path: Path) -> None:

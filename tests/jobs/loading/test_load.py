@@ -19,6 +19,7 @@ from timetier.cluster.errors import InvalidRequest, OutcomeUnknown, TooLarge, Un
 from timetier.jobs.loading import load as load_module
 from timetier.jobs.loading import writes
 from timetier.jobs.loading.load import load_file
+from timetier.jobs.loading.options import FileOptions
 from timetier.jobs.loading.rejects import Rejects
 from timetier.jobs.loading.rows import Columns, read_rows
 from timetier.jobs.loading.sources import open_source
@@ -81,7 +82,7 @@ def test_a_bad_csv_record_is_rejected_and_the_rest_is_loaded(tmp_path: Path) -> 
         b"a,9,x,fine\n"
         b"a,10,x,last"
     )
-    loaded = load_path(path)
+    loaded = load_path(path, files=FileOptions(encoding="utf-8"))
     assert [at for _, at, _ in loaded.items] == [1, 4, 7, 9, 10]
     assert loaded.items[b"a", 4, b"x"] == b'{"v":"two\\nlines"}'
     assert loaded.reasons == [
