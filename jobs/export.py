@@ -33,7 +33,6 @@ from ..cluster.support import system_calls
 from ..cluster.support.durable_file import sync_folder
 from ..cluster.support.nameless_file import give_name, open_nameless
 from .loading.item_fields import BASE64_SUFFIX
-from .parquet_joining import MAGIC, JoinedParquet
 
 SCHEMA = pa.schema({"owner": pa.binary(), "timestamp": pa.int64(), "id": pa.binary(), "value": pa.binary()})
 ROW_GROUP_BYTES = 16 << 20
@@ -68,35 +67,38 @@ class Tally:
 # ---------------------------------------------------------------- formats
 
 
-def _parquet(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
-    """Yield a file for each row group."""
+def _row_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
+    """Yield an Arrow stream for each row group: only the writer of a Parquet file can encode them."""
     group: list[pa.RecordBatch] = []
     size = 0
     for batch in batches:
         group.append(batch.select(SCHEMA.names).cast(SCHEMA))
         size += batch.get_total_buffer_size()
         if size >= ROW_GROUP_BYTES:
-            yield _parquet_file(group)
+            yield _arrow_stream(group)
             group, size = [], 0
     if group:
-        yield _parquet_file(group)
+        yield _arrow_stream(group)
 
 
-def _parquet_file(batches: list[pa.RecordBatch]) -> bytes:
+def _arrow_stream(batches: list[pa.RecordBatch]) -> bytes:
     sink = io.BytesIO()
-    # Without a dictionary of values, the size of a row group tells readers how much memory its rows take.
-    options = {"compression": "zstd", "use_dictionary": ["owner"], "write_statistics": ["owner", "timestamp"]}
-    with pa.parquet.ParquetWriter(sink, SCHEMA, write_page_index=False, **options) as writer:
-        if batches:
-            writer.write_table(pa.Table.from_batches(batches))
+    with pa.ipc.new_stream(sink, SCHEMA, options=pa.ipc.IpcWriteOptions(compression="lz4")) as writer:
+        writer.write_table(pa.Table.from_batches(batches))
     return sink.getvalue()
 
 
-def _joined_parquet(files: Iterable[bytes]) -> Iterator[bytes]:
-    joined = JoinedParquet(_parquet_file([]))
-    yield MAGIC
-    yield from map(joined.add, files)
-    yield joined.footer()
+def _parquet(row_groups: Iterable[bytes]) -> Iterator[bytes]:
+    sink = io.BytesIO()  # the writer counts its position itself, so what it has written can be taken away
+    # Without a dictionary of values, the size of a row group tells readers how much memory its rows take.
+    options = {"compression": "zstd", "use_dictionary": ["owner"], "write_statistics": ["owner", "timestamp"]}
+    with pa.parquet.ParquetWriter(sink, SCHEMA, **options) as writer:
+        for group in row_groups:
+            writer.write_table(pa.ipc.open_stream(group).read_all())
+            yield sink.getvalue()
+            sink.seek(0)
+            sink.truncate()
+    yield sink.getvalue()
 
 
 def _json_lines(batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
@@ -168,7 +170,7 @@ class Format(NamedTuple):
 
 
 FORMATS = {
-    "parquet": Format(_parquet, _joined_parquet),
+    "parquet": Format(_row_groups, _parquet),
     "jsonl": Format(_json_lines, iter),
     "csv": Format(_csv, _joined_csv),
 }
