@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import ssl
 from datetime import timedelta
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +35,6 @@ def new_client(
     `read_timeout_s` limits the wait for each byte of a response. Pass None if the caller has its own time-out.
     `retry_for_s`: go on after the `retries`, until this time has passed.
     """
-    if find_spec("obstore") is None:
-        raise ConfigError("object stores need the package obstore, which `pip install timetier` installs")
     from obstore.store import AzureStore, GCSStore, S3Store
 
     scheme, endpoint = address.scheme, endpoint_of(address)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import os
 import ssl
 import subprocess
-import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
+from servers.cloud_stores import BUCKET, SECRET, Cloud, cloud_store, use_dummy_credentials
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
 from timetier.cluster.object_stores import client
@@ -29,6 +30,7 @@ def keyless(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Cloud]:
     use_dummy_credentials(monkeypatch, tmp_path)
     with cloud_store() as cloud, cloud_store() as metadata:
         monkeypatch.setenv("AWS_METADATA_ENDPOINT", metadata.endpoint)
+        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata.endpoint)  # botocore's name for it
         monkeypatch.delenv("AWS_ACCESS_KEY_ID")
         monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
         yield cloud
@@ -55,31 +57,54 @@ def test_a_container_has_its_own_role(
     assert keyless.seen[0] == (f"/{BUCKET}/keys", token and "word")
 
 
-@pytest.mark.parametrize(("scheme", "words"), [("http", "has provided none"), ("ftp", "must be https")])
-def test_a_container_without_a_role_is_named(
-    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, scheme: str, words: str
-) -> None:
+@pytest.mark.parametrize("scheme", ["http", "ftp"])
+def test_a_container_without_a_role_is_named(keyless: Cloud, monkeypatch: pytest.MonkeyPatch, scheme: str) -> None:
+    monkeypatch.setattr("botocore.utils.ContainerMetadataFetcher.SLEEP_TIME", 0)
     monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", keyless.endpoint.replace("http", scheme))
-    with pytest.raises(Unavailable, match=f"AWS_CONTAINER_CREDENTIALS_FULL_URI {words}"):
+    with pytest.raises(Unavailable, match=r"AWS_CONTAINER_CREDENTIALS_FULL_URI has provided none: .* must be https"):
         put(keyless)
 
 
-@pytest.mark.parametrize(
-    ("setting", "words"),
-    [("credential_process = aws 'of mine'", "credential_process"), ("sso_account_id = 1", "sso login")],
-)
 def test_a_program_provides_the_keys_of_a_profile(
-    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setting: str, words: str
+    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    (tmp_path / "config").write_text(f"[default]\n{setting}\n")
+    (tmp_path / "config").write_text("[default]\ncredential_process = aws 'of mine'\n")
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     (tmp_path / "aws").touch(0o700)
-    (tmp_path / "aws").write_text(f"#!/bin/sh\necho '{KEYS}'\n")
+    (tmp_path / "aws").write_text(f"#!/bin/sh\necho '{json.dumps(json.loads(KEYS) | {'Version': 1})}'\n")
     assert "Credential=LENT/" in put(keyless)
-    (tmp_path / "aws").write_text("#!/bin/sh\nexit 1\n")
-    with pytest.raises(Unavailable, match=words):
+    (tmp_path / "aws").write_text(f"#!/bin/sh\necho {SECRET} >&2\nexit 1\n")
+    with pytest.raises(Unavailable, match="the profile has provided none") as failed:
         put(keyless)
+    assert SECRET not in "".join(traceback.format_exception(failed.value))
+
+
+@pytest.mark.medium
+def test_a_profile_may_use_sso(keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    settings = f"sso_start_url = {keyless.endpoint}\nsso_region = test-1\nsso_account_id = 1\nsso_role_name = mine"
+    (tmp_path / "config").write_text(f"[default]\n{settings}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setattr("botocore.credentials.SSOProvider._SSO_TOKEN_CACHE_DIR", str(tmp_path))
+    with cloud_store() as sso:
+        monkeypatch.setenv("AWS_ENDPOINT_URL_SSO", sso.endpoint)
+        keys = {"accessKeyId": "LENT", "secretAccessKey": "s", "sessionToken": "t", "expiration": 32e12}
+        sso.refusal = 200, json.dumps({"roleCredentials": keys})
+        with pytest.raises(Unavailable, match="aws sso login"):
+            put(keyless)
+        login = tmp_path / f"{hashlib.sha1(keyless.endpoint.encode()).hexdigest()}.json"
+        login.write_text(json.dumps({"accessToken": "word", "expiresAt": "2999-01-01T00:00:00Z"}))
+        assert "Credential=LENT/" in put(keyless)
+
+
+@pytest.mark.usefixtures("keyless")
+def test_the_keys_of_a_profile_are_read_anew_at_each_refresh(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
+    monkeypatch.setenv("AWS_PROFILE", "mine")
+    provider = aws_options()["credential_provider"]
+    for key in ("OLD", "NEW"):
+        (tmp_path / "keys").write_text(f"[mine]\naws_access_key_id = {key}\naws_secret_access_key = s\n")
+        assert provider()["access_key_id"] == key
 
 
 @pytest.mark.parametrize(
@@ -100,9 +125,7 @@ def test_the_keys_of_a_profile_go_to_its_endpoint(
 
 
 @pytest.mark.medium
-def test_boto3_assumes_the_role_of_a_profile_or_is_asked_for(
-    keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_the_role_of_a_profile_is_assumed(keyless: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     role = "role_arn = arn:aws:iam::000000000000:role/backups\nsource_profile = base\nregion = test-1"
     base = "aws_access_key_id = BASE\naws_secret_access_key = s"
     (tmp_path / "config").write_text(f"[default]\n{role}\n[profile base]\n{base}\n")
@@ -118,10 +141,7 @@ def test_boto3_assumes_the_role_of_a_profile_or_is_asked_for(
         assert "Credential=LENT/" in put(keyless)
         assert "Credential=BASE/" in sts.seen[0][1]
         sts.refusal = 403, ""
-        with pytest.raises(Unavailable, match="boto3 has provided none"):
-            put(keyless)
-        monkeypatch.setitem(sys.modules, "obstore.auth.boto3", None)
-        with pytest.raises(Unavailable, match="the profile has source_profile, which needs boto3"):
+        with pytest.raises(Unavailable, match="the profile has provided none"):
             put(keyless)
 
 
@@ -137,18 +157,20 @@ def private_tls(folder: Path) -> tuple[ssl.SSLContext, Path]:
     return tls, certificate
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("keyless")
 def test_a_profile_may_have_a_web_identity(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     tls, certificate = private_tls(tmp_path)
     (tmp_path / "token").write_text("word")
-    settings = f"role_arn = mine\nweb_identity_token_file = {tmp_path}/token\nca_bundle = {certificate}"
+    role = "role_arn = arn:aws:iam::000000000000:role/mine\nregion = test-1"
+    settings = f"{role}\nweb_identity_token_file = {tmp_path}/token\nca_bundle = {certificate}"
     (tmp_path / "profile").write_text(f"[default]\n{settings}\n")
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "profile"))
     keys = "".join(f"<{tag}>{text}</{tag}>" for tag, text in json.loads(KEYS.replace("Token", "SessionToken")).items())
     result = "AssumeRoleWithWebIdentityResult"
     with cloud_store(tls=tls) as cloud, cloud_store(tls=tls) as sts:
         sts.refusal = 200, f"<Response><{result}><Credentials>{keys}</Credentials></{result}></Response>"
-        monkeypatch.setattr(client, "aws_options", lambda keys: aws_options(keys) | {"endpoint_url_sts": sts.endpoint})
+        monkeypatch.setenv("AWS_ENDPOINT_URL_STS", sts.endpoint)
         assert "Credential=LENT/" in put(cloud)
 
 

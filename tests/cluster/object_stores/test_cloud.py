@@ -15,7 +15,6 @@ from servers.faulty_proxy import Proxy
 from servers.minio_server import SECRET, S3Server
 from timetier.cluster.errors import ConfigError, Unavailable
 from timetier.cluster.messages import AskMarkers, Markers
-from timetier.cluster.object_stores import client
 from timetier.cluster.object_stores import cloud as cloud_module
 from timetier.cluster.object_stores.cloud import open_store
 from timetier.cluster.object_stores.markers import answer_markers
@@ -199,16 +198,17 @@ def test_keys_and_region_come_from_the_profile_unless_variables_have_them(
 
 
 @pytest.mark.parametrize("variables", [{}, {"AWS_PROFILE": "none"}, {"AWS_EC2_METADATA_DISABLED": "true"}])
+@pytest.mark.parametrize("malformed", ["", SECRET])
 def test_without_keys_the_error_says_so(
-    cloud: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variables: dict[str, str]
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variables: dict[str, str], malformed: str
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    (tmp_path / "broken").write_text(SECRET)
+    (tmp_path / "broken").write_text(malformed)
     for name, value in {**variables, "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "broken")}.items():
         monkeypatch.setenv(name, value)
     assert "needs credentials" in failure(open_store(URL, cloud.endpoint, "test-1").get("a")).message
-    assert [path for path, _ in cloud.seen] == ([] if variables else ["/latest/api/token"])
+    assert [path for path, _ in cloud.seen] == ([] if variables or malformed else ["/latest/api/token"])
 
 
 def test_the_proxy_of_the_environment_is_used(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,6 +227,3 @@ def test_unusable_settings_get_one_clear_error(cloud: Cloud, monkeypatch: pytest
     with pytest.raises(ConfigError, match="GOOGLE_SERVICE_ACCOUNT_KEY") as caught:
         open_store("gs://history/p", cloud.endpoint)
     assert SECRET not in caught.value.message and caught.value.__context__ is None
-    monkeypatch.setattr(client, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match="need the package obstore"):
-        open_store(URL, cloud.endpoint, "test-1")
