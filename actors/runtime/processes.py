@@ -1,6 +1,7 @@
-"""Find processes of this machine that belong together, and end them. Needs /proc to find more than the first one.
+"""Find processes of this machine that belong together, and end them.
 
-A process is identified by its pid and its start time, since pids are reused.
+A process is identified by its pid and its start time, since pids are reused. That of psutil would move whenever the
+clock is set. psutil is imported lazily, so that the command line starts sooner.
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ def start_time(pid: int) -> str:
     with contextlib.suppress(ChildProcessError):  # it is not a child of this process
         os.waitpid(pid, os.WNOHANG)
     try:
-        fields = _stat(pid)
+        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, ProcessLookupError):
         if Path("/proc/self").exists():
             return ""
         found = subprocess.run(["ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False)
         return found.stdout.strip()
+    fields = stat.rpartition(")")[2].split()  # the name before them may contain any bytes
     return "" if fields[0] in "ZX" else f"{boot}:{fields[19]}"
 
 
@@ -52,31 +54,30 @@ def process_family(leader: int, leader_started: str, environment: str) -> dict[i
     those of its session. Once a session is empty, the kernel gives its number to another program: so it counts only
     while it has that leader, or a process with `environment`.
     """
-    boot = leader_started.partition(":")[0]
-    wanted = environment.encode()
+    import psutil
+
+    if is_of_earlier_boot(leader_started):
+        return {}
+    name, _, value = environment.partition("=")
     session: dict[int, str] = {}
     marked: dict[int, str] = {}
-    for path in Path("/proc").glob("[0-9]*"):
-        pid = int(path.name)
-        with contextlib.suppress(OSError):  # it has ended meanwhile, or belongs to another user
-            if int(_stat(pid)[3]) == leader:
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):  # it has ended meanwhile, or belongs to another user
+            if os.getsid(pid) == leader:
                 session[pid] = start_time(pid)
-            if wanted in (path / "environ").read_bytes().split(b"\0"):
+            if psutil.Process(pid).environ().get(name) == value:
                 marked[pid] = start_time(pid)
     is_ours = session.get(leader) == leader_started or not session.keys().isdisjoint(marked)
     found = session | marked if is_ours else marked
-    return {pid: since for pid, since in found.items() if since.startswith(boot + ":") and pid != os.getpid()}
+    return {pid: since for pid, since in found.items() if since and pid != os.getpid()}
 
 
 def children_named(parent: int, names: Container[str]) -> dict[str, tuple[int, str]]:
     """Return the running children of a process whose program has one of the names: name -> pid and `start_time`."""
-    found = {}
-    for path in Path("/proc").glob("[0-9]*"):
-        pid = int(path.name)
-        with contextlib.suppress(OSError):  # it has ended meanwhile
-            if int(_stat(pid)[1]) == parent and (name := os.fsdecode((path / "comm").read_bytes()).strip()) in names:
-                found[name] = (pid, start_time(pid))
-    return found
+    import psutil
+
+    children = [one for one in psutil.process_iter(["ppid", "name"]) if one.info["ppid"] == parent]
+    return {one.info["name"]: (one.pid, start_time(one.pid)) for one in children if one.info["name"] in names}
 
 
 def is_of_earlier_boot(started: str) -> bool:
@@ -100,9 +101,3 @@ def wait_for_exit(processes: dict[int, str], timeout_s: float) -> bool:
             return False
         time.sleep(_POLL_S)
     return True
-
-
-def _stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat, from `state` on. Raises FileNotFoundError or ProcessLookupError."""
-    text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    return text.rpartition(")")[2].split()  # the name before them may contain any bytes

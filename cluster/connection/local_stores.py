@@ -99,18 +99,16 @@ def remark_on_process(pid: int) -> str:
 
 
 def process_state(pid: int) -> Literal["running", "suspended", "ended"]:
-    try:
-        os.kill(pid, 0)
-        try:
-            code = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-        except FileNotFoundError:
-            os.kill(pid, 0)  # it may have been reaped just now
-            raise
-    except ProcessLookupError:
-        return "ended"
-    except OSError:  # it is another user's, or the system does not tell
+    import psutil  # slow to import, and seldom needed
+
+    with contextlib.suppress(psutil.Error):  # it has ended, or the system hides the processes of other users
+        status = psutil.Process(pid).status()
+        return "suspended" if status == "stopped" else "ended" if status in ("zombie", "dead") else "running"
+    with contextlib.suppress(ProcessLookupError):
+        with contextlib.suppress(PermissionError):
+            os.kill(pid, 0)
         return "running"
-    return "suspended" if code == b"T" else "ended" if code in b"ZX" else "running"
+    return "ended"
 
 
 @contextlib.contextmanager

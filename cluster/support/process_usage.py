@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import os
-import resource
 import threading
 import time
 import weakref
-from pathlib import Path
 
 from ..status.nodes import LoopTimes
-from .system_calls import peak_resident_bytes
 
 _SAMPLE_S = 0.25
 _BUSY_COMPUTING, _BUSY_IN_ALL, _STARVED_WAITING = 0.25, 0.6, 0.3  # shares of a thread's time
@@ -74,8 +71,6 @@ class LoopLoad:
 
 def resident_mb() -> int:
     """Return the memory that this process uses, in MiB."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-    except OSError:  # a system without /proc reports only the peak so far
-        return peak_resident_bytes() >> 20
-    return pages * resource.getpagesize() >> 20
+    import psutil  # slow to import, and few processes ask
+
+    return psutil.Process().memory_info().rss >> 20

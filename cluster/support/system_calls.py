@@ -9,7 +9,6 @@ import errno
 import fcntl
 import mmap
 import os
-import resource
 import sys
 import time
 from pathlib import Path
@@ -124,8 +123,3 @@ def uptime_s() -> float:
 def usable_cpus() -> int:
     """Return the number of processors on which this process may run."""
     return len(_os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
-def peak_resident_bytes() -> int:
-    """Return the most memory that this process has used."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -5,10 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import resource
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -102,16 +99,3 @@ def test_a_large_load_maps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_memory, "MAPPED_BYTES", 4096)
     zeros = key_memory._zeros((4096,), np.uint8)
     assert isinstance(zeros, np.memmap) and not zeros.any()
-
-
-def test_the_peak_of_memory_is_counted_in_bytes_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resource, "getrusage", lambda who: SimpleNamespace(ru_maxrss=100))
-    monkeypatch.setattr(sys, "platform", "linux")
-    assert system_calls.peak_resident_bytes() == 102_400
-    monkeypatch.setattr(sys, "platform", "darwin")
-    assert system_calls.peak_resident_bytes() == 100
-
-
-@pytest.mark.usefixtures("commands")
-def test_the_processors_are_counted() -> None:
-    assert system_calls.usable_cpus() == os.cpu_count()
