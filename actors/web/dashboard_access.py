@@ -10,9 +10,10 @@ import hmac
 import logging
 import re
 import secrets
-import time
 from collections.abc import Mapping
 from pathlib import Path
+
+from cachetools import TTLCache
 
 from ...cluster.support.durable_file import make_folder_durably, write_durably
 
@@ -34,22 +35,20 @@ class Access:
         # Browsers send a cookie to all ports of a host, so each dashboard needs a name of its own.
         self.cookie = f"timetier_{self._derive(b'name')[:12]}"
         self.session = self._derive(b"session")
-        self._codes: dict[str, float] = {}  # the expiry time of each code, oldest first
+        self._codes: TTLCache[str, bool] = TTLCache(MOST_CODES, CODE_S)
 
     def _derive(self, purpose: bytes) -> str:
         return hmac.digest(self.token.encode(), purpose, "sha256").hex()
 
     def new_code(self) -> str:
         """Return a one-time login code that expires after `CODE_S`."""
-        if len(self._codes) >= MOST_CODES:
-            del self._codes[next(iter(self._codes))]
         code = secrets.token_hex(16)
-        self._codes[code] = time.monotonic() + CODE_S
+        self._codes[code] = True
         return code
 
     def spend(self, code: str) -> bool:
         """Return whether a login code is valid, and invalidate it."""
-        return code in self._codes and time.monotonic() < self._codes.pop(code)
+        return self._codes.pop(code, False)
 
     def is_token(self, given: str) -> bool:
         """Return whether this is the token."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Hashable, Iterator, Sequence
 
 import msgspec
+from cachetools import FIFOCache
 
 from ...keys import owner_bytes
 from ...timelines.chunks import is_whole
@@ -24,21 +25,16 @@ class PieceCache:
     """Caches recently encoded pieces, because one stream often releases a piece just before another needs it."""
 
     def __init__(self) -> None:
-        self._pieces: dict[Hashable, bytes] = {}
-        self._size = 0
+        self._pieces: FIFOCache[Hashable, tuple[bytes, int]] = FIFOCache(_CACHE_BYTES, lambda sized: sized[1])
 
     def get(self, key: Hashable, key_bytes: int, encode: Callable[[], bytes]) -> bytes:
-        piece = self._pieces.get(key)
-        if piece is None:
-            if self._size > _CACHE_BYTES:
-                self.clear()
-            piece = self._pieces[key] = encode()
-            self._size += key_bytes + len(piece)
-        return piece
+        if key not in self._pieces:
+            piece = encode()
+            self._pieces[key] = piece, min(key_bytes + len(piece), _CACHE_BYTES)
+        return self._pieces[key][0]
 
     def clear(self) -> None:
         self._pieces.clear()
-        self._size = 0
 
 
 def runs_of(changes: tuple[Change, ...]) -> Iterator[tuple[tuple[Change, ...], int]]:

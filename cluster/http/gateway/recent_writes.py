@@ -6,18 +6,18 @@ token's rate, the second must not get 429, which says that nothing was applied.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from cachetools import FIFOCache
 
 from ...transport.keyed_writes import IdempotencyKey
 
-MAX_KEYS = 100_000  # about 15 MB
+MAX_KEYS = 100_000  # about 20 MB
 
 
 class RecentWrites:
     """Counts, for each key, the attempts that may have been applied."""
 
     def __init__(self) -> None:
-        self._attempts: OrderedDict[int, int] = OrderedDict()
+        self._attempts: FIFOCache[int, int] = FIFOCache(MAX_KEYS)
 
     def __contains__(self, key: IdempotencyKey) -> bool:
         return hash((key.scope, key)) in self._attempts
@@ -27,5 +27,3 @@ class RecentWrites:
         name = hash((key.scope, key))
         if (left := self._attempts.pop(name, 0) + attempts) > 0:
             self._attempts[name] = left
-            if len(self._attempts) > MAX_KEYS:
-                self._attempts.popitem(last=False)

@@ -17,9 +17,11 @@ import asyncio
 import logging
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
+
+from cachetools import FIFOCache
 
 from ...errors import TimeTierError, Unauthorized, Unavailable
 from ...support.backoff import Backoff
@@ -115,8 +117,7 @@ class TokenCache:
         self._version = -1
         self._refresher = _Refresher("the tokens", self._update, now)
         self._families: dict[bytes, _Family] = {}
-        self._verified: OrderedDict[str, DerivedRights] = OrderedDict()  # oldest first
-        self._verified_characters = 0
+        self._verified: FIFOCache[str, tuple[DerivedRights, int]] = FIFOCache(MAX_VERIFIED_CHARACTERS, itemgetter(1))
         self._listeners: dict[Rights, set[Callable[[], object]]] = {}
         self._is_notifying = False
         self.tasks = TaskRunner("gateway")
@@ -124,7 +125,7 @@ class TokenCache:
     async def check(self, token: str) -> Rights:
         """Return the rights of a token. Raises Unauthorized, or Unavailable if the tokens can't be read."""
         if not TOKEN.fullmatch(token):
-            derived = self._verified.get(token) or await self._verify(token)
+            derived = known[0] if (known := self._verified.get(token)) else await self._verify(token)
             await self.revalidate(derived)
             return derived
         digest = digest_of(token)
@@ -202,11 +203,7 @@ class TokenCache:
             await self._refresher.read_since(self._now(), is_known=False)
             if (rights := verify(token, self._parents)) is None:
                 raise Unauthorized(_REVOKED)
-        if token not in self._verified:
-            self._verified[token] = rights
-            self._verified_characters += len(token)
-        while self._verified_characters > MAX_VERIFIED_CHARACTERS:
-            self._verified_characters -= len(self._verified.popitem(last=False)[0])
+        self._verified[token] = rights, len(token)
         return rights
 
     def _refusal_reason(self, rights: Rights) -> str:

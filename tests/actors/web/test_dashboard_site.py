@@ -90,6 +90,7 @@ def test_codes_end_and_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     codes = [access.new_code() for _ in range(MOST_CODES + 1)]
     assert [access.spend(code) for code in codes[:2]] == [False, True]
     monkeypatch.setattr(dashboard_access, "CODE_S", 0.0)
+    access = Access(TOKEN)
     assert not access.spend(access.new_code())
 
 

@@ -284,11 +284,13 @@ def test_rows_are_bounded_and_read_once(
 def test_tokens_cost_no_row_and_bounded_memory(
     gateway: ServedGateway, parent: Parent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(token_cache, "MAX_VERIFIED_CHARACTERS", 2_000)
+    cache = gateway.server.api.token_cache
+    assert cache._verified.maxsize == token_cache.MAX_VERIFIED_CHARACTERS
+    monkeypatch.setattr(cache, "_verified", type(cache._verified)(2_000, cache._verified.getsizeof))
     version = gateway.run(read_version(gateway.store))
     tokens = [parent.issue(str(number)) for number in range(20)]
     assert set(statuses(gateway, *tokens, *tokens)) == {200}
-    assert sum(map(len, gateway.server.api.token_cache._verified)) <= 2_000
+    assert 0 < sum(map(len, cache._verified)) <= 2_000
     assert parent.rows() == 0 and gateway.run(read_version(gateway.store)) == version
 
 
