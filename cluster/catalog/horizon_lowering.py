@@ -42,6 +42,7 @@ from ..placement.bucket_set import BucketSet
 from ..placement.topology import TablePolicy
 from ..scripting.clocks import cluster_time
 from ..scripting.effects import Script, Sleep, reason_of
+from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..timelines.fences import LOWERED_HORIZONS, new_expiry_id
 from ..transport.read_requests import ReadQueries
@@ -49,7 +50,7 @@ from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import erase_request
 from .erasure_records import ErasedOwner, find_records
-from .timeline_listing import ListedTimeline, list_timelines, patient_call
+from .timeline_listing import ListedTimeline, list_timelines
 
 _BUCKETS_AT_ONCE = 256
 _TIMELINES_A_PAGE = 500
@@ -92,7 +93,7 @@ def lower_horizons(view: View, groups: Iterable[int]) -> Script[list[str]]:
     """
     failures = []
     for group in groups if LOWERED_HORIZONS.is_open(view.routing.topology.cluster_version) else ():
-        answers = yield [patient_call(view, node, AskHorizons()) for node in view.routing.storage_nodes(group)]
+        answers = yield [OF_CLIENTS.call(view, node, AskHorizons()) for node in view.routing.storage_nodes(group)]
         known = [answer for answer in answers if isinstance(answer, Horizons)]
         for table in sorted({table for one in known for table in one.highest}):
             if (policy := view.routing.topology.policy(table.decode())) is None:
@@ -295,7 +296,7 @@ def _await_versions(view: View, table: bytes, versions: Mapping[bytes, int]) -> 
     for node, systems in by_node.items():
         deadline, attempt = view.now() + _CATCH_UP_S, 0
         while True:
-            (answer,) = yield [patient_call(view, node, AskVersions(systems, table))]
+            (answer,) = yield [OF_CLIENTS.call(view, node, AskVersions(systems, table))]
             if not isinstance(answer, Versions) or view.now() > deadline:
                 why = "it is behind its peers" if isinstance(answer, Versions) else reason_of(answer)
                 raise Unavailable(f"a horizon can only be lowered while all storage replicas serve ({node}: {why})")

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from itertools import count
+from typing import NamedTuple
 
 from ..errors import Unavailable
 from ..keys import MAX_TIMESTAMP, is_internal, item_key, main_table, parts_timeline, timeline_key
 from ..messages import AskTables, Tables
 from ..scripting.bucket_ownership import ServedBuckets, await_move, groups_in_use, query_rebalancing, served_between
-from ..scripting.effects import Script, reason_of
+from ..scripting.effects import Script
+from ..scripting.replicas import Query, ask_majority
+from ..scripting.stored_tables import next_bucket
 from ..scripting.view import View
 from ..support.lazy_numpy import np
+from ..support.majority import majority_of
 from ..transport.single_calls import read_stored
 from .table_listing import tables_ever_written
-from .timeline_listing import patient_call
 
 
 def tables_of_owner(view: View, owner: bytes) -> Script[dict[str, int]]:
@@ -40,17 +44,13 @@ def _tables_of_moving_buckets(view: View) -> Script[set[str]]:
     """No group lists a bucket that is being handed over. So ask until a majority has listed each bucket."""
     names: set[bytes] = set()
     is_listed = np.zeros(view.routing.topology.buckets, dtype=bool)
-    majority, progress_s = view.routing.topology.storage_replicas // 2 + 1, view.now()
+    progress_s = view.now()
     for attempt in count(1):
         listed_before = is_listed.sum()
         for group in range(groups_in_use(view)):
-            replicas = np.zeros(len(is_listed), dtype=int)
-            nodes = view.routing.storage_nodes(group) if group < view.routing.topology.storage_groups else []
-            for node in sorted(nodes, key=view.is_suspect):
-                if replicas.max() < majority or attempt > 1:
-                    with suppress(Unavailable):
-                        replicas += yield from _add_tables(view, group, node, names)
-            is_listed |= replicas >= majority
+            if group < view.routing.topology.storage_groups:  # else it was removed meanwhile
+                with suppress(Unavailable):
+                    is_listed |= yield from _add_tables(view, group, names, of_all=attempt > 1)
         if is_listed.all():
             break
         if is_listed.sum() > listed_before:
@@ -61,15 +61,29 @@ def _tables_of_moving_buckets(view: View) -> Script[set[str]]:
     return {main_table(name.decode()) for name in names if not is_internal(name)}
 
 
-def _add_tables(view: View, group: int, node: str, names: set[bytes]) -> Script[ServedBuckets]:
-    """Add the tables that a replica lists to `names`. Return the buckets of which that list is complete."""
+class _ReplicaTables(NamedTuple):
+    """The tables that a replica lists, and the buckets of which that list is complete."""
+
+    names: list[bytes]
+    served: ServedBuckets
+    incarnations: list[int]
+
+
+def _add_tables(view: View, group: int, names: set[bytes], *, of_all: bool) -> Script[ServedBuckets]:
+    """Add the tables of a majority, or `of_all` replicas, to `names`. Return the buckets that a majority has listed."""
+    nodes = view.routing.storage_nodes(group)
+    answers = yield from ask_majority(view, nodes, partial(_list_tables, group), lambda _: not of_all)
+    names.update(*(answer.names for answer in answers.values()))
+    return np.asarray(np.sum([answer.served for answer in answers.values()], axis=0) >= majority_of(len(nodes)))
+
+
+def _list_tables(group: int, view: View, node: str) -> Script[_ReplicaTables]:
     first = yield from query_rebalancing(view, node)
+    pages: list[Tables] = []
     bucket = 0
     while bucket >= 0:
-        (answer,) = yield [patient_call(view, node, AskTables(bucket, ever=True))]
-        if not isinstance(answer, Tables):
-            raise Unavailable(f"{node}: {reason_of(answer)}")
-        names.update(answer.names, answer.emptied)
-        bucket = answer.next_bucket
-    last = yield from query_rebalancing(view, node)
-    return served_between(view.routing, group, first, last)
+        pages.append((yield from Query(AskTables(bucket, ever=True), Tables)(view, node)))
+        bucket = next_bucket(pages[-1:], bucket)
+    served = served_between(view.routing, group, first, (yield from query_rebalancing(view, node)))
+    names = [name for page in pages for name in page.names + page.emptied]
+    return _ReplicaTables(names, served, pages[0].incarnations)

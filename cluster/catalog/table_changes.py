@@ -32,34 +32,28 @@ import msgspec
 
 from ..errors import InvalidRequest, Unavailable
 from ..gates import Gate
-from ..identity.incarnations import current
 from ..keys import bucket_of, bucket_prefix, split_timeline, timeline_key
 from ..messages import (
     IS_OPEN,
     AskTableChanges,
-    AskVersions,
     Position,
-    Settle,
-    Settled,
     TableChanges,
-    Versions,
-    pack_i64,
     unpack_i64,
 )
 from ..messages.owners import MAX_UNREAD
-from ..node_names import group_of
 from ..placement.rebalancing import Rebalancing, moving_buckets
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use
-from ..scripting.effects import CallFailed, Script, Sleep, reason_of
+from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use, seems_down, versions_query
+from ..scripting.effects import Script, Sleep, side_by_side
+from ..scripting.replicas import OF_CLIENTS, Query, ask_each, majority_among, settle
 from ..scripting.view import View
+from ..support.majority import is_majority, majority_of
 from ..timelines.partitions import ALL_PARTITIONS, has_timeline
-from .timeline_listing import patient_call
 
 ERASURES_IN_CURSORS = Gate(7)
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
 _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
-_SETTLE_MS = 5_000
+_SETTLE_S = 5.0
 _CURSOR_BYTES = 1 << 20
 _HAS_UNREAD = "?"  # after the cluster's id: an earlier release, which would drop `unread`, restarts instead
 
@@ -230,7 +224,8 @@ def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
         buckets = [0, view.routing.topology.buckets - 1]
     if buckets:
         for nodes in map(view.routing.storage_nodes, range(groups_in_use(view))):
-            if 2 * sum(bool(cursor.places[node].scan) for node in nodes if node in cursor.places) >= len(nodes):
+            scanning = sum(bool(cursor.places[node].scan) for node in nodes if node in cursor.places)
+            if not is_majority(len(nodes) - scanning, len(nodes)):
                 return False  # a scan that is set back by every batch would never end
         scan = bucket_prefix(buckets[0]), buckets[-1] + 1
         cursor.places = {node: place.merged(_Place(place.position, *scan)) for node, place in cursor.places.items()}
@@ -262,23 +257,30 @@ def _round(
 ) -> Script[_Round | None]:
     """Ask each replica once. Return None for a restart. `placed`: None while buckets move. Raises Unavailable."""
     topology = view.routing.topology
-    majority, growth = topology.storage_replicas // 2 + 1, topology.growth
+    majority, growth = majority_of(topology.storage_replicas), topology.growth
     groups = [view.routing.storage_nodes(group) for group in range(groups_in_use(view))]
     found = _Round({node: cursor.places.get(node, _Place()) for nodes in groups for node in nodes})
     down = set(view.read_outages.down)
-    up = [node for group, nodes in enumerate(groups) if group not in down for node in nodes]
-    # While a group is down, no second attempt follows that would ask the suspected replicas of the others.
-    asked = [node for node in up if failures or not view.is_suspect(node) or (down and _is_needed(view, node))]
-    limit = max(1, limit // len(groups))
-    calls = [patient_call(view, node, _query(cursor, found.places[node], partitions, limit)) for node in asked]
-    replies = dict(zip(asked, (yield calls), strict=True))
+    asked = []
+    for group, nodes in enumerate(groups):
+        # While a group is down, no second attempt follows that would ask the suspected replicas of the others.
+        needs_all = failures or (down and seems_down(view, group))
+        asked += [node for node in nodes if group not in down and (needs_all or not view.is_suspect(node))]
+
+    def ask(view: View, node: str) -> Script[TableChanges]:
+        query = _query(cursor, found.places[node], partitions, max(1, limit // len(groups)))
+        answer = yield from Query(query, TableChanges)(view, node)
+        if placed not in (None, answer.placed) or answer.placed < cursor.move[0]:  # it may lack buckets of its scan
+            raise Unavailable(f"{node}: buckets have moved")
+        return answer
+
+    outcomes = yield from ask_each(view, asked, ask)
     for group, nodes in enumerate(groups):
         if group in down:
             found.problem = view.refusal(group)
             continue
         try:
-            its_replies = {node: replies[node] for node in nodes if node in replies}
-            answers = _counting(view, group, its_replies, placed, cursor.move[0])
+            answers = majority_among(nodes, outcomes)
         except Unavailable as error:
             if not cursor.places and failures < _PATIENT_ATTEMPTS:  # without positions, its return means a restart
                 raise
@@ -294,12 +296,6 @@ def _round(
         if growth is not None:
             found.is_moving |= growth.sealed or any(answer.placed > growth.version for answer in answers.values())
     return found
-
-
-def _is_needed(view: View, node: str) -> bool:
-    """Return whether the replicas of a node's group that are not suspected are less than a majority."""
-    replicas = view.routing.storage_nodes(group_of(node)[1])
-    return 2 * sum(map(view.is_suspect, replicas)) >= len(replicas)
 
 
 def _query(cursor: _Cursor, place: _Place, partitions: int, limit: int) -> AskTableChanges:
@@ -332,29 +328,6 @@ def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int
             found.problem = Unavailable(why)
 
 
-def _counting(
-    view: View, group: int, replies: dict[str, object], placed: int | None, least: int
-) -> dict[str, TableChanges]:
-    """Return the answers of a group's replicas that count. Raises Unavailable unless they are a majority.
-
-    `least`: the placement version from which a replica has all buckets that its scan is for.
-    """
-    answers, reason = {}, "it was replaced"
-    for node, reply in replies.items():
-        if not isinstance(reply, TableChanges):
-            reason = f"{node}: {reason_of(reply)}"
-            if isinstance(reply, CallFailed):
-                view.suspect(node)
-        elif placed in (None, reply.placed) and reply.placed >= least:
-            answers[node] = reply
-        else:
-            reason = f"{node}: buckets have moved"
-    answers = current(answers)
-    if len(answers) <= view.routing.topology.storage_replicas // 2:
-        raise Unavailable(f"no majority of storage group {group} lists its changes ({reason})")
-    return answers
-
-
 def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[bytes, int]]:
     """Return for each timeline a chosen version that is not below any open entry. Raises Unavailable."""
     versions: dict[bytes, int] = {}
@@ -372,22 +345,24 @@ def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[by
             break
         if pause_s:
             yield Sleep(pause_s)
-        queries = [
-            AskVersions(keys) if pause_s else Settle(keys, pack_i64([entries[key] for key in keys]), _SETTLE_MS)
-            for keys in asked.values()
+        scripts = [
+            _versions_at(view, node, {key: entries[key] for key in keys}, not pause_s) for node, keys in asked.items()
         ]
-        answers = yield [patient_call(view, node, query) for node, query in zip(asked, queries, strict=True)]
-        for (node, keys), answer in zip(asked.items(), answers, strict=True):
-            if not isinstance(answer, Versions | Settled):
-                raise Unavailable(f"{node}: {reason_of(answer)}")
-            column = answer.chosen if isinstance(answer, Versions) else answer.versions
-            for key, version in zip(keys, unpack_i64(column), strict=True):
+        for answer in (yield from side_by_side(scripts)):
+            for key, version in answer.items():
                 if version >= entries[key]:
                     versions[key] = version
                     del opens[key]
     if opens:
         raise Unavailable(f"{min(opens.values())} can't find out whether its last writes were applied")
     return versions
+
+
+def _versions_at(view: View, node: str, entries: dict[bytes, int], settles: bool) -> Script[dict[bytes, int]]:
+    if settles:
+        return (yield from settle(entries, _SETTLE_S, OF_CLIENTS)(view, node))
+    answer = yield from versions_query(list(entries), OF_CLIENTS)(view, node)
+    return dict(zip(entries, unpack_i64(answer.chosen), strict=True))
 
 
 def _encoded(cursor: _Cursor) -> str:

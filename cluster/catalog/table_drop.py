@@ -25,6 +25,7 @@ from ..errors import InvalidRequest, OutcomeUnknown, TimeTierError, Unavailable,
 from ..keys import MIN_TIMESTAMP, bucket_of, bucket_prefix, split_timeline, system_timeline, timeline_hash
 from ..messages import DELETE, IS_PURGING, PUT, AskOwners, OwnersList, unpack_i64
 from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..support.backoff import Backoff
 from ..timelines.fences import new_fence_id
@@ -35,7 +36,7 @@ from .drop_record import DropRecord
 from .horizon_lowering import remove_horizon
 from .new_tables import similar_names
 from .table_listing import written_tables
-from .timeline_listing import ListedTimeline, is_well_formed, list_timelines, patient_call
+from .timeline_listing import ListedTimeline, is_well_formed, list_timelines
 
 _BUCKETS_AT_ONCE = 64
 _TIMELINES_A_PAGE = 1_000
@@ -264,7 +265,7 @@ class _ReplicaWaiter:
                 left[node] if node in likely_done else left[node][:: -1 - len(left[node]) // _SAMPLE] for node in nodes
             ]
             answers = yield [
-                patient_call(view, node, AskOwners(b"", b"", b"", b"", 0, its, is_brief=True))
+                OF_CLIENTS.call(view, node, AskOwners(b"", b"", b"", b"", 0, its, is_brief=True))
                 for node, its in zip(nodes, asked, strict=True)
             ]
             likely_done = set()

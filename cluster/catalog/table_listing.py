@@ -11,19 +11,21 @@ No block is read. So even the figures of a small table are estimates while its b
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
-from ..errors import Unavailable
 from ..keys import bucket_of, bucket_prefix, is_internal, main_table, parts_table
-from ..messages import Ages, AskAges, AskTables, Message, Tables, pack_i64, pack_u32, unpack_i64
+from ..messages import Ages, AskAges, Tables, pack_i64, pack_u32, unpack_i64
 from ..placement.topology import TablePolicy
-from ..scripting.bucket_ownership import await_move, groups_in_use, groups_to_list
-from ..scripting.effects import CallFailed, Script, Sleep, reason_of
+from ..scripting.bucket_ownership import despite_moves
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import OF_CLIENTS, Query, ask_any, replicas_of
+from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
 from ..timelines.ages import add_to, buckets_at_once
-from .timeline_listing import ListedTimeline, list_timelines, patient_call
+from .timeline_listing import ListedTimeline, list_timelines
 
 OWNERS_LISTED = 1_000  # of each table
 FEW_OWNERS = 200  # estimates from fewer are poor, so the scan continues
@@ -33,8 +35,6 @@ UNEVEN = 4  # a bucket with this many times the mean number of items makes a tab
 UNEVEN_ANSWERS = 4  # total of responses up to which an uneven table's further buckets are scanned
 _ATTEMPTS = 8  # rounds over the replicas of a group, whose buckets may be moving to another one
 _PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # while no replica has applied all that was acknowledged
-
-M = TypeVar("M", bound=Message)
 
 
 class TableFacts(NamedTuple):
@@ -93,26 +93,13 @@ def tables_ever_written(view: View) -> Script[set[str]]:
 def _stored_tables(view: View, *, with_emptied: bool, only: Sequence[str] = (), ever: bool = False) -> Script[set[str]]:
     """Like `written_tables`, with parts tables under their own names. `only`, `ever`: see `AskTables`."""
     asked = [one.encode() for name in only for one in (name, parts_table(name))]
-    names: set[bytes] = set()
+
+    def names_in(answer: Tables) -> list[bytes]:
+        return answer.names + answer.emptied if with_emptied else answer.names
+
     view.require_all_groups()
-    for group in groups_to_list(view):
-        bucket = failures = 0
-        while bucket >= 0 and group < view.routing.topology.storage_groups:  # else it was removed
-            try:
-                query = AskTables(bucket, asked, ever)
-                answer = yield from (_ask_majority(view, group, query) if ever else _ask(view, group, query, Tables))
-            except Unavailable as error:
-                failures += 1
-                if failures == _ATTEMPTS or error.group:
-                    raise
-                yield from await_move(view, failures)
-                if group >= groups_in_use(view):
-                    break  # it has no buckets yet, and its nodes may be starting
-                continue
-            names.update(answer.names, answer.emptied if with_emptied else ())
-            if 0 <= answer.next_bucket <= bucket:
-                raise Unavailable(f"storage group {group} makes no progress in listing its tables")
-            bucket = answer.next_bucket
+    listing = partial(stored_tables, view, OF_CLIENTS, names_in, only=asked, ever=ever, of_majority=ever)
+    names = yield from despite_moves(view, listing, _ATTEMPTS)
     return {name.decode() for name in names if not is_internal(name)}
 
 
@@ -195,25 +182,16 @@ class _SizeSums:
         Returns the number of buckets covered, the last one maybe in part. Raises Unavailable.
         """
         self.left = list(buckets)
-        failures = 0
         while self.left and self._answers < most_answers:
-            group = view.routing.storage_group_of(self.left[0])
-            its = [bucket for bucket in self.left if view.routing.storage_group_of(bucket) == group]
-            part = next(buckets_at_once(its))
-            try:
-                answer = yield from self._ages(view, group, part)
-            except Unavailable as error:
-                failures += 1
-                if failures == _ATTEMPTS or error.group:
-                    raise
-                yield from await_move(view, failures)
-                continue
+            part, answer = yield from despite_moves(view, partial(self._next_part, view), _ATTEMPTS)
             self._answers += 1
             self._take(part, answer)
         return len(buckets) - len(self.left) + bool(self._cursor)  # one with more rows than these answers take
 
-    def _ages(self, view: View, group: int, part: list[int]) -> Script[Ages]:
-        """Return the answer of a replica about some buckets, if possible of one that has all that was listed."""
+    def _next_part(self, view: View) -> Script[tuple[list[int], Ages]]:
+        """Return some buckets and a replica's answer about them, if possible of one that has all that was listed."""
+        group = view.routing.storage_group_of(self.left[0])
+        part = next(buckets_at_once([bucket for bucket in self.left if view.routing.storage_group_of(bucket) == group]))
         query = AskAges(self._table, pack_u32(part), self._edges, self._cursor)
         buckets = set(part)
         listed = [one for one in self._listed if bucket_of(one.timeline) in buckets]
@@ -227,11 +205,11 @@ class _SizeSums:
             for pause_s in (0.0, *_PAUSES_S):
                 if pause_s:
                     yield Sleep(pause_s)
-                answer = yield from _ask(view, group, checked, Ages)
+                answer = yield from ask_any(view, replicas_of(view, group), Query(checked, Ages))
                 if not answer.is_behind:
-                    return answer
+                    return part, answer
             self._listed, self.is_vague = [], True
-        return (yield from _ask(view, group, query, Ages))
+        return part, (yield from ask_any(view, replicas_of(view, group), Query(query, Ages)))
 
     def _take(self, part: list[int], answer: Ages) -> None:
         self.with_items.update(answer.with_items)
@@ -250,35 +228,3 @@ class _SizeSums:
         done = set(part[: answer.next])
         begun = part[answer.next : answer.next + 1]  # the cursor is in this one
         self.left = begun + [bucket for bucket in self.left if bucket not in done and bucket not in begun]
-
-
-def _ask_majority(view: View, group: int, query: AskTables) -> Script[Tables]:
-    """Return the tables that any replica of a majority names: a single one may be behind. Raises Unavailable."""
-    answers = yield from _ask_several(view, group, query, Tables, view.routing.topology.storage_replicas // 2 + 1)
-    next_bucket = min([answer.next_bucket for answer in answers if answer.next_bucket >= 0], default=-1)
-    return Tables([name for answer in answers for name in answer.names + answer.emptied], next_bucket)
-
-
-def _ask(view: View, group: int, message: Message, want: type[M]) -> Script[M]:
-    """Return the response of one of a storage group's replicas. Raises Unavailable."""
-    return (yield from _ask_several(view, group, message, want, 1))[0]
-
-
-def _ask_several(view: View, group: int, message: Message, want: type[M], count: int) -> Script[list[M]]:
-    answers: list[M] = []
-    nodes = view.routing.storage_nodes(group)
-    first = view.random.randrange(len(nodes))
-    reason = ""
-    for node in sorted(nodes[first:] + nodes[:first], key=view.is_suspect):
-        if group in view.read_outages.down:
-            raise view.refusal(group)
-        (answer,) = yield [patient_call(view, node, message)]
-        if isinstance(answer, want):
-            answers.append(answer)
-            if len(answers) == count:
-                return answers
-            continue
-        if isinstance(answer, CallFailed):
-            view.suspect(node)
-        reason = f"{node}: {reason_of(answer)}"
-    raise Unavailable(f"storage group {group} does not answer ({reason})")

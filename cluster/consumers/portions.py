@@ -15,7 +15,6 @@ from typing import NamedTuple
 from ..blocks.link import horizon_key
 from ..catalog.drop_links import read_links
 from ..catalog.table_changes import as_text
-from ..catalog.timeline_listing import patient_call
 from ..errors import Unavailable
 from ..keys import (
     MAX_TIMESTAMP,
@@ -42,7 +41,8 @@ from ..messages import (
 )
 from ..messages.deletion_summary import DeletionSummary
 from ..scripting.bucket_ownership import shared_timeout_s
-from ..scripting.effects import CallFailed, Script, reason_of
+from ..scripting.effects import Script, side_by_side
+from ..scripting.replicas import Query, ask_any, outcome_of
 from ..scripting.view import View
 from ..timelines.heads import length_of
 from ..timelines.packed_items import Item
@@ -139,26 +139,18 @@ def read_entries(
     is_suspect = cache(view.is_suspect)
     orders = {place: sorted(view.routing.storage_order(place.timeline), key=is_suspect) for place in places}
     left = list(places)
-    if down := view.read_outages.down:
-        groups = view.routing.storage_groups([place.timeline for place in places])
-        pairs = zip(places, groups, strict=True)
-        problems = {place.timeline: view.refusal(group).message for place, group in pairs if group in down}
-        left = [place for place in places if place.timeline not in problems]
     for attempt in range(view.routing.topology.storage_replicas):
         asked: dict[str, list[Place]] = {}
         for place in left:
             asked.setdefault(orders[place][attempt], []).append(place)
         if not asked:
             break
-        answers = yield [
-            patient_call(view, node, _query(its, only_times, with_deletions)) for node, its in asked.items()
-        ]
+        queries = {node: Query(_query(its, only_times, with_deletions), FoundEntries) for node, its in asked.items()}
+        answers = yield from side_by_side([outcome_of(query(view, node)) for node, query in queries.items()])
         left = []
         for (node, its), answer in zip(asked.items(), answers, strict=True):
-            if not isinstance(answer, FoundEntries):
-                if isinstance(answer, CallFailed):
-                    view.suspect(node)
-                problems.update((place.timeline, f"{node}: {reason_of(answer)}") for place in its)
+            if isinstance(answer, Unavailable):
+                problems.update((place.timeline, answer.message) for place in its)
                 left += its
                 continue
             for place, log in zip(its, answer.timelines, strict=False):
@@ -296,16 +288,15 @@ def later_spans(view: View, place: Place, version: int) -> Script[list[tuple[int
 
 
 def _spans_of_rows(view: View, place: Place, version: int) -> Script[list[tuple[int, int]]]:
-    reason = ""
-    for node in sorted(view.routing.storage_order(place.timeline), key=view.is_suspect):
+    def ask(view: View, node: str) -> Script[list[tuple[int, int]]]:
         spans: list[tuple[int, int]] = []
         cursor = b""
         while True:
-            (answer,) = yield [patient_call(view, node, AskLaterRows(place.timeline, place.position, cursor))]
-            if not isinstance(answer, LaterRows) or answer.chosen < version:
-                reason = f"{node}: {'it is behind' if isinstance(answer, LaterRows) else reason_of(answer)}"
-                break
+            answer = yield from Query(AskLaterRows(place.timeline, place.position, cursor), LaterRows)(view, node)
+            if answer.chosen < version:
+                raise Unavailable(f"{node} is behind")
             spans += answer.spans
             if not (cursor := answer.next):
                 return spans
-    raise Unavailable(f"no replica lists the rows of a timeline ({reason})")
+
+    return ask_any(view, view.routing.storage_order(place.timeline), ask)

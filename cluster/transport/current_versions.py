@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..identity.incarnations import current
+from ..errors import Unavailable
 from ..keys import MIN_TIMESTAMP
-from ..messages import AskVersions, Versions, unpack_i64, unpack_u32
-from ..scripting.effects import Call, Script
+from ..messages import unpack_i64, unpack_u32
+from ..scripting.bucket_ownership import parts_by_group, versions_query
+from ..scripting.effects import Script
+from ..scripting.replicas import OF_CLIENTS, ask_majority, outcome_of
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Votes
-
-TIMELINES_PER_REQUEST = 1_000
 
 
 class CurrentVersions(NamedTuple):
@@ -25,24 +25,20 @@ class CurrentVersions(NamedTuple):
 def current_versions(view: View, timelines: Sequence[bytes], call_timeout_s: float) -> Script[CurrentVersions]:
     """Return the versions that a majority of the replicas proves, by the rule of the strong read (`votes.py`).
 
-    A timeline is left out if the first responses decide nothing: it is being written, its bucket is moving, or a
-    replica does not respond.
+    A timeline is left out if the responses decide nothing: it is being written, its bucket is moving, or no majority
+    responds.
     """
     found = CurrentVersions({}, {})
     replicas = view.routing.topology.storage_replicas
-    for group, part in _parts(view, timelines):
-        if group in view.read_outages.down:
+    patience = OF_CLIENTS._replace(timeout_s=call_timeout_s, quiet_s=view.settings.quiet_s, silence_s=0.0)
+    for group, part in parts_by_group(view, timelines):
+        if group >= view.routing.topology.storage_groups:
+            continue  # it was removed meanwhile
+        query = versions_query(part, patience)
+        by_node = yield from outcome_of(ask_majority(view, view.routing.storage_nodes(group), query))
+        if isinstance(by_node, Unavailable):
             continue
-        nodes = sorted(view.routing.storage_nodes(group), key=view.is_suspect)[: replicas // 2 + 1]
-        query, settings = AskVersions(part), view.settings
-        calls = [
-            Call(node, query, call_timeout_s, settings.quiet_s, view.silence_s(node, stays=False)) for node in nodes
-        ]
-        answers = yield calls
-        if not all(isinstance(answer, Versions) and len(answer.chosen) == 8 * len(part) for answer in answers):
-            continue
-        if len(current(dict(zip(nodes, answers, strict=True)))) < len(nodes):
-            continue
+        nodes, answers = list(by_node), list(by_node.values())
         opens = [{one.index: one.ballot for one in answer.opens} for answer in answers]
         horizons = [unpack_i64(answer.horizons) for answer in answers if answer.horizons]
         unsure = {index for answer in answers for index in unpack_u32(answer.unsure)}
@@ -59,13 +55,3 @@ def current_versions(view: View, timelines: Sequence[bytes], call_timeout_s: flo
             if verdict.state == PROVEN:
                 found.versions[timeline] = verdict.version
     return found
-
-
-def _parts(view: View, timelines: Sequence[bytes]) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the timelines of each storage group, in parts for one message."""
-    groups: dict[int, list[bytes]] = {}
-    for group, timeline in zip(view.routing.storage_groups(timelines), timelines, strict=True):
-        groups.setdefault(group, []).append(timeline)
-    for group, members in groups.items():
-        for low in range(0, len(members), TIMELINES_PER_REQUEST):
-            yield group, members[low : low + TIMELINES_PER_REQUEST]

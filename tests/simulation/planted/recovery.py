@@ -54,6 +54,20 @@ BUGS = [
         schedule="old_vote",
     ),
     Bug(
+        "replaced replica in a majority",
+        "the old process of a replaced replica is in no majority",
+        [Edit("_votes_among", "current(", "dict(")],
+        plans="losses",
+        schedule="test_no_listing_misses_a_write_by_the_word_of_a_replaced_replica",
+    ),
+    Bug(
+        "tables listed without incarnations",
+        "an answer that counts in a majority names the incarnations",
+        [Edit("_tables", "answer.incarnations = replica.core.incarnations()", "pass")],
+        plans="losses",
+        schedule="test_no_listing_misses_a_write_by_the_word_of_a_replaced_replica",
+    ),
+    Bug(
         "learner votes",
         "a replica that lost data is in no quorum until it has copied all",
         [Edit("Member.__init__", "LEARNING,", "VOTING,")],
