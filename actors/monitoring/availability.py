@@ -30,6 +30,7 @@ from ...cluster.status.actors import SERVING, SERVING_STATES, ActorStatus
 from ...cluster.status.cluster import Outage
 from ...cluster.status.nodes import NodeStatus
 from ...cluster.status.router import RouterStatus
+from ...cluster.support.majority import majority_of
 
 COLD_ROOM_BYTES = SINK_FILE_MB << 20  # default size of a file of the sink
 FAILURES = ("calls", "writes", "timelines", "cold reads", "slow cold reads", "connections")  # see `Outage`
@@ -60,7 +61,7 @@ class Group(NamedTuple):
 
     @property
     def majority(self) -> int:
-        return len(self.nodes) // 2 + 1
+        return majority_of(len(self.nodes))
 
 
 def groups_of(nodes: Iterable[NodeStatus], topology: Topology | None) -> list[Group]:

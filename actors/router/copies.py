@@ -30,6 +30,7 @@ from ...cluster.router.state.nodes import nodes_with_data
 from ...cluster.router.state.router_state import RouterState
 from ...cluster.status.router import CopiesStatus
 from ...cluster.support.backoff import Backoff
+from ...cluster.support.majority import majority_of
 from ...cluster.support.task_runner import TaskRunner
 from ..runtime.blocking_calls import in_thread
 from ..runtime.store_trial import try_object_store
@@ -299,8 +300,8 @@ class Copies:
         empty = {name: "its machine has no copy" for name, kept in answers.items() if kept.copy is None}
         reasons = "; ".join(f"{name}: {why}" for name, why in sorted((empty | self._why).items()) if name in keepers)
         alarm = (
-            f"the cluster's settings can't be changed without {len(keepers) // 2 + 1} of the {len(keepers)} copies of "
-            f"the Router's state ({reasons or 'another Router is changing them'})"
+            f"the cluster's settings can't be changed without {majority_of(len(keepers))} of the {len(keepers)} "
+            f"copies of the Router's state ({reasons or 'another Router is changing them'})"
         )
         if not self._alarm and self.is_confirmed:
             logger.warning("%s", alarm)

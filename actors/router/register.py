@@ -20,6 +20,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...cluster.support.majority import is_majority
+
 Ballot = tuple[int, int]
 """A number, and the random id of the Router that uses it."""
 NO_BALLOT: Ballot = (0, 0)
@@ -89,7 +91,7 @@ def newest(answers: Answers) -> Copy | None:
 def is_quorum(answers: Answers, keepers: int) -> bool:
     """Return whether these answers surely include the last value that counted: a majority has copies, or all answer."""
     holders = sum(kept.copy is not None for kept in answers.values())
-    return holders > keepers // 2 or len(answers) == keepers
+    return is_majority(holders, keepers) or len(answers) == keepers
 
 
 def run_round(
@@ -110,7 +112,7 @@ def run_round(
         return [name for name, kept in answers.items() if kept.copy is not None and kept.copy.ballot == ballot]
 
     def counts(answers: Answers) -> bool:
-        return len(holders(answers)) > len(keepers) // 2
+        return is_majority(len(holders(answers)), len(keepers))
 
     asked = keepers
     for request in (Promise(ballot), Read()):

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ..keys import is_parts_table, main_table, split_timeline
+from ..support.majority import is_majority
 from ..timelines.digest_parts import NO_WIPED, comparable
 
 EQUAL, DIFFERS, BEHIND, UNDECIDED = "equal", "differs", "behind", "undecided"
@@ -148,10 +149,10 @@ def conclusion(group: int, timeline: bytes, reports: dict[int, DigestReport], ta
     counted = Counter((answer.version, answer.system, answer.digest) for answer in current.values())
     most, count = counted.most_common(1)[0] if counted else ((0, 0, b""), 0)
     right = [r for r, answer in current.items() if (answer.version, answer.system, answer.digest) == most]
-    has_majority = count >= replicas // 2 + 1
+    has_majority = is_majority(count, replicas)
     if any(len(found) > 1 for found in distinct.values()):
         wrong = tuple(sorted(r for r, a in current.items() if a.digest != most[2] and a.version == most[0]))
-        outliers = wrong if len(set(right).difference(_copies(current))) > replicas // 2 else ()
+        outliers = wrong if is_majority(len(set(right).difference(_copies(current))), replicas) else ()
         return Difference(group, timeline, DIFFERS, reports, outliers, right[0] if outliers else -1)
     if lagging and has_majority:
         return Difference(group, timeline, BEHIND, reports, lagging, right[0])

@@ -10,6 +10,7 @@ from ..keys import main_table, owner_text, split_timeline
 from ..messages import AskLosses, LossList
 from ..placement.topology import Topology
 from ..scripting.effects import Call, Script, Sleep
+from ..support.majority import is_majority
 
 CALL_S = 2.0
 POLL_S = 1.0
@@ -41,7 +42,7 @@ def _stuck_replicas(topology: Topology, known: dict[str, LossList]) -> Script[di
     for first in range(0, len(nodes), replicas):
         of_group = nodes[first : first + replicas]
         stuck = {node: known[node] for node in of_group if node in known and _is_stuck(known[node])}
-        if 2 * len(stuck) >= replicas:
+        if not is_majority(replicas - len(stuck), replicas):
             return stuck
     return {}
 

@@ -16,6 +16,7 @@ from ..errors import Unavailable
 from ..messages import AwaitTableChanges, Message, Pong, Position
 from ..scripting.view import View
 from ..support.backoff import Backoff
+from ..support.majority import majority_of
 from .table_changes import ChangesPage, positions_in
 
 LONGEST_WAIT_S = 20.0  # of one request: proxies close connections that are idle for longer
@@ -74,7 +75,7 @@ class ChangeWaits:
         nodes = [node for node in positions if not view.is_suspect(node)]
         waiting = [self._request(carrier, (node, table, partitions), positions[node]) for node in nodes]
         # With fewer, a write could be accepted by none of those that wait.
-        needed = len(positions) - view.routing.topology.storage_replicas // 2
+        needed = len(positions) - (majority_of(view.routing.topology.storage_replicas) - 1)
         while waiting and now() < deadline:
             is_covered = len(waiting) >= needed
             wait_s = deadline - now() if is_covered else min(deadline - now(), _LONGEST_PAUSE_S)

@@ -30,6 +30,7 @@ from ..messages.changes import DELETION_SUMMARIES
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
+from ..support.majority import majority_of
 from ..timelines.partitions import PARTITIONS, partition_of
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, read_pages, write
@@ -233,7 +234,7 @@ class Positions:
         latest: list[dict[bytes, int]] = [{} for _ in states]
         owner_at = len(timeline_key(self._table, b"", self._buckets))
         # What a majority has reported is no lower than any position before it, so that need not be read.
-        for timeline in found.named_by(self._view.routing.topology.storage_replicas // 2 + 1):
+        for timeline in found.named_by(majority_of(self._view.routing.topology.storage_replicas)):
             if len(its := latest[partition_of(timeline)]) < MAX_BATCH_ITEMS:
                 its[timeline[owner_at:]] = others.pop(timeline[owner_at:])
         involved = [

@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ..errors import ProtocolError, Unavailable
+from ..identity.incarnations import current
 from ..keys import is_system
 from ..messages import (
     AskMoving,
@@ -34,6 +35,7 @@ from ..messages import (
 from ..replica.paxos.peer_messages import weight
 from ..replica.replica import Replica
 from ..scripting.effects import Call, Script, Sleep, reason_of
+from ..support.majority import is_majority
 from .rejoin.script import ReplicaStep
 
 CALL_S = 3.0
@@ -167,27 +169,25 @@ class BucketCopy:
         """Return the lists of a majority of a group's replicas, each of its last incarnation. Raises Unavailable."""
         nodes = self._nodes[group]
         lists: dict[str, _Listing] = {}
-        lives: dict[int, int] = {}
-        seen = [0] * len(nodes)
+        answers: dict[str, MovingList] = {}
         unknown: set[int] | None = None  # buckets that no replica asked so far has served
         reason = ""
-        queue, is_hasty = deque(enumerate(nodes)), len(nodes) > 1
+        queue, is_hasty = deque(nodes), len(nodes) > 1
         while queue:
-            number, node = queue.popleft()
+            node = queue.popleft()
             try:
                 found, answer = yield from self._list(node, query, is_hasty=is_hasty)
             except Unavailable as error:
                 if is_hasty:
-                    queue.append((number, node))  # it may only be slow
+                    queue.append(node)  # it may only be slow
                 reason, is_hasty = error.message, False
                 continue
-            lists[node], lives[number] = found, answer.life[1]
-            seen = [max(pair) for pair in zip(seen, answer.incarnations, strict=True)]
-            if any(life < seen[replica] for replica, life in lives.items()):
+            lists[node], answers[node] = found, answer
+            if len(current(answers)) < len(answers):
                 raise Unavailable(f"{node} has answered for an incarnation that was replaced")
             absent = set(unpack_u32(answer.absent))
             unknown = absent if unknown is None else unknown & absent
-            if len(lists) > len(nodes) // 2 and not unknown:
+            if is_majority(len(lists), len(nodes)) and not unknown:
                 return lists
             reason = f"no replica that has served buckets {sorted(unknown)[:3]} responded"
         raise Unavailable(reason)

@@ -45,6 +45,7 @@ from ..messages import (
     Write,
     unpack_u32,
 )
+from ..support.majority import is_majority
 from ..timelines.heads import MANIFEST_TIMESTAMP
 
 RETRY_AFTER_S = 1.0
@@ -230,7 +231,7 @@ class DiskSpace:
 
 def _blocks(absent: int, replicas: int) -> bool:
     """Return whether a group has no majority without that many replicas."""
-    return replicas - absent <= replicas // 2
+    return not is_majority(replicas - absent, replicas)
 
 
 def _growing_timelines(message: Write | Accepts) -> set[bytes]:

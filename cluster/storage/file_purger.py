@@ -26,6 +26,7 @@ from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep
 from ..status.storage import SpaceStatus
 from ..support.backoff import Backoff
+from ..support.majority import majority_of
 from ..support.task_runner import TaskRunner
 from .catch_up import catch_up
 from .compactions import Compactions
@@ -200,7 +201,7 @@ class FilePurger:
         """Have enough peers for a majority purge their rows. Return these peers. Raises Unavailable."""
         self._attempts += 1
         peers, request = self._node.peers(), PurgeRows(f"{replica.core.life} {self._attempts}".encode())
-        needed, pause_s = (len(peers) + 1) // 2, POLL_S
+        needed, pause_s = majority_of(len(peers) + 1) - 1, POLL_S
         while needed:
             answers = yield [Call(peer, request, CALL_S) for peer in peers.values()]
             purged = {peer: one for peer, one in zip(peers, answers, strict=True) if isinstance(one, Purged)}

@@ -31,6 +31,7 @@ from dataclasses import dataclass
 
 from ..messages import CLOCK_TOLERANCE_US
 from ..scripting.clocks import MAX_DOWNTIME_US, MAX_STEP_US
+from ..support.majority import majority_of
 
 _READING_PERIOD_US = 2_000_000
 _SILENT_US = 3 * _READING_PERIOD_US  # a running peer sends something in each period
@@ -69,7 +70,7 @@ class GroupClock:
         self._uptime_s = uptime_s
         self._is_first = is_first
         self._replicas = replicas
-        self._majority = replicas // 2 + 1
+        self._majority = majority_of(replicas)
         self._peers: dict[int, _PeerClock] = {}
         self._expected: int | None = None
         self._is_sure = False

@@ -18,6 +18,7 @@ from ..carriers.base import Carrier, is_at_work
 from ..messages import Message, Ping, Pong
 from ..scripting.health.slow_nodes import FACTOR
 from ..support.adaptive_timeout import AdaptiveTimeout
+from ..support.majority import majority_of
 
 PATIENCE_S = 0.5  # on a fast machine
 LONGEST_PATIENCE_S = 10.0
@@ -76,7 +77,7 @@ class StallDetector:
         """
         now = self._now()
         past_s, self._checked_at = min(now - self._checked_at, MAX_GAP_S), now
-        self._majority = (len(peers) + 1) // 2 + 1
+        self._majority = majority_of(len(peers) + 1)
         if flushing_since is None or flushing_since != self._flush:
             self._flush, self._hanging_s = flushing_since or 0.0, 0.0
         else:

@@ -11,6 +11,7 @@ from ...messages import life_of, replica_of
 from ...placement.routing import Routing
 from ...scripting.health.suspicion import Suspicion
 from ...scripting.votes import PROVEN, SHORT, Verdict
+from ...support.majority import is_majority, majority_of
 from .requests import TimelineRead
 
 
@@ -40,7 +41,7 @@ class RoundPlanner:
     def plan_first(self, slot: TimelineRead) -> None:
         """Ask the first replica for data, and the next ones for versions, up to a majority."""
         slot.check_at = slot.order[0]
-        slot.ask_at = slot.order[1 : len(slot.order) // 2 + 1]
+        slot.ask_at = slot.order[1 : majority_of(len(slot.order))]
 
     def plan_next(self, slot: TimelineRead, verdict: Verdict) -> bool:
         """Choose the replicas to ask at once. Return False if no such request is left."""
@@ -50,7 +51,7 @@ class RoundPlanner:
         if verdict.state == PROVEN:
             self._plan_data(slot, verdict, reachable)
         elif verdict.state == SHORT:
-            unasked = unasked[: len(slot.order) // 2 + 1 - len(slot.votes.answers)]
+            unasked = unasked[: majority_of(len(slot.order)) - len(slot.votes.answers)]
             if unasked and slot.data is None:
                 slot.check_at = unasked.pop(0)
             slot.ask_at = unasked
@@ -68,7 +69,7 @@ class RoundPlanner:
         slot.known = None
         slot.tried.clear()
         reachable = self._reachable(slot)
-        if len(reachable) <= len(slot.order) // 2:
+        if not is_majority(len(reachable), len(slot.order)):
             slot.failed.clear()
             reachable = list(slot.order)
         slot.check_at = next((node for node in reachable if node in verdict.nodes), reachable[0])
@@ -84,12 +85,12 @@ class RoundPlanner:
         """Return replicas to ask, by priority: not failed; not suspected either, unless too few are left."""
         able = [node for node in slot.order if node not in slot.failed]
         trusted = [node for node in able if node not in self._suspicion]
-        return trusted if len(trusted) > len(slot.order) // 2 else able
+        return trusted if is_majority(len(trusted), len(slot.order)) else able
 
     def lacks_nodes(self, slots: list[TimelineRead]) -> bool:
         """Return whether too few replicas are trusted to form a majority for one of the slots."""
         groups = {frozenset(slot.order) for slot in slots}
-        return any(sum(node not in self._suspicion for node in nodes) <= len(nodes) // 2 for nodes in groups)
+        return any(sum(node not in self._suspicion for node in nodes) < majority_of(len(nodes)) for nodes in groups)
 
     @staticmethod
     def _plan_data(slot: TimelineRead, verdict: Verdict, reachable: list[str]) -> None:

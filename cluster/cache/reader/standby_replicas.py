@@ -12,6 +12,7 @@ from collections import defaultdict
 from ...messages import AskVersions
 from ...scripting.effects import Call
 from ...scripting.health.suspicion import Suspicion
+from ...support.majority import majority_of
 from ..pages.page_cache import PageCache
 from .requests import ReadJob, ReadScript, StepResult
 from .round_planner import RoundPlanner
@@ -38,7 +39,7 @@ class StandbyReplicas:
         staying.clear()
         by_node: defaultdict[str, list[bytes]] = defaultdict(list)
         for timeline, (_, order) in zip(timelines, self._planner.orders(timelines), strict=True):
-            for node in order[len(order) // 2 + 1 :]:
+            for node in order[majority_of(len(order)) :]:
                 by_node[node].append(timeline)
         calls = [
             Call(node, AskVersions(keys), self._timeout_s)

@@ -15,15 +15,17 @@ from timetier.cluster.transport.current_versions import current_versions
 
 BALLOT = (0, (0, 1, 1))
 NAMES = [timeline_key(b"moments", owner, 1024) for owner in (b"same", b"behind", b"open", b"accepted", b"moved")]
+AWAY = CallFailed("storage-0-1", "away", sent=False)
 
 
-def found(*answers: Versions | CallFailed) -> dict[bytes, int]:
+def found(first: Versions, second: Versions | CallFailed, third: Versions | CallFailed = AWAY) -> dict[bytes, int]:
     view = View(make_topology(), now=lambda: 0.0, random=Random(1), settings=client_settings())
+    rounds: list[list[Message | CallFailed]] = [[first, second], [third]]
 
     def carry_out(effect: list[Call] | Sleep) -> list[Message | CallFailed]:
         assert isinstance(effect, list)
-        assert [call.message for call in effect] == [AskVersions(NAMES)] * 2, "two of three are a majority"
-        return list(answers)
+        assert [call.message for call in effect] == [AskVersions(NAMES)] * len(rounds[0]), "two of three are a majority"
+        return rounds.pop(0)
 
     return play_script(current_versions(view, NAMES, 1.0), carry_out).versions
 
@@ -37,5 +39,6 @@ def test_only_what_both_answers_prove_is_found() -> None:
 def test_a_failed_call_and_a_replica_that_was_replaced_prove_nothing() -> None:
     fine = Versions(pack_i64([1] * 5), [], [1, 1, 1])
     assert len(found(fine, fine)) == 5
-    assert found(fine, CallFailed("storage-0-1", "away", sent=False)) == {}
+    assert found(fine, AWAY) == {}
+    assert len(found(fine, AWAY, fine)) == 5
     assert found(fine, Versions(pack_i64([1] * 5), [], [2, 1, 1])) == {}

@@ -36,7 +36,7 @@ BUGS = [
     Bug(
         "one sealed replica suffices",
         "what was chosen is known by a majority of sealed replicas only",
-        [Edit("BucketCopy._majority_lists", "if len(lists) > len(nodes) // 2 and", "if lists and")],
+        [Edit("BucketCopy._majority_lists", "if is_majority(len(lists), len(nodes)) and", "if lists and")],
         plans="moves",
         schedule="test_a_copy_from_a_replica_that_was_behind_is_completed_from_a_majority",
     ),
