@@ -1,16 +1,15 @@
-"""The client, without Ray: what applications call, down to the messages that it sends.
+"""The client, without Ray: what applications call.
 
-Read `table.py` first: it has every call. A call checks its arguments (`arguments.py`, `bounds.py`, `times.py`) and
-hands its requests to the store (`store.py`), which sends them through `transport/`. `sync_store.py`
-runs the same code on a thread of its own. Calls that need more than one request have a file each: `feeds.py`,
-`spans.py`, `item_conditions.py`, `bulk_writes.py` (with `row_sources.py`, `frames.py`, `rounded_times.py` and
-`owner_sort.py`).
-Idempotency keys: `keyed_writes.py`, `idempotency/`. `catalog/` lists owners and tables, and drops tables. `typed/`
-encodes values, `large/` stores those over 1 MiB, `watches/` follows changes, and `consumers/` has the groups of
-workers. `http/client/` has a second store for the same tables, over HTTP; `store_interface.py` and `group_calls.py` say
-what both do.
-`owner_erasure.py` erases an owner, and `erasure_records.py` remembers that.
-`chunk_*.py` migrate the large values of earlier releases.
+Read `table.py` first: it has every call. A call checks its arguments (`arguments.py`, `bounds.py`) and hands its
+requests to the store (`store.py`), which sends them through `../transport/`. `sync_store.py` runs the same code on a
+thread of its own. `../http/client/` has a second store for the same tables; `store_interface.py` says what both do.
+
+Calls that need more than one request have a file each: `feeds.py`, `item_conditions.py`, `owner_erasure.py`,
+`whole_values.py` (values over 1 MiB), `bulk_writes.py` (with `row_sources.py`, `frames.py`, `rounded_times.py` and
+`owner_sort.py`). `idempotency/` lets a call's attempts send the same requests, `typed/` encodes values, `watches/`
+follows changes, and `consumers/` runs workers.
+
+What the sink or backups need too belongs below, in `../transport/`, `../catalog/`, `../consumers/` or `../large/`.
 """
 
 from . import changes, former_paths, types  # noqa: F401  (see `former_paths.py`)

@@ -10,12 +10,10 @@ Leases (`membership.py`) only keep workers out of each other's way. Progress res
 
 | file | what |
 |---|---|
-| `consumer.py` | what applications get: `Consumer` and `Work` |
-| `state.py`, `worker.py` | one worker as a state machine, and the tasks that make its calls |
+| `state.py` | one worker as a state machine; `../client/consumers/` runs it |
 | `behind.py` | the owners of its partitions that are behind, and whose turn it is |
-| `backlogs.py` | items in the order of their versions, where the log no longer reaches |
 | `sweeps.py` | the deletions that have left the log, as gaps between the items |
-| `direct.py` | the calls of `../group_calls.py` for a store that talks to the nodes, as a gateway's does |
+| `group_calls.py` | what a worker asks of its store |
 | `groups.py`, `membership.py`, `positions.py` | the stored state: the list of groups, the workers, and what is done |
 | `portions.py` | reads the changes of owners from the replicas |
 | `lag.py` | how far groups are behind |

@@ -1,8 +1,8 @@
 """Keeps erased owners out of `Table.changes`, except for cursors that began before the erasure. *Pure* (scripts).
 
-All records of erasures are items of one timeline (`../erasure_records.py`), so their versions put them in order. A call
-without a cursor reads that timeline's version before it lists anything, and every later cursor has it. An erasure whose
-record is not above it had deleted the owner by then, so the caller has nothing to learn.
+All records of erasures are items of one timeline (`catalog/erasure_records.py`), so their versions put them in order.
+A call without a cursor reads that timeline's version before it lists anything, and every later cursor has it. An
+erasure whose record is not above it had deleted the owner by then, so the caller has nothing to learn.
 
 Consumer groups list all owners, and `without_erased` decides what their workers get.
 """

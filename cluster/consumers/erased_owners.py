@@ -1,7 +1,7 @@
 """Sees to it that no consumer gets the values of erased owners, and no later group their names. *Pure* (scripts).
 
 Consumers read the log of a single replica, which may have missed a deletion. So `timetier erase` records its version
-under a digest of the name (`../erasure_records.py`), and every portion is compared with that.
+under a digest of the name (`catalog/erasure_records.py`), and every portion is compared with that.
 
 A group that existed at an erasure has to be told, even without a position for the owner: it may have done work that it
 has not recorded. An empty timeline does not show which groups these were, so the record names them.

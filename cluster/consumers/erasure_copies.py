@@ -1,4 +1,4 @@
-"""Gives the records of erased owners their copies in the owners' buckets (`../erasure_records.py`). *Pure* (scripts).
+"""Copies the records of erased owners into the owners' buckets (`catalog/erasure_records.py`). *Pure* (scripts).
 
 Backups, and data from before release 0.8, have only the records. These name an owner by a digest, so its bucket is
 found by listing the timelines of its table. A bucket is marked once it has all its copies, and from then on each

@@ -7,5 +7,6 @@ Read `replica.py` first: it takes messages and time, and returns what to send. I
 * `upkeep/`: background work, moves of buckets, restores;
 * `queries/`: answers to readers, the sink, backups and inspection;
 * `paxos/`: consensus, with one log per timeline and neither leader nor leases;
+* `writes/`: what requests mean: appends, keeping the newest items, bounds of time;
 * `state/`: what all of them share, on disk and in memory.
 """

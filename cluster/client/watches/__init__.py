@@ -1,5 +1,5 @@
 """Watches of a store that talks to the nodes.
 
 Read `watch.py` first. `subscriptions.py` fetches the log entries of all watches.
-`Change` and marks are in `../changes.py` and `../watch_marks.py`: pickles name those.
+What they share with watches through a gateway is in `../changes.py` and `../watch_marks.py`.
 """
