@@ -70,7 +70,7 @@ from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, STARTING
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ON_THE_HEAD
-from .dashboard_access import Access, load_token, replace_token
+from .dashboard_access import DashboardAccess, load_token, replace_token
 from .dashboard_site import DashboardSite
 
 POLL_S = 10.0
@@ -157,7 +157,7 @@ class Dashboard:
                     f"can't write {self._token_file} ({error.strerror}): the token is as before"
                 ) from None
             hide(token)
-            self._site.access = Access(token)
+            self._site.access = DashboardAccess(token)
         logger.info("the token was replaced, and all sessions have ended")
         return await self.place()
 

@@ -24,7 +24,7 @@ MOST_CODES = 100
 logger = logging.getLogger(__name__)
 
 
-class Access:
+class DashboardAccess:
     """Authenticates requests against one token.
 
     The session cookie is derived from the token. Sessions therefore survive a restart, and end with a new token.

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from aiohttp import web
 
 from ...cluster.dashboard.rendering import STATIC, Renderer
-from .dashboard_access import Access
+from .dashboard_access import DashboardAccess
 
 _CREDENTIALS = ("login", "token")  # in the query of an address
 _HEADERS = {
@@ -34,7 +34,7 @@ class DashboardSite:
     """Serves pages. `pages`: for each address, the template and the function that returns its content."""
 
     def __init__(self, token: str, pages: dict[str, tuple[str, Content]]) -> None:
-        self.access = Access(token)
+        self.access = DashboardAccess(token)
         self._pages = pages
         self._renderer = Renderer()
         self._files = {path.name: (path.read_bytes(), _TYPES[path.suffix]) for path in STATIC.iterdir()}

@@ -48,7 +48,7 @@ _Named = Mapping[int, Mapping[str, NamedFile]]  # by the storage group of their 
 
 
 @dataclass(slots=True)
-class Copying:
+class BackupCopier:
     """The copying of one backup. `needs`: see `Share`. `progress`: gets the numbers of buckets, timelines and items.
 
     `earlier_parts`, `earlier_files`: of the backup before. `damage`: what is wrong with that. `copies`: all cold files

@@ -21,7 +21,7 @@ from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
 from ..keys import item_key
 from ..messages import PUT
-from ..object_stores.access import Access
+from ..object_stores.access import UriAccess
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
@@ -51,7 +51,7 @@ class LastBackup(msgspec.Struct, frozen=True):
 
 
 class KnownFolder(msgspec.Struct, frozen=True):
-    """A folder's `uri` without credentials, and what the environment has added to it: see `Access`."""
+    """A folder's `uri` without credentials, and what the environment has added to it: see `UriAccess`."""
 
     gate: ClassVar[Gate] = RECORDS_IN_FOLDERS
 
@@ -61,7 +61,7 @@ class KnownFolder(msgspec.Struct, frozen=True):
 
     def open(self) -> Target:
         """Return the folder, without a request to another server or under an identity found by chance. Blocks."""
-        access = Access.to(self.uri)
+        access = UriAccess.to(self.uri)
         if access.server != self.server:
             raise Unavailable("the environment names another server for it")
         if self.needs_credentials and not access.settings:
@@ -110,7 +110,7 @@ def note_folder(view: View, target: Target) -> Script[None]:
         uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
         if "://" not in uri:
             uri = target.path  # it is absolute
-        access = Access.to(uri)
+        access = UriAccess.to(uri)
         folder = KnownFolder(uri, access.server, bool(access.settings) or target.names_credentials)
 
         def with_it(folders: _Addresses) -> _Addresses:

@@ -32,7 +32,7 @@ import pyarrow.fs
 
 from ..cold_placement import ObjectPrefix
 from ..errors import Corrupt, InvalidRequest, Unavailable
-from ..object_stores.access import Access
+from ..object_stores.access import UriAccess
 from ..object_stores.files import BucketFiles, open_files
 from ..support import system_calls
 from ..support.durable_file import make_folder_durably, sync_folder
@@ -75,7 +75,7 @@ class Target:
     def __reduce__(self) -> tuple[Any, ...]:
         if self._origin is None:
             raise TypeError(f"{self.uri} can't be opened in another process")
-        return _reopen, (*self._origin, Access.to(self._origin[0]))
+        return _reopen, (*self._origin, UriAccess.to(self._origin[0]))
 
     @classmethod
     def of(cls, uri: str, known: Sequence[ObjectPrefix] = ()) -> Target:
@@ -308,9 +308,9 @@ class Target:
         note_headway()
 
 
-def _reopen(uri: str, known: Sequence[ObjectPrefix], access: Access) -> Target:
+def _reopen(uri: str, known: Sequence[ObjectPrefix], access: UriAccess) -> Target:
     """Open a target in another process, unless that would use another server, identity or encryption."""
-    own, shown = Access.to(uri, access.salt), RedactedUri(uri).shown
+    own, shown = UriAccess.to(uri, access.salt), RedactedUri(uri).shown
     if own.server != access.server:
         raise Unavailable(f"their environment names another server for {shown}")
     if names := ", ".join(own.differences(access)):

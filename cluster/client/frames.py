@@ -18,7 +18,7 @@ from ..errors import InvalidRequest
 from ..support.arrow_cells import decoded, period_starts, period_unit
 from ..timelines.times import Instant
 from ..transport.table_unit import other_unit
-from .rounded_times import Rounded
+from .rounded_times import RoundedTime
 from .types import Put
 
 _PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
@@ -35,7 +35,7 @@ def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int | None) -> I
     """Yield the cells of each row, None for missing ones. Large values are copied one by one.
 
     Times become timestamps in the unit `per_second`, or an `Instant` for None. So does one whose timestamp would be
-    refused as a bare number. Those of a finer unit are `Rounded`. Raises InvalidRequest.
+    refused as a bare number. Those of a finer unit are `RoundedTime`. Raises InvalidRequest.
     """
     if getattr(data, "ndim", 2) != 2:
         raise _no_columns(data)
@@ -99,10 +99,10 @@ def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int | None) -> I
         raise InvalidRequest(f"column {field.name!r} of type {field.type} can't be read: {error}") from None
 
 
-def _time(count: int, unit: int, per_second: int | None) -> int | Rounded | Instant:
+def _time(count: int, unit: int, per_second: int | None) -> int | RoundedTime | Instant:
     if per_second is not None and other_unit(timestamp := count * per_second // unit, per_second) is None:
         if unit > per_second:
-            return Rounded(timestamp, count % (unit // per_second) * (_PER_SECOND["ns"] // unit))
+            return RoundedTime(timestamp, count % (unit // per_second) * (_PER_SECOND["ns"] // unit))
         return timestamp
     return Instant(count * _PER_SECOND["ns"] // unit)
 

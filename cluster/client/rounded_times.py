@@ -23,7 +23,7 @@ _Key = tuple[int, int]  # the timestamp, and the hash of owner and id
 
 
 @dataclass(slots=True)
-class Rounded:
+class RoundedTime:
     """A time from a column of a frame, in the table's unit, and the nanoseconds that were cut off."""
 
     timestamp: int

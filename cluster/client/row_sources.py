@@ -22,7 +22,7 @@ from ..timelines.chunks import is_in_chunks
 from ..timelines.times import MICROSECONDS, Time, checked_timestamp, is_digits, timestamp_of
 from ..transport.table_unit import TableUnit
 from .bounds import time_and_id
-from .rounded_times import Rounded, RoundedTimes
+from .rounded_times import RoundedTime, RoundedTimes
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
 
@@ -95,7 +95,7 @@ class RowReader:
     def _checked(self, unit: TableUnit, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
         owner, item_id, given = owner_bytes(_identifier(owner, "owner")), _identifier(item_id, "id"), time
         rounded = None
-        if type(time) is Rounded:
+        if type(time) is RoundedTime:
             rounded, time, given = time, time.timestamp, None
         elif type(time) is not int:
             time, item_id = time_and_id(time, item_id)
@@ -125,13 +125,13 @@ class RowReader:
             )
 
 
-def _rounded(time: Any, per_second: int) -> Rounded | None:
+def _rounded(time: Any, per_second: int) -> RoundedTime | None:
     """Convert a time of a kind that can be finer than the table's unit; None for all others."""
     finest = MICROSECONDS if type(time) is datetime else NS_PER_SECOND
     if per_second >= finest or hasattr(type(time), "__index__") or is_digits(time):
         return None
     time_ns = timestamp_of(time, NS_PER_SECOND, "timestamp")
-    return None if time_ns is None else Rounded(*divmod(time_ns, NS_PER_SECOND // per_second))
+    return None if time_ns is None else RoundedTime(*divmod(time_ns, NS_PER_SECOND // per_second))
 
 
 def parts_of(data: Any) -> Iterable[Any]:

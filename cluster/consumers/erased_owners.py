@@ -19,7 +19,7 @@ from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_pages
 from .group_calls import OwnerChanges, unreadable
 from .positions import Place
-from .sweeps import Sweep, Sweeping, clearing, next_gaps
+from .sweeps import OwnerToSweep, Sweep, clearing, next_gaps
 
 
 def without_erased(
@@ -73,4 +73,4 @@ def _after_erasure(
     if not (has_items and portion.position):
         return clearing(place, Sweep(pages.versions[0], erased), has_items=has_items)
     sweep = Sweep(pages.versions[0], erased, (all_times(erased, is_whole=True),))  # gaps, which spare what is done
-    return (yield from next_gaps(view, [Sweeping(place, sweep)]))[0]
+    return (yield from next_gaps(view, [OwnerToSweep(place, sweep)]))[0]

@@ -52,7 +52,7 @@ from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import read_items, read_pages
 from .group_calls import OwnerChanges, Wanted, unreadable
 from .positions import Place
-from .sweeps import Sweep, Sweeping, clearing, joined_times, new_sweep, next_gaps
+from .sweeps import OwnerToSweep, Sweep, clearing, joined_times, new_sweep, next_gaps
 
 PORTION_CHANGES, PORTION_BYTES = 1_000, 8 << 20  # a portion ends with the version that reaches one of these
 _SHORT_ITEMS = 100  # a timeline of up to so many items is read whole, together with others
@@ -60,7 +60,7 @@ _GAP_BYTES = 200
 _NO_ITEMS = timestamp_floor(MIN_TIMESTAMP)
 
 
-class Beyond(NamedTuple):
+class OwnerBeyondLog(NamedTuple):
     """An owner whose changes come from its items, up to the version `last` at most.
 
     `sweep`: None if nothing was deleted. `must_clear`: its "clear" has not been handed out. Without `knows_deletions`
@@ -76,13 +76,15 @@ class Beyond(NamedTuple):
 
 def read_portions(
     view: View, places: Sequence[Place], asked: Mapping[bytes, Wanted]
-) -> Script[tuple[list[OwnerChanges], list[Beyond]]]:
+) -> Script[tuple[list[OwnerChanges], list[OwnerBeyondLog]]]:
     """Return the next portions from the logs, and the owners that are beyond theirs. The cold tier is not needed.
 
     It covers as many owners as fit, and one at least. All must be behind. Large values are heads.
     """
     begun = {place: Sweep.decode(state) for place in places if (state := asked[place.owner].sweep)}
-    beyond = [Beyond(place, sweep.through, sweep) for place, sweep in begun.items() if sweep.through > place.position]
+    beyond = [
+        OwnerBeyondLog(place, sweep.through, sweep) for place, sweep in begun.items() if sweep.through > place.position
+    ]
     if swept := {owner.place for owner in beyond}:
         places = [place for place in places if place not in swept]
     with_deletions = any(asked[place.owner].sweep is not None for place in places)
@@ -105,12 +107,12 @@ def read_portions(
     return portions, beyond
 
 
-def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> Beyond:
+def _beyond(place: Place, log: TimelineChanges, asked: Wanted) -> OwnerBeyondLog:
     if asked.sweep is None or not log.deletions:
-        return Beyond(place, knows_deletions=False)
+        return OwnerBeyondLog(place, knows_deletions=False)
     summary = DeletionSummary.decode(log.deletions)
     sweep = new_sweep(summary, place.position, was_tried=asked.was_tried)
-    return Beyond(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
+    return OwnerBeyondLog(place, summary.through, sweep, must_clear=bool(sweep and sweep.cleared))
 
 
 def _knowledge(log: TimelineChanges) -> tuple[bool, int, int]:
@@ -218,11 +220,13 @@ def _from_log(place: Place, found: TimelineChanges, horizon: int) -> OwnerChange
     return OwnerChanges(place.owner, place.position, version, changes, done_us=place.done_us)
 
 
-def _first_pages(owners: Sequence[Beyond]) -> ReadQueries:
+def _first_pages(owners: Sequence[OwnerBeyondLog]) -> ReadQueries:
     return ReadQueries([owner.place.timeline for owner in owners], [b""] * len(owners), [_SHORT_ITEMS] * len(owners))
 
 
-def find_unreadable(view: View, owners: Sequence[Beyond]) -> Script[tuple[list[OwnerChanges], list[Beyond]]]:
+def find_unreadable(
+    view: View, owners: Sequence[OwnerBeyondLog]
+) -> Script[tuple[list[OwnerChanges], list[OwnerBeyondLog]]]:
     """Return the portions of those for which `read_beyond_logs` would fail, and the others. It keeps no values."""
     pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True, values=False)
     places = [owner.place for owner in owners]
@@ -230,7 +234,7 @@ def find_unreadable(view: View, owners: Sequence[Beyond]) -> Script[tuple[list[O
     return failed, [owner for at, owner in enumerate(owners) if at not in pages.errors]
 
 
-def read_beyond_logs(view: View, owners: Sequence[Beyond]) -> Script[list[OwnerChanges]]:
+def read_beyond_logs(view: View, owners: Sequence[OwnerBeyondLog]) -> Script[list[OwnerChanges]]:
     """Return the next portions of a few owners from their items, in any tier. Large values are heads."""
     pages = yield from read_pages(view, _first_pages(owners), view.settings.timeout_s, own=True)
     portions, sweeping = [], []
@@ -241,13 +245,13 @@ def read_beyond_logs(view: View, owners: Sequence[Beyond]) -> Script[list[OwnerC
         elif sweep and owner.must_clear:
             portions.append(clearing(place, sweep, has_items=bool(items) or has_more))
         elif sweep and sweep.is_unfinished:
-            sweeping.append(Sweeping(place, sweep, None if has_more else items[::-1]))
+            sweeping.append(OwnerToSweep(place, sweep, None if has_more else items[::-1]))
         else:
             portions.append(_from_items(owner, min(version, owner.last), items, has_more))
     return portions + (yield from next_gaps(view, sweeping))
 
 
-def _from_items(owner: Beyond, version: int, newest: Sequence[Item], has_more: bool) -> OwnerChanges:
+def _from_items(owner: OwnerBeyondLog, version: int, newest: Sequence[Item], has_more: bool) -> OwnerChanges:
     name, _, position, done_us = owner.place
     later = sorted((item for item in reversed(newest) if position < item.version <= version), key=attrgetter("version"))
     is_long = has_more or sum([length_of(item.value) for item in later]) > PORTION_BYTES

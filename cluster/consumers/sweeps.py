@@ -87,7 +87,7 @@ _decoder = msgspec.msgpack.Decoder(Sweep)
 _NO_SWEEP = Sweep(0)
 
 
-class Sweeping(NamedTuple):
+class OwnerToSweep(NamedTuple):
     """An owner's `place` and unfinished `sweep`. `items`: all of its timeline, oldest first, if they were read."""
 
     place: Place
@@ -122,7 +122,7 @@ def progress_to(portion: OwnerChanges, count: int) -> bytes:
     return msgspec.structs.replace(rest, after=item_key(*end)).encode()
 
 
-def next_gaps(view: View, owners: Sequence[Sweeping]) -> Script[list[OwnerChanges]]:
+def next_gaps(view: View, owners: Sequence[OwnerToSweep]) -> Script[list[OwnerChanges]]:
     """Return the next portion of each sweep."""
     portions, found = [], []
     for place, sweep, items in owners:

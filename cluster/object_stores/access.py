@@ -29,7 +29,7 @@ _GOOGLES_FILES = ("GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "G
 GOOGLES_USUAL_FILE = "~/.config/gcloud/application_default_credentials.json"
 
 
-class Access(NamedTuple):
+class UriAccess(NamedTuple):
     """How a process reaches a URI. `settings`: the hash of each, by its name."""
 
     server: str
@@ -37,14 +37,14 @@ class Access(NamedTuple):
     settings: dict[str, bytes]
 
     @classmethod
-    def to(cls, uri: str, salt: bytes = b"") -> Access:
+    def to(cls, uri: str, salt: bytes = b"") -> UriAccess:
         """Return that of this process."""
         salt = salt or secrets.token_bytes(16)
         server, settings = _environment_of(uri)
         hashes = {name: hmac.digest(salt, os.fsencode(value), "sha256") for name, value in settings.items()}
         return cls(server, salt, hashes)
 
-    def differences(self, other: Access) -> list[str]:
+    def differences(self, other: UriAccess) -> list[str]:
         """Return the names of the settings that differ. Both must have the same salt."""
         return sorted({name for name, _ in self.settings.items() ^ other.settings.items()})
 

@@ -34,7 +34,7 @@ from .common import (
 )
 from .dashboard import dashboard_place
 from .expiry_question import NotConfirmed, ask, expiry_option
-from .named_store import Named, refuse_other_ray
+from .named_store import NamedFolder, refuse_other_ray
 from .status import headline_and_alarms, note_line
 
 _ROOM_BYTES = 1 << 20  # free space that a data folder needs at least
@@ -145,7 +145,7 @@ def up(
         enter(folder, cluster.address)
         if cluster.address is not None:
             refuse_other_ray(
-                Named(folder, cluster.folder_source or "the data folder", cluster.address, namespace, True)
+                NamedFolder(folder, cluster.folder_source or "the data folder", cluster.address, namespace, True)
             )
         from ...actors.control.launch import start_cluster
 

@@ -33,7 +33,7 @@ from ...actors.runtime.store_choice import local_store_for
 from ...cluster.connection.local_stores import has_data, is_local_folder
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError
 from ...cluster.support import formatting
-from .named_store import Named, refuse_local_store, refuse_other_cluster
+from .named_store import NamedFolder, refuse_local_store, refuse_other_cluster
 
 if TYPE_CHECKING:
     from ...cluster.client.sync_store import Store
@@ -185,11 +185,13 @@ class ClusterOptions(NamedTuple):
             refuse_other_cluster(named)
 
     @property
-    def named(self) -> Named | None:
+    def named(self) -> NamedFolder | None:
         """What the options say about the store, if they name a folder."""
         if self.data_dir is None or not self.folder_source:
             return None
-        return Named(self.data_dir, self.folder_source, self.address, self.namespace, self.given_namespace is not None)
+        return NamedFolder(
+            self.data_dir, self.folder_source, self.address, self.namespace, self.given_namespace is not None
+        )
 
     def load_config(self, file: Path) -> Config:
         """Read a configuration for this cluster. Raises ConfigError, also if it is that of another store."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _ROUTER_S = 10.0
 
 
-class Named(NamedTuple):
+class NamedFolder(NamedTuple):
     """A `folder` and its `source`, the setting that has named it. `address`: None for the folder's own Ray."""
 
     folder: Path
@@ -42,7 +42,7 @@ class Named(NamedTuple):
         )
 
 
-def refuse_local_store(named: Named) -> None:
+def refuse_local_store(named: NamedFolder) -> None:
     """Refuse a local store beside an address. This needs no connection."""
     if named.address is None or (named.is_default and named.namespace != NAMESPACE):
         return
@@ -51,7 +51,7 @@ def refuse_local_store(named: Named) -> None:
             raise named.refusal("that folder has a local store")
 
 
-def refuse_other_ray(named: Named) -> None:
+def refuse_other_ray(named: NamedFolder) -> None:
     """Refuse a folder whose cluster has a Ray of its own, other than the one that this process is connected to."""
     if find_local_ray(named.folder) is not None and not _is_ray_of_folder(named):
         state = _state(named.folder)
@@ -59,7 +59,7 @@ def refuse_other_ray(named: Named) -> None:
             raise named.refusal("that folder runs another Ray")
 
 
-def refuse_other_cluster(named: Named) -> None:
+def refuse_other_cluster(named: NamedFolder) -> None:
     """Refuse a folder that is not the one of the cluster in the Ray that this process is connected to."""
     state = _state(named.folder)
     if state is not None and state.namespace != named.namespace:
@@ -72,7 +72,7 @@ def refuse_other_cluster(named: Named) -> None:
         raise named.refusal(why)
 
 
-def _why_not_its_folder(named: Named, state: StoredState | None) -> str:
+def _why_not_its_folder(named: NamedFolder, state: StoredState | None) -> str:
     from ...actors.client.without_ray import saved_topology
     from ...actors.lifecycle.actor_calls import call_actor, current_topology, find_actor, running_actors
     from ...cluster.config.model import Config
@@ -115,7 +115,7 @@ def _is_in_this_ray(state: StoredState) -> bool:
     return state.ray_session == ray_session()
 
 
-def _is_ray_of_folder(named: Named) -> bool:
+def _is_ray_of_folder(named: NamedFolder) -> bool:
     if named.address is None:
         return True
     return any(locate_ray(one, named.folder).settings is not None for one in (named.address, address_of_ray()))

@@ -23,7 +23,7 @@ from ...consumers.group_calls import (
 from ...consumers.groups import Group
 from ...consumers.portions import (
     PORTION_BYTES,
-    Beyond,
+    OwnerBeyondLog,
     bytes_of,
     find_unreadable,
     later_spans,
@@ -103,7 +103,7 @@ class DirectGroup:
             without_erased(self._store.view, group.table, group.name, current, has_sweeps=has_sweeps)
         )
 
-    async def _beyond_logs(self, owners: list[Beyond], room: int, is_urgent: bool) -> list[OwnerChanges]:
+    async def _beyond_logs(self, owners: list[OwnerBeyondLog], room: int, is_urgent: bool) -> list[OwnerChanges]:
         """Return portions of about `room` bytes. After a failure the others share one time-out, however many."""
         view, portions = self._store.view, list[OwnerChanges]()
         while owners and room > 0:

@@ -17,7 +17,7 @@ _is_version = re.compile(r"[0-9]{1,19}").fullmatch
 
 
 @dataclass(frozen=True, slots=True)
-class SameAt:
+class UnchangedVersions:
     """The versions of a timeline at which something was the same: from `oldest` until `version`, the current one.
 
     `base`: of its table (`version_bases.py`). Once the timeline has jumped, a version up to there may be a lost one.
@@ -32,10 +32,11 @@ class SameAt:
         return self.oldest <= named <= self.version and is_of_this_history
 
 
-def unchanged_since(if_match: Sequence[str], if_none_match: Sequence[str], same: SameAt) -> int | None:
+def unchanged_since(if_match: Sequence[str], if_none_match: Sequence[str], same: UnchangedVersions) -> int | None:
     """Return the version that the reader has, if the response is to be 304. Raises VersionConflict for 412.
 
-    >>> [unchanged_since([], [header], SameAt(3, 5)) for header in ('"2"', '"2", W/"4"', '"6"', "*")]
+    >>> same = UnchangedVersions(3, 5)
+    >>> [unchanged_since([], [header], same) for header in ('"2"', '"2", W/"4"', '"6"', "*")]
     [None, 4, None, 5]
     """
     if if_match and _matching(if_match, same, is_weak=False) is None:
@@ -44,7 +45,7 @@ def unchanged_since(if_match: Sequence[str], if_none_match: Sequence[str], same:
     return _matching(if_none_match, same, is_weak=True)
 
 
-def _matching(headers: Sequence[str], same: SameAt, *, is_weak: bool) -> int | None:
+def _matching(headers: Sequence[str], same: UnchangedVersions, *, is_weak: bool) -> int | None:
     text = ",".join(headers).strip()
     if text == "*":
         return same.version

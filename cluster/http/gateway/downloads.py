@@ -19,7 +19,7 @@ from ...timelines.packed_items import Item
 from ...timelines.version_bases import VersionBases
 from ..schema import types
 from ..schema.errors import BadRange, NoItem
-from .conditional_reads import SameAt
+from .conditional_reads import UnchangedVersions
 from .counted_reads import ReadReservation
 from .limits import TRANSFER_BYTES, UNCOUNTED_BYTES
 from .requests import Request
@@ -72,7 +72,9 @@ async def _value_response(request: Request, timeline: bytes, item: Item, version
         etag = http.headers.get("If-Range", headers["ETag"])
         # The ETag is the timeline's version, so writes to other items change it. They must not restart a download.
         known = _strong_etag(etag)
-        is_same = known is not None and int(known[1]) in SameAt(item.version, version, _base_of(request, timeline))
+        is_same = known is not None and int(known[1]) in UnchangedVersions(
+            item.version, version, _base_of(request, timeline)
+        )
         if is_same and (asked := byte_range(http.headers["Range"], length)):
             status, span = 206, asked
             headers |= {"ETag": etag, "Content-Range": f"bytes {span[0]}-{span[-1]}/{length}"}

@@ -15,7 +15,7 @@ import msgspec.inspect
 from ...errors import InvalidRequest
 from ..schema import types
 from ..schema.surrogates import why_invalid
-from .conditional_reads import SameAt, unchanged_since
+from .conditional_reads import UnchangedVersions, unchanged_since
 from .error_messages import Condition
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class Request:
 
     def unchanged_since(self, oldest: int, version: int, base: int = 0) -> int | None:
         """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""
-        headers, same = self.call.request.headers, SameAt(oldest, version, base)
+        headers, same = self.call.request.headers, UnchangedVersions(oldest, version, base)
         return unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), same)
 
 

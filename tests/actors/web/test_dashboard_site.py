@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from timetier.actors.web import dashboard_access
-from timetier.actors.web.dashboard_access import COOKIE, MOST_CODES, Access, load_token, replace_token
+from timetier.actors.web.dashboard_access import COOKIE, MOST_CODES, DashboardAccess, load_token, replace_token
 from timetier.actors.web.dashboard_site import DashboardSite
 
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -86,11 +86,11 @@ def test_an_address_logs_in_once_and_leaves_nothing_behind() -> None:
 
 
 def test_codes_end_and_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    access = Access(TOKEN)
+    access = DashboardAccess(TOKEN)
     codes = [access.new_code() for _ in range(MOST_CODES + 1)]
     assert [access.spend(code) for code in codes[:2]] == [False, True]
     monkeypatch.setattr(dashboard_access, "CODE_S", 0.0)
-    access = Access(TOKEN)
+    access = DashboardAccess(TOKEN)
     assert not access.spend(access.new_code())
 
 
@@ -108,10 +108,10 @@ def test_the_token_itself_is_taken_from_the_address_or_a_form() -> None:
 def test_a_session_outlives_a_restart_but_not_its_token() -> None:
     async def body(site: DashboardSite, url: str, session: aiohttp.ClientSession) -> None:
         assert await status_of(session, f"{url}/nodes?token={TOKEN}") == 200
-        site.access = Access(TOKEN)
+        site.access = DashboardAccess(TOKEN)
         assert await status_of(session, f"{url}/nodes") == 200
         code = site.access.new_code()
-        site.access = Access("f" * 32)
+        site.access = DashboardAccess("f" * 32)
         for query in ("", f"login={code}", f"token={TOKEN}"):
             assert await status_of(session, f"{url}/nodes?{query}") == 403
 

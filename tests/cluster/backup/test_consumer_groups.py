@@ -75,7 +75,7 @@ def test_a_restored_group_gets_the_deletions_that_were_waiting_and_no_others(old
 
 
 def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), copying.Copying._copy_from
+    table, target, take_all = old.table("t"), Target.of(str(tmp_path)), copying.BackupCopier._copy_from
     table.put_many([(owner, START, b"1") for owner in ("done", "waits", "erased")])
     assert command(old, "backup", tmp_path) == 0
     assert command(old, "erase", "erased", "--yes", "--no-purge") == 0
@@ -89,7 +89,7 @@ def test_groups_go_on_in_a_restored_store(old: Any, tmp_path: Path, monkeypatch:
         return await take_all(run, cut)
 
     table.append("waits", b"3")
-    monkeypatch.setattr(copying.Copying, "_copy_from", beside_a_worker)
+    monkeypatch.setattr(copying.BackupCopier, "_copy_from", beside_a_worker)
     assert command(old, "backup", tmp_path, "--keep", 1) == 0
     manifest = find_backup(target, None)
     files, (saved,) = manifest.saved_groups.files, manifest.saved_groups.groups
