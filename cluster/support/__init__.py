@@ -4,7 +4,7 @@
 - Load: `admission.py` (limits on requests), `throttle.py` and `background_work.py`, `adaptive_timeout.py`.
 - Background tasks: `task_runner.py`, `backoff.py`, `headway.py`.
 - The process: `event_loop.py`, `shared_timer.py`, `garbage_collector.py`, `native_code.py`.
-- Helper processes: `helper_process.py`, `helper_frames.py`.
+- Helper processes: `helper_process.py`, `helper_launcher.py`, `helper_frames.py`.
 - Files: `durable_file.py`, `own_folder.py`, `system_calls.py` (what differs on macOS).
 - Quorums: `majority.py`.
 - Text: `formatting.py`, `iso_times.py`.

@@ -6,7 +6,7 @@ is nobody's child, since servers wait for all of theirs, and it ignores the sign
 since the application may still have to write.
 
 Its start inherits the application's environment, and depends on nothing else that the application has done to its own
-process: see `_LAUNCH`, `_command` and `_import_path`.
+process: see `helper_launcher.py`, `_command` and `_import_path`.
 
 Each helper has two modules: `*_client.py` runs in the application, and `*_main.py` is the helper's program. They
 exchange the frames of `helper_frames.py`.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import gc
 import os
+import pkgutil
 import re
 import signal
 import socket
@@ -45,34 +46,6 @@ _PID_BYTES = 8
 _VARIABLE_CHARACTERS = 30_000  # Linux takes 128 KiB in one environment variable
 _PACKAGE = __name__.partition(".")[0]
 _PACKAGE_FOLDER = Path(__file__).absolute().parents[2]
-
-# Until the path is set, it imports only what Python has loaded by itself. The standard library comes first. Then come
-# the folders of installed packages, the application's before the helper's own, and only then those of the
-# application's modules, one of which may have a library's name. The package is the very one that the application has.
-# The garbage collector would scan the imported modules over and over, and again at the exit.
-_LAUNCH = """\
-import gc, os, sys
-pieces = [os.environ.pop(name) for name in sorted(os.environ) if name.startswith("TIMETIER_HELPER_PATH_")]
-package, folder, installed, others = "".join(pieces).split("\\n\\n")
-library = os.path.dirname(os.__file__)
-own = [entry for entry in sys.path if entry not in others.split("\\n")]
-standard = [entry for entry in sys.path if entry == library or os.path.basename(entry) == "lib-dynload"]
-sys.path[:] = dict.fromkeys(filter(None, [*standard, *installed.split("\\n"), *own, *others.split("\\n")]))
-import importlib.util, runpy, signal
-for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-    signal.signal(number, signal.SIG_IGN)
-signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-signal.pthread_sigmask(signal.SIG_SETMASK, ())
-if os.fork():
-    os._exit(0)
-gc.disable()
-if package not in sys.modules and os.path.isfile(first := os.path.join(folder, "__init__.py")):
-    spec = importlib.util.spec_from_file_location(package, first)
-    sys.modules[package] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(sys.modules[package])
-runpy.run_module(sys.argv.pop(1), run_name="__main__")
-gc.freeze()
-"""
 
 
 def find_python() -> str | None:
@@ -166,11 +139,12 @@ def _command(*arguments: str) -> list[str]:
     """A debugger attaches to each Python that a program starts, and has it wait for the editor. So `env` starts it."""
     python = find_python() or sys.executable
     can_hide = os.access("/usr/bin/env", os.X_OK) and "=" not in python
-    return [*(["/usr/bin/env"] if can_hide else []), python, "-P", "-c", _LAUNCH, *arguments]
+    launcher = pkgutil.get_data(__name__, "helper_launcher.py") or b""
+    return [*(["/usr/bin/env"] if can_hide else []), python, "-P", "-c", launcher.decode(), *arguments]
 
 
 def _import_path() -> str:
-    """Return what `_LAUNCH` makes its path of."""
+    """Return what `helper_launcher.py` makes its path of."""
     here = working_folder() or Path("/")
     entries = [here / entry for entry in sys.path if isinstance(entry, str) and "\n" not in entry]
     installed: list[str] = []
@@ -264,7 +238,7 @@ async def serve_channels(
     import asyncio  # commands that need no store should start sooner
 
     gc.freeze()
-    gc.enable()  # see `_LAUNCH`
+    gc.enable()  # see `helper_launcher.py`
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     serving: set[asyncio.Task[None]] = set()
     _report_ready()
