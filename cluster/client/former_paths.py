@@ -12,17 +12,15 @@ from .. import catalog
 from ..catalog import owner_pages, table_changes, table_drop, table_listing
 from ..transport import changes, keyed_writes, pages
 
-for _former, _module in {
+_MODULES = {
     "catalog": catalog,
     "catalog.owner_pages": owner_pages,
     "catalog.table_changes": table_changes,
     "catalog.table_drop": table_drop,
     "catalog.table_listing": table_listing,
     "keyed_writes": keyed_writes,
-}.items():
-    sys.modules[f"{__package__}.{_former}"] = _module
-
-for _former, _classes in {
+}
+_CLASSES: dict[str, list[type]] = {
     "catalog.owner_pages": [owner_pages.OwnerFacts, owner_pages.OwnersPage],
     "catalog.table_changes": [table_changes.ChangedOwner, table_changes.ChangesPage],
     "catalog.table_drop": [table_drop.DroppedTable],
@@ -30,6 +28,9 @@ for _former, _classes in {
     "changes": [changes.Change],
     "keyed_writes": [keyed_writes.OnceKey],
     "types": [pages.Page],
-}.items():
+}
+
+sys.modules.update({f"{__package__}.{former}": module for former, module in _MODULES.items()})
+for _former, _classes in _CLASSES.items():
     for _class in _classes:
         _class.__module__ = f"{__package__}.{_former}"
