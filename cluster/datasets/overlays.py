@@ -10,34 +10,28 @@ replicas can be merged. The result is strongly consistent for these reasons:
 - Replicas evict rows covered by a link, so if two replicas have different versions of a bucket's links, the older one
   may have all rows, but refer to blocks that were replaced. The later links count, and the replica that lags behind is
   updated to them and asked again: so its facts belong to the windows that count.
-- A response of an incarnation that was replaced does not count (`incarnations.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from ..blocks.link import Link, decode_link
 from ..errors import ProtocolError, Unavailable
-from ..identity.incarnations import Incarnations
 from ..keys import bucket_of, split_timeline, system_timeline
 from ..messages import (
-    OK,
     AskOverlay,
     BucketOverlay,
-    Message,
     Overlay,
     RowFilter,
-    Settle,
-    Settled,
-    pack_i64,
     pack_u32,
     unpack_i64,
     unpack_u32,
 )
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, served_versions
-from ..scripting.effects import Call, CallFailed, Script, Sleep, reason_of
+from ..scripting.bucket_ownership import by_group, served_versions
+from ..scripting.effects import Script, Sleep
+from ..scripting.replicas import OF_CLIENTS, Patience, Query, ask_each, ask_majority, outcome_of, settle
 from ..scripting.view import View
 from ..support.backoff import pause_before_s
 from ..timelines.deleted_spans import DeletedSpans, joined
@@ -130,6 +124,8 @@ class _ReplicaQuery:
 
     def __init__(self, node: str, table: bytes, buckets: Sequence[int]) -> None:
         self.node = node
+        self.incarnations: Sequence[int] = ()  # of its first response: a later one may be from the next process
+        self.failure = ""  # why it is not asked again
         self.left = list(buckets)
         self.found: dict[int, HiddenRows] = {}
         # By bucket: version of its links, and the entries that were open here when it was first asked at that version.
@@ -139,13 +135,24 @@ class _ReplicaQuery:
         self._table = table
         self._cursor = b""
 
-    def query(self, settings: OverlaySettings) -> AskOverlay:
-        return AskOverlay(self._table, pack_u32(self.left), self._cursor, settings.answer_bytes, settings.wanted)
+    def read(self, view: View, settings: OverlaySettings) -> Script[_ReplicaQuery]:
+        """Request the buckets that are left. Raises Unavailable."""
+        patience = Patience(settings.call_timeout_s, OF_CLIENTS.quiet_s)
+        while self.left and not self.failure:
+            message = AskOverlay(self._table, pack_u32(self.left), self._cursor, settings.answer_bytes, settings.wanted)
+            try:
+                self.take((yield from Query(message, Overlay, patience)(view, self.node)))
+            except (Unavailable, ProtocolError) as error:
+                self.failure = error.message
+        if self.failure:
+            raise Unavailable(self.failure)
+        return self
 
     def take(self, answer: Overlay) -> None:
         """Process a response. Raises ProtocolError."""
         if not answer.parts or [part.bucket for part in answer.parts] != self.left[: len(answer.parts)]:
             raise ProtocolError(f"{self.node} returned other buckets than requested")
+        self.incarnations = self.incarnations or answer.incarnations
         for part in answer.parts:
             known = self.found.get(part.bucket) if self._cursor else None
             continues, self._cursor = bool(self._cursor), b""
@@ -183,16 +190,15 @@ class _ReplicaQuery:
                 wanted[system_timeline(bucket)] = versions[bucket]
         return wanted
 
-    def take_settled(self, wanted: dict[bytes, int], answer: Message | CallFailed) -> None:
+    def take_settled(self, wanted: dict[bytes, int], versions: dict[bytes, int] | Unavailable) -> None:
         """Record the entries that it has settled, and schedule the buckets of these timelines to be requested again."""
         again = {bucket_of(timeline) for timeline in wanted}
         for bucket in again:
             self.found.pop(bucket, None)
         self.left, self._cursor = sorted(again), b""
         self.attempts += 1
-        if isinstance(answer, Settled) and len(answer.outcomes) == len(wanted) == len(answer.versions) // 8:
-            results = zip(wanted.items(), answer.outcomes, unpack_i64(answer.versions), strict=True)
-            self.settled.update({t: entry for (t, entry), outcome, v in results if outcome == OK and v >= entry - 1})
+        if not isinstance(versions, Unavailable):
+            self.settled.update({t: wanted[t] for t, version in versions.items() if version >= wanted[t] - 1})
 
 
 def parts_of(view: View, settings: OverlaySettings) -> list[list[int]]:
@@ -208,56 +214,28 @@ def read_overlays(
 ) -> Script[list[HiddenRows]]:
     """Like `read_group_overlays`, for buckets of any groups, even while they move between them. The order is arbitrary.
 
-    Raises Unavailable, ProtocolError.
+    Raises Unavailable.
     """
-    found: list[HiddenRows] = []
-    left = list(buckets)
     began = view.routing.topology.growth
     failures = 0
-    for attempt in range(MOVE_ATTEMPTS):
-        if attempt:
-            yield from await_move(view, attempt)
-        routing = view.routing
-        by_group: dict[int, list[int]] = {}
-        for bucket in left:
-            by_group.setdefault(routing.storage_group_of(bucket), []).append(bucket)
-        left = []
-        for group, its in by_group.items():
-            facts: list[HiddenRows] = []
-            error: Unavailable | None = None
-            try:
-                if group < view.routing.topology.storage_groups:  # else it was removed
-                    facts = yield from read_group_overlays(view, table, group, its, settings)
-            except Unavailable as unavailable:
-                error = unavailable
-            growth = view.routing.topology.growth
-            if facts and growth == began and (growth is None or growth.done):
-                found += facts
-                continue
+
+    def read(group: int, systems: list[bytes]) -> Script[dict[bytes, HiddenRows]]:
+        nonlocal failures
+        nodes = view.routing.storage_nodes(group)
+        facts = yield from outcome_of(read_group_overlays(view, table, group, list(map(bucket_of, systems)), settings))
+        growth = view.routing.topology.growth
+        served: Collection[bytes] = set(systems)
+        if isinstance(facts, Unavailable) or growth != began or not (growth is None or growth.done):
             # A replica may have begun to delete a bucket that it no longer serves while it was asked.
-            served = yield from _still_served(view, routing.storage_nodes(group), its)
-            if error is not None and len(served) == len(its):  # unless they have just arrived, this has another reason
-                failures += 1
-                if failures > 1:
-                    raise error
-            found += [one for one in facts if one.bucket in served]
-            left += [bucket for bucket in its if not facts or bucket not in served]
-        if not left:
-            return found
-    raise Unavailable(f"{len(left)} buckets are moving to another storage group, and none serves them")
+            served = yield from served_versions(view, nodes, systems, settings.call_timeout_s)
+        if not isinstance(facts, Unavailable):
+            return {system: one for system, one in zip(systems, facts, strict=True) if system in served}
+        failures += len(served) == len(systems)  # unless they have just arrived, this has another reason
+        if failures > 1:
+            raise facts
+        return {}
 
-
-def _still_served(view: View, nodes: Sequence[str], buckets: Sequence[int]) -> Script[set[int]]:
-    """Return which buckets a majority of a group's replicas serves. Raises Unavailable."""
-    systems = {system_timeline(bucket): bucket for bucket in buckets}
-    try:
-        served = yield from served_versions(view, nodes, list(systems), OverlaySettings().call_timeout_s)
-    except Unavailable:
-        yield from await_move(view, 1)
-        if any(view.routing.storage_order(system)[0] in nodes for system in systems):
-            raise
-        return set()  # the group was removed
-    return {systems[system] for system in served}
+    return list((yield from by_group(view, list(map(system_timeline, buckets)), read)).values())
 
 
 def read_group_overlays(
@@ -265,52 +243,26 @@ def read_group_overlays(
 ) -> Script[list[HiddenRows]]:
     """Return the facts about some buckets of one storage group, in their order, at an instant after the call.
 
-    Raises Unavailable, ProtocolError.
+    Raises Unavailable.
     """
-    waiting = sorted(view.routing.storage_nodes(group), key=view.is_suspect)
-    needed = len(waiting) // 2 + 1
-    incarnations = Incarnations()
-    asked: list[_ReplicaQuery] = []
-    seen: dict[str, Sequence[int]] = {}
-    reason = "there is no node to call"
+    nodes = view.routing.storage_nodes(group)
+    replicas = {node: _ReplicaQuery(node, table, buckets) for node in nodes}
     while True:
-        while len(asked) < needed:
-            if not waiting:
-                raise Unavailable(f"no majority of the replicas responded about hidden rows of cold blocks ({reason})")
-            asked.append(_ReplicaQuery(waiting.pop(0), table, buckets))
-        open_ones = [one for one in asked if one.left]
-        calls = [Call(o.node, o.query(settings), settings.call_timeout_s) for o in open_ones]
-        answers: list[Message] = yield calls
-        for one, answer in zip(open_ones, answers, strict=True):
-            try:
-                if not isinstance(answer, Overlay):
-                    raise ProtocolError(reason_of(answer))
-                one.take(answer)
-                seen[one.node] = answer.incarnations
-                view.trust(one.node)
-            except ProtocolError as error:
-                reason = f"{one.node}: {error.message}"
-                view.suspect(one.node)
-                asked.remove(one)
-        for node, incarnation in seen.items():
-            incarnations.is_current(node, incarnation)
-        asked = [one for one in asked if incarnations.is_current(one.node, seen.get(one.node, []))]
-        if len(asked) < needed or any(one.left for one in asked):
-            continue
+        answers = yield from ask_majority(view, nodes, lambda view, node: replicas[node].read(view, settings))
+        nodes, asked = [*answers, *(node for node in nodes if node not in answers)], list(answers.values())
         versions = {b: max(one.found[b].system_version for one in asked) for b in buckets}
         lacking = [(one, wanted) for one in asked if (wanted := one.unsettled(versions, asked))]
         if not lacking:
             return [_joined([one.found[bucket] for one in asked]) for bucket in buckets]
         for one, _ in lacking:
-            if one.attempts == settings.attempts:
-                reason = f"{one.node} could not settle open entries"
-                asked.remove(one)
-        if len(asked) == needed:
-            yield from _settle(asked, [wanted for _, wanted in lacking], settings)
+            if one.attempts >= settings.attempts:
+                one.failure = f"{one.node} could not settle open entries"
+        if not any(one.failure for one in asked):
+            yield from _settle(view, asked, [wanted for _, wanted in lacking], settings)
 
 
 def _settle(
-    asked: Sequence[_ReplicaQuery], lacking: Sequence[dict[bytes, int]], settings: OverlaySettings
+    view: View, asked: Sequence[_ReplicaQuery], lacking: Sequence[dict[bytes, int]], settings: OverlaySettings
 ) -> Script[None]:
     """Have all asked replicas settle entries; each will be asked again about their buckets."""
     attempt = max(one.attempts for one in asked)
@@ -320,10 +272,10 @@ def _settle(
     for entries in lacking:
         for timeline, entry in entries.items():
             wanted[timeline] = max(entry, wanted.get(timeline, 0))
-    message = Settle(list(wanted), pack_i64(list(wanted.values())), int(settings.settle_timeout_s * 1_000))
-    answers = yield [Call(one.node, message, settings.settle_timeout_s + 0.1) for one in asked]
-    for one, answer in zip(asked, answers, strict=True):
-        one.take_settled(wanted, answer)
+    ask = settle(wanted, settings.settle_timeout_s, Patience(settings.settle_timeout_s + 0.1))
+    outcomes = yield from ask_each(view, [one.node for one in asked], ask)
+    for one in asked:
+        one.take_settled(wanted, outcomes[one.node])
 
 
 def _joined(facts: Sequence[HiddenRows]) -> HiddenRows:
