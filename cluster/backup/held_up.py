@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from ..admin.lasting_losses import lasting_loss
@@ -29,20 +29,11 @@ async def require_no_loss(view: View, carrier: Carrier) -> None:
         raise Unavailable(f"no complete backup is possible: {loss}")
 
 
-async def require_groups(view: View, carrier: Carrier, groups: Collection[int]) -> None:
+async def require_groups(view: View, carrier: Carrier, groups: Sequence[int]) -> None:
     """Raise Unavailable, which names them, if some of these storage groups stay without a majority."""
-    began_s = view.now()
-    while True:
-        is_last = view.now() >= began_s + ABSENT_S
-        script = absent_storage_groups(view, groups, timeout_s=_ANSWER_S, attempts=1, pause_s=0.0)
-        if not (absent := await drive(script, carrier)):
-            return
-        if is_last:
-            error = with_survivors_hint(Unavailable("; ".join(absent.values())), view.routing.topology)
-            raise Unavailable(f"no complete backup is possible: {error.message}", group=storage_group_name(min(absent)))
-        groups = absent.keys()
-        view.on_stale()
-        await asyncio.sleep(_POLL_S / 4)
+    if absent := await drive(absent_storage_groups(view, groups, _ANSWER_S, ABSENT_S), carrier):
+        error = with_survivors_hint(Unavailable("; ".join(absent.values())), view.routing.topology)
+        raise Unavailable(f"no complete backup is possible: {error.message}", group=storage_group_name(min(absent)))
 
 
 async def unless_held_up(backup: Coroutine[Any, Any, T], view: View, carrier: Carrier) -> T:

@@ -110,6 +110,13 @@ def _moving(static_map: StaticMap, low: int, high: int) -> npt.NDArray[np.uint32
     return buckets
 
 
+def groups_of_moves(static_map: StaticMap, rebalancing: Rebalancing, span: slice) -> list[int]:
+    """Return the storage groups that give or take some of the moving buckets."""
+    buckets = _moving(static_map, rebalancing.low, rebalancing.high)[span]
+    ends = [static_map.owners(groups)[buckets].tolist() for groups in (rebalancing.low, rebalancing.high)]
+    return sorted(set().union(*ends))
+
+
 def owners_during(static_map: StaticMap, rebalancing: Rebalancing) -> npt.NDArray[np.uint16]:
     """Return the owning storage group of every bucket, sealed ones included: uint16[buckets], read-only."""
     return _owners(static_map, rebalancing.low, rebalancing.high, rebalancing.moved)

@@ -11,7 +11,7 @@ milliseconds. Routing is local: no request ever has to ask the Router.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import accumulate, chain, repeat
 
 import xxhash
@@ -20,7 +20,7 @@ from ..errors import InvalidRequest
 from ..keys import PERMUTATIONS, bucket_of, buckets_of, first_replicas, priority
 from ..support.lazy_numpy import np, npt
 from .cold_rebalancing import BY_THE_MAP
-from .rebalancing import owners_during
+from .rebalancing import groups_of_moves, moving_buckets, owners_during
 from .static_map import load_map
 from .static_map.map import StaticMap
 from .topology import TablePolicy, Topology
@@ -130,6 +130,19 @@ class Routing:
     def storage_owners(self, first: int, end: int) -> npt.NDArray[np.uint16]:
         """Return the storage group of each bucket from `first` up to `end` (exclusive): read-only."""
         return self._storage_owners[first:end]
+
+    @cached_property
+    def batch(self) -> frozenset[int]:
+        """The buckets that move next. They may be sealed already, which no topology says."""
+        if (growth := self.topology.growth) is None:
+            return frozenset()
+        return frozenset(moving_buckets(self.static_map, growth.low, growth.high)[growth.span].tolist())
+
+    @cached_property
+    def batch_groups(self) -> list[int]:
+        """The storage groups that the handover of `batch` needs: its own, and group 0 for the placement log."""
+        growth = self.topology.growth
+        return [] if growth is None else sorted({0, *groups_of_moves(self.static_map, growth, growth.span)})
 
     # ------------------------------------------------------------ nodes
 

@@ -4,6 +4,8 @@
     sealed    the old groups stop serving it; the new ones copy the rest from a majority of them
     moved     the new groups serve it
 
+While calls wait for a batch, only the groups that give or take its buckets are needed, and the log's.
+
 A mover has no state of its own: it reads the log before each step, and each step is safe to repeat. So it can be
 killed at any instant, and several of them at once do no harm.
 """
@@ -19,10 +21,11 @@ import msgspec
 from ..carriers.base import Carrier
 from ..messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
 from ..node_names import group_of
-from ..placement.rebalancing import Rebalancing, moving_buckets
+from ..placement.rebalancing import Rebalancing, groups_of_moves, moving_buckets
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
+from ..support.majority import majority_of
 from .placement_log import read_rebalancing, write_rebalancing
 
 CALL_S = 1.0  # all queries are answered at once, and may be repeated
@@ -71,6 +74,8 @@ class Mover:
         self._has_counted = False
         self._sealed_at: float | None = None
         self._sealed_s: deque[float] = deque(maxlen=8)  # how long the last batches were sealed
+        self._seal: Rebalancing | None = None  # the last one announced, which the view's topology may be far behind
+        self._untold: list[int] = []  # the groups that the last `announce` has left out
         self._log_version = 0  # of the log's timeline, after the last state that this mover has read or written
 
     def read(self) -> Script[Rebalancing | None]:
@@ -88,9 +93,11 @@ class Mover:
         return sum(groups.values())
 
     def announce(self, rebalancing: Rebalancing) -> Script[None]:
-        """Send a state to all storage nodes, until a majority of each group has applied it."""
-        groups = self._groups(rebalancing)
+        """Send a state to the groups that calls wait for, until a majority of each has applied it."""
+        groups = self._urgent_groups(rebalancing)
+        self._untold = [group for group in self._groups(rebalancing) if group not in groups]
         if rebalancing.sealed:
+            self._seal = rebalancing
             # The owners first: until they are sealed, the others' queries to them would fail, and be retried after a
             # pause.
             targets = self._targets(rebalancing)
@@ -100,6 +107,10 @@ class Mover:
             groups = [group for group in groups if group in targets]
         self._adapt_batch_size(rebalancing)
         yield from self._query_groups(groups, ApplyRebalancing(rebalancing), _is_pong)
+
+    def announce_to_others(self, rebalancing: Rebalancing) -> Script[None]:
+        """Do the same for all other groups, once no call waits. So no batch is sealed while a group is down."""
+        yield from self._query_groups(self._untold, ApplyRebalancing(rebalancing), _is_pong)
 
     def advance(self, rebalancing: Rebalancing) -> Script[Rebalancing | None]:
         """Do what a state asks for, and write the next one. Return the last one, None if there is nothing left to do.
@@ -192,6 +203,20 @@ class Mover:
         """Return the groups that take part. At the end, empty ones are removed."""
         return list(range(min(rebalancing.high, self._view.routing.topology.storage_groups)))
 
+    def _urgent_groups(self, rebalancing: Rebalancing) -> list[int]:
+        """Return the groups of a sealed batch, or of the buckets that have just moved; else all, if it is news."""
+        routing = self._view.routing
+        states = filter(None, (routing.topology.growth, self._seal))
+        known = max(states, key=lambda state: state.version, default=None)
+        if rebalancing.sealed:
+            return groups_of_moves(routing.static_map, rebalancing, rebalancing.span)
+        if rebalancing.done:  # once that is published, empty groups are removed
+            return self._groups(rebalancing)
+        if known is not None and known.version >= rebalancing.version:
+            return []
+        moved = rebalancing.moved_since(known)
+        return groups_of_moves(routing.static_map, rebalancing, moved) or self._groups(rebalancing)
+
     def _targets(self, rebalancing: Rebalancing) -> list[int]:
         """Return the groups that the batch moves to."""
         static_map = self._view.routing.static_map
@@ -211,12 +236,12 @@ class Mover:
         yield from self._query_groups(targets, AskArrived(), is_good, seal=rebalancing if rebalancing.sealed else None)
 
     def _repeat_seal(self, seal: Rebalancing) -> Script[None]:
-        """Send a sealed state to all storage nodes once more, also to those that have failed.
+        """Send a sealed state to all replicas of its groups once more, also to those that have failed.
 
         No topology carries it. And the majority that has applied it may not do for the copy: one of them may have lost
         its data, or have stopped since. Then the batch waits for a replica that has missed the announcement.
         """
-        nodes = [node for group in self._groups(seal) for node in self._view.routing.storage_nodes(group)]
+        nodes = [node for group in self._urgent_groups(seal) for node in self._view.routing.storage_nodes(group)]
         yield [Call(node, ApplyRebalancing(seal), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
 
     def _wait_for_all(self, rebalancing: Rebalancing) -> Script[bool]:
@@ -259,7 +284,7 @@ class Mover:
         """
         topology = self._view.routing.topology
         nodes = {group: [topology.storage_node(group, r) for r in range(topology.storage_replicas)] for group in groups}
-        majority = topology.storage_replicas // 2 + 1
+        majority = majority_of(topology.storage_replicas)
         good: set[str] = set()
         enough_at: float | None = None
         began_s, quiet_s, silence_s = self._view.now(), HASTY_S, HASTY_S
@@ -316,6 +341,7 @@ async def move_buckets(
         await drive(mover.announce(rebalancing), carrier)
         if not rebalancing.sealed:
             await publish(rebalancing)
+            await drive(mover.announce_to_others(rebalancing), carrier)
         await drive(mover.limit_batches(rebalancing), carrier)
         following = await drive(mover.advance(rebalancing), carrier)
         if following is None:

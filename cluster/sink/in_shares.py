@@ -68,9 +68,7 @@ class _Order:
 def find_absent(view: View, settings: SinkSettings) -> Script[dict[int, str]]:
     """Return the storage groups that a run leaves out. With only one there is nothing to gain."""
     groups = range(view.routing.topology.storage_groups if view.has_several_groups else 0)
-    return absent_storage_groups(
-        view, groups, timeout_s=settings.call_timeout_s, attempts=settings.attempts, pause_s=settings.back_off_s
-    )
+    return absent_storage_groups(view, groups, settings.call_timeout_s, settings.attempts * settings.back_off_s)
 
 
 async def sink_in_shares(

@@ -3,7 +3,7 @@
 In each round, every pending request picks a node, requests for the same node are sent in one message (split
 below the limits of a message), and all messages are sent in parallel. Requests without a final result go into the next
 round, after a pause where an immediate retry would not help. Requests still pending at the deadline get an error, and
-so do those of a storage group that is down (`scripting/health/outages.py`).
+so do those that wait for a storage group that is down (`scripting/health/outages.py`).
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from .. import errors
 from ..errors import Rejected, TimeTierError, TooLarge, Unavailable, VersionConflict
-from ..keys import MAX_BATCH_ITEMS, is_system, main_table, owner_text, split_timeline
+from ..keys import MAX_BATCH_ITEMS, bucket_of, is_system, main_table, owner_text, split_timeline
 from ..messages import MISPLACED, QUARANTINED, STALE, UNAVAILABLE, UNKNOWN, Failure, Message
 from ..scripting.effects import Call, CallFailed, Script, Sleep
 from ..scripting.health.outages import Outages, storage_group_name
 from ..scripting.health.suspicion import hint_s
 from ..scripting.view import View
 from ..support.formatting import seconds
+from ..support.majority import is_majority
 
 MAX_MESSAGE_BYTES = 8 << 20  # a message with more than one request stays below this
 MAX_MESSAGE_ITEMS = MAX_BATCH_ITEMS
@@ -93,7 +94,8 @@ class RequestBatch(ABC, Generic[Q, R]):
         self._is_moving = False  # a node of this round has rejected a request as misplaced
         self._move_rounds = 0
         self._stayed: set[int] = set()  # requests sent to a node twice, since it answered pings
-        self._quarantines: dict[int, set[str]] = {}  # nodes that have the timeline of a request in quarantine
+        self._refusers: dict[tuple[int, int], set[str]] = {}  # by request and outcome, the nodes that have given it
+        self._unserved: set[int] = set()  # requests whose group has said that it does not serve their bucket
         self._late_rounds = 0  # rounds in which a node timed out, but answered pings
         self._silent_rounds = 0  # rounds in which a node did not respond at all
 
@@ -126,7 +128,7 @@ class RequestBatch(ABC, Generic[Q, R]):
             waited = len(self.pending)
             self.pending = [index for index in self.pending if self.results[index] is None]
             if view.has_several_groups and view.now() >= self._began + view.attempt_timeout_s():
-                for group in sorted(set(self._groups_of(self.pending))):
+                for group in sorted(set().union(*self._awaited_groups())):
                     view.doubt(group)
             at_work = any(isinstance(answer, CallFailed) and answer.alive for answer in answers)
             self._late_rounds += at_work
@@ -343,6 +345,8 @@ class RequestBatch(ABC, Generic[Q, R]):
         if outcome == MISPLACED:
             self.view.on_stale()
             self._is_moving = True
+            if self._is_of_group(node, index, outcome):
+                self._unserved.add(index)
             reason = f"it does not own that bucket; the client's topology has epoch {self.view.routing.topology.epoch}"
         elif outcome == UNAVAILABLE and cause:
             reason = cause
@@ -358,12 +362,16 @@ class RequestBatch(ABC, Generic[Q, R]):
             reason = f"outcome {outcome}"
         self.retry(node, [index], reason, wait=True)
 
-    def _take_quarantine(self, node: str, index: int) -> None:
-        """Go to the next replica, or fail at once if no majority is left: the other requests wait for this one."""
-        nodes = self._quarantines.setdefault(index, set())
+    def _is_of_group(self, node: str, index: int, outcome: int) -> bool:
+        """Count a node's outcome. Return whether it holds for the whole storage group, and not just for one replica."""
+        nodes = self._refusers.setdefault((index, outcome), set())
         nodes.add(node)
         # A node that serves a read has asked the replicas itself.
-        if self.stays and len(nodes) <= len(self.candidates(index)) // 2:
+        return not self.stays or is_majority(len(nodes), len(self.candidates(index)))
+
+    def _take_quarantine(self, node: str, index: int) -> None:
+        """Go to the next replica, or fail at once if no majority is left: the other requests wait for this one."""
+        if not self._is_of_group(node, index, QUARANTINED):
             self.retry(node, [index], "it has the timeline in quarantine")
             return
         what = describe_timeline(self.requests[index].timeline)
@@ -373,36 +381,49 @@ class RequestBatch(ABC, Generic[Q, R]):
     def _groups_of(self, indices: Sequence[int]) -> list[int]:
         return self.view.routing.storage_groups([self.requests[index].timeline for index in indices])
 
+    def _awaited_groups(self) -> list[list[int]]:
+        """Return for each pending request its storage group; if its bucket is sealed, also all that must release it."""
+        routing, awaited = self.view.routing, []
+        for index, group in zip(self.pending, self._groups_of(self.pending), strict=True):
+            is_sealed = index in self._unserved and bucket_of(self.requests[index].timeline) in routing.batch
+            awaited.append([group, *routing.batch_groups] if is_sealed else [group])
+        return awaited
+
+    def _obstacles(self) -> dict[int, int]:
+        """Return the pending requests that wait for a group that is down, each with that group."""
+        pairs = zip(self.pending, self._awaited_groups(), strict=True)
+        down = self.outages.down
+        return {index: group for index, groups in pairs for group in reversed(groups) if group in down}
+
     def _note_served_groups(self) -> None:
         served = [index for index in self.pending if not isinstance(self.results[index], TimeTierError | None)]
-        for group in set(self._groups_of(served)):
+        for group in self.outages.doubted.keys() & self._groups_of(served):
             self.outages.answered(group)
 
     def _refuse_groups_that_are_down(self) -> bool:
-        """Fail the pending requests of these groups. Return whether others are left."""
+        """Fail the pending requests that wait for these groups. Return whether others are left."""
         refusals = {group: self.view.refusal(group) for group in self.outages.down}
-        for index, group in zip(self.pending, self._groups_of(self.pending), strict=True):
-            if (refusal := refusals.get(group)) is not None:
-                message = f"{describe_timeline(self.requests[index].timeline)}: {refusal.message}"
-                self.results[index] = self.timeout_error(index, message, **refusal.fields)
+        for index, group in self._obstacles().items():
+            message = f"{describe_timeline(self.requests[index].timeline)}: {refusals[group].message}"
+            self.results[index] = self.timeout_error(index, message, **refusals[group].fields)
         self.pending = [index for index in self.pending if self.results[index] is None]
         return bool(self.pending)
 
     def _give_up(self) -> None:
         self.has_timed_out = True
         remark = self.view.remark_on_silence() if self.pending and not self.view.closing else ""
-        groups = self._groups_of(self.pending)
         # Less than half is left only for a call that has waited in a queue, or that is not meant to wait.
         if self.view.has_several_groups and self.timeout_s >= self.view.settings.timeout_s / 2:
-            for group in sorted(set(groups)):
+            for group in sorted(set().union(*self._awaited_groups())):
                 self.view.timed_out(group)
-        for index, group in zip(self.pending, groups, strict=True):
+        obstacles = self._obstacles()
+        for index in self.pending:
             what = describe_timeline(self.requests[index].timeline)
             last = ": ".join(self._reasons[index]) if index in self._reasons else "no answer yet"
             detail = self._causes.get(index) or f"last: {last}"
             why = "the store was closed" if self.view.closing else f"no answer within {seconds(self.timeout_s)}"
             hint_s = self._hints.get(index, self.view.settings.back_off_max_s)
-            down = {"group": storage_group_name(group)} if group in self.outages.down else {}
+            down = {"group": storage_group_name(obstacles[index])} if index in obstacles else {}
             why += f" from {down['group']}" if down else ""
             self.results[index] = self.timeout_error(index, f"{what}: {why} ({detail}){remark}", hint_s, **down)
 

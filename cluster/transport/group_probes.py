@@ -6,17 +6,19 @@ another. So a probe is a read or a write like any other, of an internal timeline
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
 from ..errors import TimeTierError
 from ..keys import item_key
 from ..messages import DELETE, MISPLACED, QUARANTINED
-from ..scripting.effects import Script, Sleep
+from ..node_names import tier_of
+from ..scripting.effects import Script
 from ..scripting.health.outages import Outages
 from ..scripting.view import View
+from ..support.majority import is_majority
+from ..support.task_runner import TaskRunner
 from ..timelines.internal import Internal
 from .batch import RequestBatch
 from .read_requests import ReadQueries
@@ -27,15 +29,38 @@ _NO_VERSION = (1 << 62) + 1  # no timeline reaches it
 
 
 class _Probe(RequestBatch[Any, Any]):
-    """A batch that is sent although its group is down. It ends with any outcome that concerns only its timeline."""
+    """A request that is sent although its `group` is down. It ends with any outcome that concerns only its timeline.
+
+    A group that waits for its first buckets is asked for a foreign one, and is up if a majority says so.
+    """
 
     is_probe = True
+    group = 0
+
+    def candidates(self, index: int) -> list[str]:
+        routing = self.view.routing
+        is_foreign = routing.storage_groups([self.requests[index].timeline]) != [self.group]
+        if is_foreign and self.group < routing.topology.storage_groups:
+            return routing.storage_nodes(self.group)
+        return super().candidates(index)  # type: ignore[safe-super]  # that of the kind of batch
+
+    def plan(self) -> dict[str, list[int]]:
+        return {RequestBatch.pick(self, 0): [0]}  # without the shortcuts to the timeline's first node
 
     def retry_outcome(self, node: str, index: int, outcome: int, cause: str = "") -> None:
+        if outcome == MISPLACED:  # any single node can say that
+            refusers = self._refusers.setdefault((index, outcome), set())
+            refusers.update([node] if tier_of(node) == "storage" else [])
+            if not is_majority(len(refusers), self.view.routing.topology.storage_replicas):
+                self.retry(node, [index], "it does not own that bucket")
+                return
         if outcome in (MISPLACED, QUARANTINED):
             self.results[index] = True
         else:
             super().retry_outcome(node, index, outcome, cause)
+
+    def _groups_of(self, indices: Sequence[int]) -> list[int]:
+        return [self.group] * len(indices)
 
 
 class _ReadProbe(_Probe, ItemBatch):
@@ -51,44 +76,36 @@ class _WriteProbe(_Probe, WriteBatch):
         WriteBatch.__init__(self, view, [request], view.settings.timeout_s)
 
 
-def _probe(view: View, outages: Outages, kind: Callable[[View, bytes], _Probe], group: int) -> Script[None]:
-    """Probe a group for as long as it is doubted."""
-    while group in outages.doubted and not view.closing:
-        routing = view.routing
-        if group >= routing.topology.storage_groups or not len(buckets := routing.buckets_of_storage_group(group)):
-            break
-        probe = kind(view, Internal.PROBE.in_bucket(int(buckets[0]), routing.topology.buckets))
-        try:
-            yield from probe.run()
-        except TimeTierError:  # of the carrier; calls that are sent tell their callers more than a refusal would
-            break
-        if not probe.has_timed_out:
-            break
-        yield Sleep(view.settings.back_off_s)
-    outages.answered(group)
+def _probe(view: View, kind: Callable[[View, bytes], _Probe], group: int) -> Script[bool]:
+    """Return whether a group answers in time, or no call can need it."""
+    routing = view.routing
+    buckets = routing.buckets_of_storage_group(group).tolist() if group < routing.topology.storage_groups else []
+    if view.closing or not (buckets or group in routing.batch_groups):
+        return True
+    bucket = next((one for one in buckets if one not in routing.batch), 0)
+    probe = kind(view, Internal.PROBE.in_bucket(bucket, routing.topology.buckets))
+    probe.group = group
+    try:
+        yield from probe.run()
+    except TimeTierError:  # of the carrier; calls that are sent tell their callers more than a refusal would
+        return True
+    return not probe.has_timed_out
 
 
 class GroupProber:
     """Runs the probes of one client, until stopped. `run`: runs a script on its carrier."""
 
-    def __init__(self, view: View, run: Callable[[Script[None]], Awaitable[None]]) -> None:
+    def __init__(self, view: View, run: Callable[[Script[None]], Coroutine[Any, Any, None]]) -> None:
         self._view = view
         self._run = run
-        self._tasks: dict[tuple[Outages, int], asyncio.Task[None]] = {}
+        self._tasks = TaskRunner("client")
         view.read_outages.on_doubt = partial(self._start, view.read_outages, _ReadProbe)
         view.write_outages.on_doubt = partial(self._start, view.write_outages, _WriteProbe)
 
     async def stop(self) -> None:
         self._view.read_outages.on_doubt = self._view.write_outages.on_doubt = None
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await self._tasks.stop()
 
     def _start(self, outages: Outages, kind: Callable[[View, bytes], _Probe], group: int) -> None:
-        async def keep_probing() -> None:
-            while group in outages.doubted:
-                await self._run(_probe(self._view, outages, kind, group))
-
-        task = self._tasks.get((outages, group))
-        if task is None or task.done():
-            self._tasks[outages, group] = asyncio.get_running_loop().create_task(keep_probing())
+        watch = outages.watch(group, partial(_probe, self._view, kind), self._view.settings.back_off_s)
+        self._tasks.spawn("probe", self._run(watch))

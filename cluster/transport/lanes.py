@@ -4,9 +4,10 @@ A single call on an idle lane is sent at once, so merging costs no latency; unde
 to what arrives in one round trip, and all requests of a message share its cost. A fixed time window would
 only add waiting: it measured no better.
 
-Each storage group has its own lane, so a group with problems delays only its own calls. Within a lane a batch
-may be slow too (it reads from the cold tier, or a node hangs), so a call waits for the batch before it no longer than
-`patience_s`. Big calls gain nothing from merging: a few of them are sent in parallel.
+Each storage group has its own lane, so a group with problems delays only its own calls. Its buckets that are being
+handed over have a second one. Within a lane a batch may be slow too (it reads from the cold tier, or a node hangs), so
+a call waits for the batch before it no longer than `patience_s`.
+Big calls gain nothing from merging: a few of them are sent in parallel.
 
 The amount in flight follows the throughput of the store (`congestion_window.py`). Larger calls are sent in pieces,
 in turns with all others, so that a slow store keeps completing work and a small call never waits for a whole large one.
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -472,7 +473,10 @@ class Lane(Generic[Q, R]):
 
 
 class Lanes(Generic[Q, R]):
-    """The lanes of a client, one per storage group. `down`: the groups whose batches fail at once, at present."""
+    """The lanes of a client: `group` for each storage group, and `~group` for its buckets that move next.
+
+    `down`: the groups whose batches fail at once, at present.
+    """
 
     def __init__(
         self,
@@ -481,7 +485,7 @@ class Lanes(Generic[Q, R]):
         limits: LaneLimits | None = None,
         *,
         shape: BatchShape[Any, Any] = ROWS,
-        down: Container[int] = (),
+        down: Collection[int] = (),
     ) -> None:
         self._down = down
         self._run_batch = run_batch
@@ -510,7 +514,7 @@ class Lanes(Generic[Q, R]):
 
     def lane(self, group: int) -> Lane[Q, R]:
         """Return the lane of one group, for callers with requests of that group only."""
-        if group in self._down:  # the refusal must not wait behind batches that hang
+        if self._down and max(group, ~group) in self._down:  # the refusal must not wait behind batches that hang
             return Lane(self._run_batch, self._limits, shape=self._shape)
         lane = self._lanes.get(group)
         if lane is None:

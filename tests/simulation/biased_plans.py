@@ -36,6 +36,7 @@ from .plan import (
     Shape,
     in_time,
     make_plan,
+    map_for,
     stand_ins,
     stream,
     with_keep_last,
@@ -841,6 +842,34 @@ def group_down(seed: int) -> Plan:
     return Plan(seed, replace(shape, group_down=down), operations, faults)
 
 
+def group_down_in_moves(seed: int) -> Plan:
+    """One group grows to three. While a bucket is sealed, its new group goes down; or the third one, or its old one."""
+    random, static_map = stream(seed, "group down in moves"), map_for(3)
+    number = random.randint(1, 5)
+    *moved, sealed = moving_buckets(static_map, 1, 3)[:number].tolist()
+    staying = [bucket for bucket in range(BUCKETS) if not static_map.owners(3)[bucket]]
+    by_bucket = {_bucket_of(name): name for name in (f"o{at}" for at in random.sample(range(9_000), 4_000))}
+    owners = tuple(by_bucket[bucket] for bucket in [sealed, *moved, *random.sample(staying, 7 - len(moved))])
+    target = int(static_map.owners(3)[sealed])
+    group = [target, 3 - target, target, 3 - target, 0][seed % 5]
+    shape = replace(_plain(seed, random), grows=True, owners=owners, clients=2, timeout_s=1.5, attempt_timeout_s=0.1)
+    shape = replace(shape, duration_s=12.0, disk_high_s=0.0005, request_id_entries=128)
+    kinds = {"put": 8, "append": 2, "put_many": 3, "get": 3, "get_many": 3, "page": 4, "feed": 5}
+    operations = [
+        replace(one, owners=tuple(random.sample(owners, len(one.owners))))
+        for one in _operations(random, shape, 60, kinds)
+    ]
+    operations = [
+        replace(one, owners=owners[:1]) if len(one.owners) == 1 and random.random() < 0.3 else one for one in operations
+    ]
+    nodes = random.sample([f"storage-{group}-{replica}" for replica in range(3)], random.choice([2, 3]))
+    kind, lasts_s = random.choice(["crash", "pause"]), random.choice([8.0, 60.0])
+    faults = [Fault(0, 0.3, "scale", amount=3, lasts_s=random.choice([2.0, 8.5])), Fault(0, 0.0, "stand-in")]
+    faults += [Fault(0, 0.0, kind, node, lasts_s=lasts_s) for node in nodes]
+    shape = replace(shape, group_down=f"storage group {group}", down_at_seal=number)
+    return Plan(seed, shape, operations, _numbered(faults))
+
+
 def slow_disks(seed: int) -> Plan:
     """Each flush takes seconds, on all replicas or, with odd seeds, on two: no call may fail.
 
@@ -1399,6 +1428,7 @@ PLANS: dict[str, Planner] = {
     "slow disks": slow_disks,
     "one bad node": one_bad_node,
     "group down": group_down,
+    "group down in moves": group_down_in_moves,
     "power cuts": power_cuts,
     "complaints": complaints,
     "moves": moves,

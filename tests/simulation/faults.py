@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property
 
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import TimeTierError
-from timetier.cluster.messages import DISK_SERVES, DiskReplace, DiskRetry, Message
+from timetier.cluster.messages import DISK_SERVES, ApplyRebalancing, DiskReplace, DiskRetry, Message
 from timetier.cluster.placement.cold_rebalancing import paused as paused_cold
 from timetier.cluster.placement.cold_rebalancing import resized
 from timetier.cluster.scaling.placement_log import paused, to_groups
@@ -60,12 +61,34 @@ class Faults:
         self._over = False
         self._ends: dict[str, Callable[[], None]] = {}  # of active faults, by what they affect
         self._damaged: set[str] = set()
+        self.began_s = math.inf  # from when the times of the nodes' faults count
 
     def begin(self) -> None:
         """Schedule the faults of the run."""
         self._world.network.weather = self._world.weather
-        for fault in self._world.plan.faults:
+        if self._world.plan.shape.down_at_seal:
+            self._await_seal()
+        else:
+            self.began_s = self._world.loop.now
+            self._schedule(self._world.plan.faults)
+
+    def _schedule(self, faults: Iterable[Fault]) -> None:
+        for fault in faults:
             self._world.later(fault.at_s, lambda fault=fault: self._happen(fault))  # type: ignore[misc]
+
+    def _await_seal(self) -> None:
+        """Start the jobs. The nodes fail when the plan's seal is sent."""
+        world, sends = self._world, self._world.network.on_message
+
+        def watch(source: str, target: str, message: Message) -> None:
+            sends(source, target, message)
+            growth = message.growth if isinstance(message, ApplyRebalancing) else None
+            if growth is not None and growth.sealed and growth.moved + 1 == world.plan.shape.down_at_seal:
+                world.network.on_message, self.began_s = sends, world.loop.now
+                self._schedule(fault for fault in world.plan.faults if fault.node)
+
+        world.network.on_message = watch
+        self._schedule(fault for fault in world.plan.faults if not fault.node)
 
     def end(self) -> None:
         """End all faults: nodes run, links work, disks have space."""

@@ -9,9 +9,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import cache
 from random import Random
+from typing import Any
+from unittest import mock
 
 from timetier.cluster.keys import timeline_hash
+from timetier.cluster.placement.static_map import load_map
+from timetier.cluster.placement.static_map.build import build
+from timetier.cluster.placement.static_map.map import StaticMap
 
 RESET_TABLE = "reset"  # the only one whose horizon goes back
 BUCKETS = 128  # the minimum for two groups
@@ -26,6 +32,19 @@ BAD_NODE_FAULTS = ("lagging disk", "hung disk", "stalling disk", "starved replic
 COLD_NODES = ("cold-0-0", "cold-0-1", "cold-0-2")
 URLS = ("s3://history/a", "s3://history/b")
 RECENT_US = BASE_US + 1_000_000_000  # items from this time on are not old before the clients are done
+
+
+def room_for_three_groups() -> Any:
+    """Return a context in which maps of `BUCKETS` have three groups."""
+    return mock.patch("timetier.cluster.placement.static_map.map.MIN_BUCKETS_PER_GROUP", BUCKETS // 3)
+
+
+@cache
+def map_for(groups: int) -> StaticMap:
+    if groups < 3:
+        return load_map(BUCKETS)
+    with room_for_three_groups():
+        return StaticMap.from_bytes(build(BUCKETS).to_bytes(), "the map for three groups")
 
 
 @dataclass(frozen=True)
@@ -86,6 +105,7 @@ class Shape:
     restores: bool = False  # one of the backups is restored at the end; see `restored_world.py`
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
     group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
+    down_at_seal: int = 0  # it goes down when this bucket is sealed, of those that move one by one to two more groups
     in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
     cold_groups: int = 1  # unless `cold_grows`
     stays_down: str = ""  # a storage group, or a cold node, without which runs of the sink have to do their work
@@ -100,7 +120,7 @@ class Shape:
     @property
     def most_groups(self) -> int:
         """Number of storage groups that have nodes."""
-        return 2 if self.grows else self.groups
+        return 3 if self.down_at_seal else 2 if self.grows else self.groups
 
     def storage_nodes(self) -> tuple[str, ...]:
         """Return the names of all storage nodes."""

@@ -243,7 +243,7 @@ class _Run:
         served = [one for one in workload.history.operations if one.kind != EXPIRED_WRITE]
         world.slowness.ended(served, began)
         if self.plan.shape.group_down:
-            check_independence(self.plan, world.routing, served, began, self.report)
+            check_independence(self.plan, served, self.faults.began_s, self.report)
         world.checks.objects.ended(served)
         if not self._given_up():
             self._settle()

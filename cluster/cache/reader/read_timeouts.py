@@ -76,8 +76,12 @@ class ReadTimeouts:
         Reads that have waited long leave their calls little time. If such a call fails, the node is not to blame.
         """
         fair_s = max(self.usual_s, self._slow_s)
-        silent_s = self.clock() - self._last_response.get(call.node, -math.inf)
-        return call.timeout_s < fair_s and silent_s < max(self.usual_s, min(call.timeout_s, 2 * call.quiet_s))
+        recent_s = max(self.usual_s, min(call.timeout_s, 2 * call.quiet_s))
+        return call.timeout_s < fair_s and self.silent_s(call.node) < recent_s
+
+    def silent_s(self, node: str) -> float:
+        """Return how long ago a node has last responded, if only to a ping."""
+        return self.clock() - self._last_response.get(node, -math.inf)
 
     def first_call(self, node: str, message: Message) -> Call:
         """Like `call`, for a first attempt without a deadline."""

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from clusters.many_groups import FAULTS, SUNK_BEFORE, ManyGroups, play
 from timetier import Feed, InvalidRequest, OutcomeUnknown, PartialFeed, Unavailable, WriteManyError, to_json
-from timetier.cluster.cache.reader.silent_groups import FORGOTTEN_AFTER_S
+from timetier.cluster.cache.reader.block_reader import FORGOTTEN_AFTER_S
 from timetier.cluster.config.defaults import CLIENT_TIMEOUT_S
 from timetier.cluster.http.gateway.tokens import tokens_timeline
 from timetier.cluster.keys import MAX_VALUE_BYTES
@@ -169,6 +169,33 @@ def test_a_file_that_cannot_be_read_is_no_outage_of_its_cold_group(tmp_path: Pat
         item = await cluster.table.get(second, 900)
         assert item and item.value == b"in a later file"
         assert len(set(files)) > 1
+
+    play(tmp_path, steps, storage_groups=1)
+
+
+def test_a_short_stall_of_a_cold_group_is_not_remembered(tmp_path):
+    async def steps(cluster):
+        _, (first, second, *others) = await fill(cluster, COLD)
+        with cluster.down(COLD, "answers pings"):
+            waiting = asyncio.gather(cluster.table.timeline(first), cluster.table.timeline(second))
+            await asyncio.sleep(2.2)
+        await waiting
+        await asyncio.sleep(600)
+        assert all(page.items for page in await asyncio.gather(*map(cluster.connect().table("t").timeline, others)))
+
+    play(tmp_path, steps, storage_groups=1, cold_replicas=3)
+
+
+def test_a_cold_group_that_is_slow_after_an_outage_is_back(tmp_path):
+    async def steps(cluster):
+        _, lost = await fill(cluster, COLD)
+        with cluster.down(COLD, "gone"):
+            await cluster.timed(cluster.table.timelines(lost))
+            await asyncio.sleep(10)
+            assert (await cluster.timed(cluster.table.timeline(lost[0])))[1].group == COLD
+            cluster.slow_down(COLD, 1.2)
+        await asyncio.sleep(5)
+        assert (await cluster.table.timeline(lost[0])).items
 
     play(tmp_path, steps, storage_groups=1)
 

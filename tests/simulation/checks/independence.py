@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 
-from timetier.cluster.keys import timeline_key
-from timetier.cluster.placement.routing import Routing
+from timetier.cluster.errors import TimeTierError
+from timetier.cluster.keys import timeline_hash
+from timetier.cluster.placement.rebalancing import moving_buckets
 from timetier.cluster.sink.report import SinkReport
 
 from ..histories.history import Operation, Refused
-from ..plan import BUCKETS, TABLE, Plan
+from ..plan import BUCKETS, TABLE, Plan, Shape, map_for
 
 OTHERS_GO_ON = "a group that is down holds up no other"
 LONGEST_CALL_S = 0.2
@@ -35,10 +36,27 @@ def check_sinks_go_on(plan: Plan, runs: Sequence[SinkReport], report: Callable[[
         report(OTHERS_GO_ON, f"the other cold group is not erased: {runs[-1].erasure_waits_for}")
 
 
+def check_error(shape: Shape, error: TimeTierError, report: Callable[[str, str], None]) -> None:
+    """Check that an error in a plan with `group_down` blames no healthy group."""
+    named = {error.fields.get("group"), *re.findall(r"(\w+ group \d+) is down", error.message)} - {None}
+    if named - {shape.group_down}:
+        report(OTHERS_GO_ON, f"only {shape.group_down} is down, but: {error}")
+
+
+def _storage_groups_for(shape: Shape, owner: str) -> set[int]:
+    """Return the groups that an owner needs during the outage, in which no further bucket is sealed."""
+    static_map, bucket = map_for(shape.most_groups), timeline_hash(TABLE.encode(), owner.encode()) % BUCKETS
+    last = int(static_map.owners(shape.most_groups)[bucket])
+    if not shape.down_at_seal:
+        return {last}
+    *moved, sealed = moving_buckets(static_map, 1, 3)[: shape.down_at_seal].tolist()
+    return {last} if bucket in moved else {0, last} if bucket == sealed else {0}
+
+
 def check_independence(
-    plan: Plan, routing: Routing, operations: Sequence[Operation], began_s: float, report: Callable[[str, str], None]
+    plan: Plan, operations: Sequence[Operation], began_s: float, report: Callable[[str, str], None]
 ) -> None:
-    """Check the operations of a plan with `group_down`. `began_s`: when the times of the plan begin."""
+    """Check the operations of a plan with `group_down`. `began_s`: when the times of its faults begin."""
     tier, _, number = plan.shape.group_down.split()
     fault = next(one for one in plan.faults if one.node.startswith(tier))
     down_at, back_at = began_s + fault.at_s, began_s + fault.at_s + fault.lasts_s
@@ -46,8 +64,7 @@ def check_independence(
     for one in operations:
         took_s = (one.returned_at or one.called_at) - one.called_at
         has_failed = one.is_unknown or isinstance(one.result, Refused)
-        (group,) = routing.storage_groups([timeline_key(TABLE.encode(), one.timeline.encode(), BUCKETS)])
-        is_exposed = group == int(number) if tier == "storage" else not one.is_write and one.kind != "no change"
+        is_exposed = int(number) in _storage_groups_for(plan.shape, one.timeline)
         if one.called_at > back_at + _BACK_WITHIN_S and has_failed:
             report(OTHERS_GO_ON, f"a call fails although {plan.shape.group_down} is back: {one}")
         elif has_failed and not is_exposed and tier == "storage":

@@ -224,8 +224,8 @@ class RunChecks:
 
     def _disks_of(self, timeline: bytes) -> list[list[SimDisk]]:
         """Return the disks of each group that may serve a timeline: while buckets move, that may be either."""
-        world = self._world
-        groups = range(2) if world.plan.shape.grows else [world.routing.storage_group_of(bucket_of(timeline))]
+        world, shape = self._world, self._world.plan.shape
+        groups = range(shape.most_groups) if shape.grows else [world.routing.storage_group_of(bucket_of(timeline))]
         return [[world.nodes[name].disk for name in world.routing.storage_nodes(group)] for group in groups]
 
     # ------------------------------------------------------------ cache pages

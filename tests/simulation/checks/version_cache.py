@@ -9,7 +9,6 @@ from timetier.cluster.catalog.drop_links import notes_timeline
 from timetier.cluster.consumers.positions import STATE_TABLE
 from timetier.cluster.keys import parts_timeline, system_timeline, timeline_key
 from timetier.cluster.large.chunk_notes import unannounced_timeline
-from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.state.rows import TimelineMeta, log_key, meta_key, prefix_end
 from timetier.cluster.replica.state.version_cache import DIGEST_BYTES, DIRTY
 from timetier.cluster.replica.state.version_tracker import VersionTracker
@@ -19,7 +18,7 @@ from timetier.cluster.timelines.partitions import PARTITIONS
 
 from ..environment.disk import SimDisk, SimEngine
 from ..environment.version_memory import clean_entries
-from ..plan import BUCKETS, TABLE, Plan
+from ..plan import BUCKETS, TABLE, Plan, map_for
 from ..trace import show_timeline
 from .large_values import RESET_TIMELINE, TIMELINE
 from .truth import Truth
@@ -37,7 +36,7 @@ class VersionCacheChecks:
         self._truth = truth
         self._report = report
         owners = [timeline_key(TABLE.encode(), owner.encode(), BUCKETS) for owner in plan.shape.owners]
-        own = [run_timeline(BUCKETS), unannounced_timeline(BUCKETS), log_timeline(load_map(BUCKETS))]
+        own = [run_timeline(BUCKETS), unannounced_timeline(BUCKETS), log_timeline(map_for(plan.shape.most_groups))]
         own += [
             notes_timeline(BUCKETS),
             *(

@@ -204,6 +204,24 @@ BUGS = [
         [Edit("finish_steps", "if rebalancing == seen and", "if False and")],
         plans="dead movers",
     ),
+    Bug(
+        "a seal waits for all groups",
+        "a handover needs only its own groups, and that of the placement log",
+        [Edit("Mover._urgent_groups", "routing = self._view.routing", "return self._groups(rebalancing)")],
+        plans="group down in moves",
+    ),
+    Bug(
+        "calls wait for a sealed bucket",
+        "calls for a sealed bucket fail at once while its new group is down",
+        [Edit("RequestBatch.retry_outcome", "self._unserved.add(index)", "pass")],
+        plans="group down in moves",
+    ),
+    Bug(
+        "a time-out alone blames a group",
+        "a group that answers its probe is never down",
+        [Edit("Outages.timed_out", "if self.silent_s(group) >= overdue_s:", "if True:")],
+        plans="group down in moves",
+    ),
     # ---- blocks between cold groups
     Bug(
         "readers go by the map alone",

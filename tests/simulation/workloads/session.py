@@ -34,6 +34,7 @@ from timetier.cluster.transport.table_unit import TableUnit
 
 from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.expiry import EXPIRED_WRITE
+from ..checks.independence import check_error
 from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
 from ..histories.history import (
     Arguments,
@@ -560,6 +561,8 @@ class Session:
     def _failed(self, operation: Operation, error: TimeTierError) -> Result:
         self.refused += 1
         self._world.checks.objects.call_failed(operation, error)
+        if self._world.plan.shape.group_down:
+            check_error(self._world.plan.shape, error, self._world.report)
         if not isinstance(error, Unavailable):
             self._world.report(
                 "errors say what happened",
