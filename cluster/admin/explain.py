@@ -37,7 +37,7 @@ from ..messages import (
 from ..object_stores.store import STORE_REASON, group_folder
 from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Call, CallFailed, Script, reason_of
-from ..scripting.replicas import NotServed
+from ..scripting.replicas import NotServed, Patience, Query, ask_any
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Verdict, Votes
 from ..support.majority import is_majority
@@ -152,7 +152,7 @@ def _explain(
     low, high = (b"", b"") if timestamp is None else _bounds(timestamp, item_id)
     reports = yield from _ask_replicas(view, timeline, policy.window, low, high)
     best = reports.facts[reports.best]
-    windows, links, left_out, is_truncated = yield from _counts(timeline, policy.window, reports)
+    windows, links, left_out, is_truncated = yield from _counts(view, timeline, policy.window, reports)
     if not best.chosen and reports.verdict.state == PROVEN and reports.verdict.version == 0 and not links:
         bucket = bucket_of(timeline)
         raise InvalidRequest(
@@ -272,35 +272,32 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
 
 
 def _counts(
-    timeline: bytes, window: int, reports: _ReplicaReports
+    view: View, timeline: bytes, window: int, reports: _ReplicaReports
 ) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
     """Count rows by window and list links, on the most advanced replica that keeps responding.
 
     Returns (windows, links, number of links left out, whether windows are missing). Raises Unavailable.
     """
-    reason = ""
-    for node in sorted(reports.facts, key=lambda node: node != reports.best):
+
+    def count(view: View, node: str) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
         windows: list[WindowFacts] = []
-        links: list[LinkFacts] = []
-        left_out, low = 0, b""
-        for number in range(MAX_ANSWERS):
-            query = AskTimeline(timeline, window, COUNTS, low)
-            (answer,) = yield [Call(node, query, _CALL_TIMEOUT_S, _QUIET_S)]
-            if not isinstance(answer, TimelineFacts):
-                reason = f"{node}: {reason_of(answer)}"
-                break
-            if not number:
-                links, left_out = answer.links, answer.links_left_out
+        pages: list[TimelineFacts] = []
+        low, patience = b"", Patience(_CALL_TIMEOUT_S, _QUIET_S)
+        for _ in range(MAX_ANSWERS):
+            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineFacts, patience)(view, node)
+            pages.append(answer)
             _append(windows, answer.windows)
             if not answer.next:
-                return windows, links, left_out, False
-            if answer.next <= low:
-                reason = f"{node}: its responses make no progress"
                 break
+            if answer.next <= low:
+                raise Unavailable(f"{node}: its responses make no progress")
             low = answer.next
-        else:
-            return windows, links, left_out, True
-    raise NotServed(f"the rows of the timeline can't be counted ({reason})")
+        return windows, pages[0].links, pages[0].links_left_out, bool(answer.next)
+
+    try:
+        return (yield from ask_any(view, sorted(reports.facts, key=lambda node: node != reports.best), count))
+    except Unavailable as error:
+        raise NotServed(f"the rows of the timeline can't be counted: {error.message}") from None
 
 
 def _append(windows: list[WindowFacts], more: Sequence[WindowFacts]) -> None:
