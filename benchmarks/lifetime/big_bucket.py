@@ -21,15 +21,15 @@ from timetier.cluster.blocks.link import FORMAT, Block, Link, encode_link
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.identity.folder_identity import open_identity
 from timetier.cluster.keys import item_key, priority, system_timeline, timeline_hash, timeline_key
-from timetier.cluster.messages import PUT, Value
+from timetier.cluster.messages import PUT
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.replica.state.rows import (
+    Record,
     TimelineMeta,
     encode_record,
     encode_row,
     log_key,
     meta_key,
-    record_of,
     row_key,
 )
 from timetier.cluster.replica.state.trim_queue import SWEPT_KEY
@@ -89,9 +89,9 @@ class BigBucket:
         for number, (name, content) in enumerate(zip(self.names, self.values, strict=True)):
             key = timeline_key(TABLE, name, BUCKETS)
             life = (priority(key, len(nodes))[0], 1, 1)
-            value = Value(life, at, [number.to_bytes(16, "big")], bytes((PUT,)), [item_key(at)], [content])
+            record = Record((0, life), life, at, [number.to_bytes(16, "big")], bytes((PUT,)), [item_key(at)])
             engine.put(row_key(key, item_key(at), entry), encode_row(at, PUT, content))
-            engine.put(log_key(key, entry), encode_record(record_of((0, life), value)))
+            engine.put(log_key(key, entry), encode_record(record))
             engine.put(meta_key(key), meta)
         engine.commit()
         engine._db.compact_range(None, None)

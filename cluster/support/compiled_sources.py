@@ -16,6 +16,7 @@ COMPILED = (
     "cluster/cache/pages/page_columns",
     "cluster/transport/columns",
     "cluster/replica/state/loops",
+    "cluster/replica/state/receipts",
     "cluster/replica/state/timeline",
     "cluster/replica/state/version_cache",
 )

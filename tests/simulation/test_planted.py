@@ -118,7 +118,7 @@ def test_a_crash_is_a_violation_but_finds_nothing(bug: Bug) -> None:
 def test_a_crash_in_a_directed_schedule_finds_nothing() -> None:
     real = BY_NAME["value of the lowest ballot"]
     assert try_schedule(real.schedule, real).check == trials.SCRIPT
-    stale = Edit("Acceptor.on_accept", "self.accept(timeline, ballot, message.value)", "self.accept(timeline)")
+    stale = Edit("Acceptor.try_accept", "self.accept(timeline, ballot, message.value)", "self.accept(timeline)")
     finding = find(replace(real, changes=[stale]))
     assert finding.record is None
     assert "TypeError" in finding.how

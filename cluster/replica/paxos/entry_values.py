@@ -35,7 +35,6 @@ from ...timelines.version_bases import LEAST_BASE
 from ..state.core import Core
 from ..state.jumps import place_in_log
 from ..state.link_index import LinkIndex
-from ..state.receipts import index_key
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from ..writes.answers import Answers
@@ -143,7 +142,7 @@ class EntryValues:
         """
         if timeline.floor >= LEAST_BASE:
             self._follow_jump(timeline)
-        ids = self.core.ids.of_waiting(timeline)
+        self.core.ids.load_for_waiting(timeline)
         retries = [
             waiter for waiter in timeline.waiting.values() if waiter.is_retry and not is_keyed(waiter.request_id)
         ]
@@ -152,7 +151,7 @@ class EntryValues:
         is_full = bool(receipts) and self.core.receipts.is_full(timeline)
         eligible, doubtful, shortens = [], [], timeline.key in self.shortening.holders
         for waiter in list(timeline.waiting.values()):
-            applied = ids.get(waiter.request_id) or older.get(waiter.request_id)
+            applied = timeline.entry_of(waiter.request_id) or older.get(waiter.request_id)
             if has_key := waiter.request_id in receipts:
                 applied = receipts[waiter.request_id] or None
                 waiter.seen, waiter.is_doubtful = max(waiter.seen, timeline.chosen), False
@@ -162,22 +161,20 @@ class EntryValues:
                 self.answers.drop(timeline, waiter, KEY_REUSED if receipt and not first else OK, applied, first)
             elif waiter.is_retry and not has_key and is_unchecked(timeline, waiter):
                 self.core.wake_at(now + _SEARCH_PAUSE_S, timeline)
-            elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:
+            elif timeline.is_stale(waiter.request_id, waiter.seen, self.core.settings.request_id_entries):
                 # With an attempt of our own in progress, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
-            elif timeline.may_have_forgotten(waiter.request_id, waiter.seen):
-                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
-            elif max(waiter.seen, waiter.if_version) > timeline.chosen and not waiter.asked_peers:
+            elif timeline.lacks(waiter.seen, waiter.if_version) and not waiter.asked_peers:
                 # The sender has seen a version that we lack: fetch it before judging the request.
                 waiter.asked_peers = True
                 self._catch_up_first(timeline, now)
                 return []
-            elif 0 <= waiter.guard < timeline.chosen and (outcome := self._move_guard(timeline, waiter)) != OK:
+            elif timeline.has_passed(waiter.guard) and (outcome := self._move_guard(timeline, waiter)) != OK:
                 self.answers.drop(timeline, waiter, outcome, timeline.chosen)
             elif waiter.by_item and not self._move_condition(timeline, waiter):
                 # No CONFLICT, which is final: a replica with a longer log may still apply another attempt.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)
-            elif 0 <= waiter.if_version < timeline.chosen or (waiter.if_version > timeline.chosen and waiter.confirmed):
+            elif timeline.has_passed(waiter.if_version) or (waiter.if_version > timeline.chosen and waiter.confirmed):
                 self.answers.drop(timeline, waiter, CONFLICT, timeline.chosen)
             elif refusal := self._refusal(timeline, waiter, has_key and is_full):
                 # Not on arrival: a retry gets the answer of its first attempt, although the bounds have moved on.
@@ -188,7 +185,7 @@ class EntryValues:
                     outcome, version_or_limit = refusal
                     self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else outcome, version_or_limit)
             else:
-                self._assert_eligible(timeline, waiter, ids, receipts)
+                self._assert_eligible(timeline, waiter, receipts)
                 waiter.seen = max(waiter.seen, timeline.chosen)  # so that waiting in the queue can't make it stale
                 eligible.append(waiter)
                 shortens = shortens or waiter.keep is not None
@@ -204,15 +201,13 @@ class EntryValues:
             if waiter.by_item and waiter.if_version >= 0:
                 waiter.if_version = place(waiter.if_version)
 
-    def _assert_eligible(
-        self, timeline: Timeline, waiter: Waiter, ids: dict[bytes, int], receipts: dict[bytes, int]
-    ) -> None:
+    def _assert_eligible(self, timeline: Timeline, waiter: Waiter, receipts: dict[bytes, int]) -> None:
         """Check the safety rules that the cases of `eligible` have to keep, in whatever order they come."""
         request_id, chosen = waiter.request_id, timeline.chosen
         if is_keyed(request_id):
             assert receipts.get(request_id) == 0, "A request with an idempotency key"
         else:
-            assert request_id not in ids, "A request is applied once"
+            assert request_id not in (timeline.ids or ()), "A request is applied once"
         is_in_window = waiter.seen >= chosen - self.core.settings.request_id_entries
         is_in_log = not timeline.may_have_forgotten(request_id, waiter.seen)
         assert is_in_window and is_in_log, "A retry whose sender saw an older version"
@@ -242,19 +237,11 @@ class EntryValues:
 
     def _find_receipts(self, timeline: Timeline) -> dict[bytes, int]:
         """Return, by id, the version that has applied each queued request with an idempotency key; 0 for none."""
-        sought = [
-            (request_id, one)
-            for request_id, waiter in timeline.waiting.items()
-            if is_keyed(request_id)
-            for one in sought_ids(request_id, waiter.alias)
-        ]
-        found = self.core.receipts.find([index_key(timeline.key, one) for _, one in sought])
-        versions: dict[bytes, int] = {}
-        for (request_id, _), version in zip(sought, found, strict=True):
-            versions[request_id] = versions.get(request_id) or version
+        ids = list(filter(is_keyed, timeline.waiting))
+        found = self.core.receipts.find([timeline.key] * len(ids), ids, [timeline.waiting[one].alias for one in ids])
         if any(found):
-            self.core.counters.add("requests_replayed", sum(map(bool, versions.values())))
-        return versions
+            self.core.counters.add("requests_replayed", sum(map(bool, found)))
+        return dict(zip(ids, found, strict=True))
 
     def _refusal(self, timeline: Timeline, waiter: Waiter, has_too_many_keys: bool) -> tuple[int, int] | None:
         """Return the outcome and its version or limit, if a request that was not applied yet can't be applied now."""
@@ -288,7 +275,7 @@ class EntryValues:
 
     def _move_condition(self, timeline: Timeline, waiter: Waiter) -> bool:
         """Move a condition on an item to the last entry, unless one has touched the item. False if that is unknown."""
-        if not 0 <= waiter.if_version < timeline.chosen:
+        if not timeline.has_passed(waiter.if_version):
             return True
         records = records_after(self.core.engine, timeline, waiter.if_version)
         item = CountedPart.of_item(waiter.keys[0])

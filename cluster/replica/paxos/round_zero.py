@@ -38,7 +38,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...keys import first_replicas
-from ...messages import Life, incarnation_of, replica_of
+from ...messages import Ballot, Life, incarnation_of, replica_of, round_of
 from ..state.replica_state import FIRST_INCARNATION
 from ..state.timeline import Timeline
 
@@ -64,3 +64,11 @@ def may_propose(life: Life, timelines: Sequence[Timeline | None], replicas: int,
 def must_offer(life: Life, timeline: Timeline) -> bool:
     """Return whether a life that `may_propose` lacks the right, and can only offer."""
     return timeline.origin != life if timeline.chosen else incarnation_of(life) != FIRST_INCARNATION
+
+
+def batch_to_flush_first(entry: int, ballot: Ballot, batch: int) -> int:
+    """Return the engine batch that must be durable before a proposal is sent, 0 for none. `batch` has its value.
+
+    The right to entry 1 outlives a restart, and only the disk shows a later life that it was used.
+    """
+    return batch if entry == 1 and not round_of(ballot) else 0

@@ -6,7 +6,6 @@ from ...keys import bucket_of, bucket_prefix, is_system
 from ...messages import NO_BALLOT
 from ...messages.deletion_summary import later_summary
 from ...timelines.deleted_spans import joined
-from ...timelines.request_stamps import last_stamp
 from ..state.core import Core
 from ..state.link_directory import head_key
 from ..state.past_deletions import has_summary
@@ -38,7 +37,7 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
     for entry, request_ids in ids.items():
         ballot = incoming.ballot if entry == incoming.version else NO_BALLOT
         engine.put(log_key(key, entry), ids_record(ballot, incoming.origin, request_ids, now_us))
-        timeline.stamp = max(timeline.stamp, last_stamp(request_ids))
+        timeline.raise_stamp(request_ids)
     if is_system(key):
         _replace_links(core, key, incoming)
     elif incoming.wiped != timeline.wiped or incoming.deleted_spans != timeline.deleted_spans:

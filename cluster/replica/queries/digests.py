@@ -268,7 +268,7 @@ class _Digest:
             rules = [rule for link in linked for rule in link.rules_of(owner_hash) if timestamp < rule.event_before]
             if kind == DELETE and not (rules and any(link.blocks_of(owner) for link in linked)):
                 return True
-            return any(version_of(name) <= rule.version and written < rule.written_before for rule in rules)
+            return any(rule.covers(version_of(name), written) for rule in rules)
 
         return is_linked if links.links or links.horizon != MIN_TIMESTAMP else _is_tombstone
 

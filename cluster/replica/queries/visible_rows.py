@@ -7,14 +7,15 @@ for, and in whichever order, the rows are those that a scan of just that range w
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from math import inf
 from typing import TypeVar
 
 from ...keys import bucket_of
-from ...timelines.deleted_spans import is_deleted, last_version
+from ...timelines.deleted_spans import is_deleted
+from ..state import loops
 from ..state.core import Core
 from ..state.engine import NAME, VALUE, RowsUnreadable
 from ..state.receipts import receipt_key
@@ -42,37 +43,32 @@ class NewestRows:
     Rows that are wiped or in a deleted span are left out. Names come without `prefix`: item key and version.
     """
 
-    __slots__ = ("_cleared", "_deleted_spans", "_known", "_start", "_version", "_wiped")
+    __slots__ = ("_deleted_spans", "_known", "_start", "_version", "_wiped")
 
     def __init__(self, prefix: bytes, timeline: PinnedTimeline | Timeline, version: int) -> None:
         self._start = len(prefix)
         self._wiped = timeline.wiped
         self._deleted_spans = timeline.deleted_spans
-        cleared = max(self._wiped, last_version(self._deleted_spans)) if self._deleted_spans else self._wiped
-        self._cleared = cleared.to_bytes(VERSION_BYTES)  # as in names, which spares decoding these
-        self._version = version.to_bytes(VERSION_BYTES)
-        self._known: Row | None = None
+        self._version = version
+        self._known: list[Row] = []  # the last row so far, if any
 
-    def of(self, rows: Iterable[Row]) -> Iterator[Row]:
-        """Yield the rows of the items that are complete: the last one may have newer rows among those that follow."""
-        start, cleared, newest = self._start, self._cleared, self._version
-        known = self._known
-        known_item = b"" if known is None else known[NAME][:-VERSION_BYTES]
-        for name, row in rows:
-            item, version = name[start:-VERSION_BYTES], name[-VERSION_BYTES:]
-            if version > newest or (
-                version <= cleared and is_deleted(self._wiped, self._deleted_spans, item, version_of(name))
-            ):
-                continue
-            if known is not None and item != known_item:
-                yield known
-            known, known_item = (item + version, row), item
-        self._known = known
+    def of(self, rows: list[Row]) -> list[Row]:
+        """Return the rows of the items that are complete: the last one may have newer rows among those that follow."""
+        start, wiped, spans = self._start, self._wiped, self._deleted_spans
+        found, _ = loops.newest_rows(self._known + rows, start, self._version)
+        if wiped or spans:
+            found = [
+                (name, row)
+                for name, row in found
+                if not is_deleted(wiped, spans, name[start:-VERSION_BYTES], version_of(name))
+            ]
+        self._known = found[-1:]
+        return [(name[start:], row) for name, row in found[:-1]]
 
     def last(self) -> list[Row]:
         """Return the row of the last item, if there is one."""
-        known, self._known = self._known, None
-        return [] if known is None else [known]
+        known, self._known = self._known, []
+        return [(name[self._start :], row) for name, row in known]
 
 
 @dataclass(slots=True)

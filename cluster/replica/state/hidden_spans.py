@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ...keys import MAX_TIMESTAMP, timestamp_floor
 from ...timelines.deleted_spans import DeletedSpan
 from .engine import NAME, Engine
+from .loops import is_newest
 from .rows import (
     TIMESTAMP_BYTES,
     VERSION_BYTES,
@@ -232,7 +233,7 @@ class AscendingScan:
             last = 0
             for name, row in versions:  # oldest first
                 self.seen += 1 + len(row) // LARGE_ROW_BYTES
-                if (version := version_of(name)) <= chosen:
+                if is_newest(key, version := version_of(name), chosen, b""):  # so far
                     last, found = version, row
                 else:
                     self.sees(key)  # it becomes visible when chosen, without a further write

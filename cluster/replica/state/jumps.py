@@ -16,14 +16,13 @@ from ...timelines.version_bases import LEAST_BASE, Jump
 from .core import Core
 from .past_deletions import summary_to
 from .receipts import popped_key
-from .rows import Record, decode_record, keys_with_rows, last_write, log_key, row_key, task_key
+from .rows import decode_record, keys_with_rows, last_write, log_key, row_key, task_key
 from .timeline import Timeline
 
 
 def open_jump(timeline: Timeline) -> Jump | None:
     """Return the jump of the open entry, if it makes one."""
-    facts = timeline.accepted_record
-    return facts.jump if type(facts) is Record else None
+    return None if timeline.record is None else timeline.record.jump
 
 
 def place_in_log(core: Core, timeline: Timeline, version: int) -> int:

@@ -26,25 +26,25 @@ from typing import Annotated
 
 import msgspec
 
+from ...keys import MIN_ITEM_KEY_BYTES
 from ...messages import DELETE, PUT
 from ...timelines.fences import NO_ITEM_KEY
 from ...timelines.request_stamps import (
     ALIAS,
     HOLD,
-    ID_BYTES,
     KEYED,
     TAG,
     TAGS_AND_HOLDS,
     has_holds,
     keyed_id_of,
+    sought_ids,
     without_holds,
 )
-from . import loops
 from .engine import Engine
 from .row_kinds import FACT, POPPED, RECEIPT, RECEIPT_INDEX
 from .rows import TIMESTAMP_BYTES, VERSION_BYTES, Record, kind_of, version_of
 from .settings import ReplicaSettings
-from .timeline import PlainEntry, Timeline
+from .timeline import Timeline
 
 # What an entry did, as far as its answer depends on it.
 WROTE, DELETED_ONE, CHANGED_NOTHING = 0, 1, 2
@@ -95,6 +95,32 @@ def popped_at_us(row: bytes) -> int:
     return int(_TIME.unpack_from(row)[0])
 
 
+def _has_keyed(request_ids: list[bytes]) -> bool:
+    for request_id in request_ids:  # noqa: SIM110 - a generator is slow where this is compiled
+        if request_id.startswith(KEYED):
+            return True
+    return False
+
+
+def _receipt_of(record: Record, now_us: int) -> Receipt:
+    effect = WROTE
+    if len(record.kinds) == 1 and record.kinds[0] == DELETE:
+        effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
+    ids = [one if one[:2] in _KEPT else b"" for one in record.request_ids]
+    appended = [key for key in record.keys if len(key) > MIN_ITEM_KEY_BYTES and _APPENDED.search(key, TIMESTAMP_BYTES)]
+    # The later of two times, so that a proposer whose clock is behind shortens nothing.
+    return Receipt(max(record.written, now_us), effect, ids, appended)
+
+
+def _add_index_rows(name: bytes, request_ids: list[bytes], names: list[bytes], versions: list[bytes]) -> None:
+    """Add the index rows of a receipt, given the name of its row, to two columns."""
+    prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
+    for request_id in request_ids:
+        if sought := request_id if request_id.startswith(KEYED) else keyed_id_of(request_id):
+            names.append(prefix + sought)
+            versions.append(version)
+
+
 class Receipts:
     """The receipts of one replica.
 
@@ -122,29 +148,27 @@ class Receipts:
 
     # ---- writing
 
-    def write(self, timeline: bytes, version: int, record: Record) -> None:
-        """Write the receipt of a chosen entry with keyed requests."""
-        if version <= self.copied.get(timeline, 0):
-            return
-        name, receipt = receipt_key(timeline, version), self.receipt_of(record)
-        self._engine.put(name, encode_receipt(receipt))
-        self._index(name, receipt.request_ids)
+    def write(self, timelines: list[Timeline]) -> None:
+        """Write the receipts of open entries that are about to be applied, where these have keyed requests."""
+        index_names, versions, names, rows = list[bytes](), list[bytes](), [], []
+        now_us = 0
+        for timeline in timelines:
+            record = timeline.record
+            assert record is not None, "Applying an entry"
+            if not _has_keyed(record.request_ids) or timeline.chosen < self.copied.get(timeline.key, 0):
+                continue
+            now_us = now_us or self._wall_us()
+            name, receipt = receipt_key(timeline.key, timeline.chosen + 1), _receipt_of(record, now_us)
+            names.append(name)
+            rows.append(encode_receipt(receipt))
+            _add_index_rows(name, receipt.request_ids, index_names, versions)
+        if names:
+            self._engine.put_all(index_names + names, versions + rows)
+            self._note_use()
 
     def receipt_of(self, record: Record) -> Receipt:
         """Return the receipt that an entry gets if it is applied now."""
-        effect = WROTE
-        if record.kinds == bytes((DELETE,)):
-            effect = CHANGED_NOTHING if record.keys[0] == NO_ITEM_KEY else DELETED_ONE
-        ids = [one if one[:2] in _KEPT else b"" for one in record.request_ids]
-        appended = [key for key in record.keys if _APPENDED.search(key, TIMESTAMP_BYTES)]
-        # The later of two times, so that a proposer whose clock is behind shortens nothing.
-        return Receipt(max(record.written, self._wall_us()), effect, ids, appended)
-
-    def write_all(self, timelines: list[Timeline], entries: list[PlainEntry]) -> None:
-        """Do the same as `write` for the last entries of many timelines, each of one item and without a popped one."""
-        form = WROTE, _APPENDED.search, encode_receipt
-        self._engine.put_all(*loops.receipt_rows(timelines, entries, self.copied, self._wall_us(), *form))
-        self._note_use()
+        return _receipt_of(record, self._wall_us())
 
     def put_copy(self, name: bytes, row: bytes) -> None:
         """Write a receipt that another replica has sent."""
@@ -179,9 +203,9 @@ class Receipts:
                 self._note_use()
 
     def _index(self, name: bytes, request_ids: list[bytes]) -> None:
-        prefix, version = RECEIPT_INDEX + name[1:-VERSION_BYTES], name[-VERSION_BYTES:]
-        names = [prefix + sought for sought in map(keyed_id_of, request_ids) if sought]
-        self._engine.put_all(names, [version] * len(names))
+        names, versions = list[bytes](), list[bytes]()
+        _add_index_rows(name, request_ids, names, versions)
+        self._engine.put_all(names, versions)
         self._note_use()
 
     def keep_popped(self, name: bytes, written_us: int, item: bytes) -> None:
@@ -191,14 +215,19 @@ class Receipts:
 
     # ---- reading
 
-    def find(self, names: Sequence[bytes]) -> list[int]:
-        """Return the version in each of these index rows; 0 if there is none, or if its key has expired."""
-        rows = self._engine.get_many(names)
-        found = [0] * len(rows)
-        for index, row in enumerate(rows if any(rows) else ()):
-            receipt = self.get(names[index][1:-ID_BYTES], int.from_bytes(row)) if row else None
-            if row and receipt and receipt.lasts_beyond(self.expired_until_us()):
-                found[index] = int.from_bytes(row)
+    def find(self, timelines: list[bytes], request_ids: list[bytes], aliases: list[bytes]) -> list[int]:
+        """Return the version that has applied each keyed request; 0 if there is none, or if its key has expired."""
+        names, asking = [], []
+        for index, timeline in enumerate(timelines):
+            for sought in sought_ids(request_ids[index], aliases[index]):
+                names.append(index_key(timeline, sought))
+                asking.append(index)
+        found = [0] * len(timelines)
+        for index, row in zip(asking, self._engine.get_many(names), strict=True):
+            if row and not found[index]:
+                receipt = self.get(timelines[index], int.from_bytes(row))
+                if receipt and receipt.lasts_beyond(self.expired_until_us()):
+                    found[index] = int.from_bytes(row)
         return found
 
     def get(self, timeline: bytes, version: int) -> Receipt | None:

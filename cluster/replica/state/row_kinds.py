@@ -4,8 +4,6 @@ To add a kind, add a line to the table below. Its traits decide whether a move, 
 and its `Damage` what a replica does when a bad block has taken such rows.
 A kind of which a replica keeps a copy in memory also needs a case in `MovedCleanup._forget`. A new kind is a new
 format: see docs/internals/changing-formats.md. One that is `OF_REPLICA` needs a line in `upkeep/adoption.py`.
-
-The column path assembles `L`, `R` and `M` rows itself: see docs/internals/safety-rules.md.
 """
 
 from __future__ import annotations

@@ -44,6 +44,7 @@ from ..paxos.acceptor import Acceptor
 from ..state.core import Core
 from ..state.engine import NAME, Engine
 from ..state.link_index import NO_ENTRY, LinkIndex
+from ..state.loops import is_newest
 from ..state.needs import ScanNeeds
 from ..state.oldest_rows import oldest_rows
 from ..state.past_deletions import with_records
@@ -414,8 +415,7 @@ class Maintenance:
     def tail_is_long(self, timeline: Timeline) -> bool:
         """Return whether `trim` has something to do."""
         settings = self.core.settings
-        too_many = timeline.chosen - timeline.log_low >= 2 * settings.log_keep_entries
-        return too_many or timeline.log_bytes >= settings.log_keep_bytes
+        return timeline.has_long_tail(settings.log_keep_entries, settings.log_keep_bytes)
 
     def trim(self, timeline: Timeline) -> None:
         """Keep the log tail bounded, by number and by bytes: called after each chosen entry when the tail is long.
@@ -539,8 +539,7 @@ class _EvictableRows:
         self.version = rule.version
         self.low = prefix + timestamp_floor(link.window_start)
         self.high = prefix + timestamp_floor(min(link.window_end, rule.event_before))
-        self._last = rule.version.to_bytes(VERSION_BYTES, "big")
-        self._written_before = rule.written_before
+        self._rule = rule
 
     def names(self, rows: list[_Row]) -> list[bytes]:
         """Return the names of rows to delete, given rows of whole items in order.
@@ -551,11 +550,10 @@ class _EvictableRows:
         item, goes = b"", False
         for at in range(bisect_left(rows, (self.high,)) - 1, bisect_left(rows, (self.low,)) - 1, -1):
             name, row = rows[at]
-            if name[-VERSION_BYTES:] > self._last:
-                continue
-            if name[:-VERSION_BYTES] != item:
-                item, goes = name[:-VERSION_BYTES], written_of(row) < self._written_before
-            if goes:
+            version = int.from_bytes(name[-VERSION_BYTES:])
+            if is_newest(name[:-VERSION_BYTES], version, self.version, item):
+                item, goes = name[:-VERSION_BYTES], self._rule.covers(version, written_of(row))
+            if goes and name.startswith(item):
                 found.append(name)
         return found
 

@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import islice
 
-from ...blocks.link import Link
+from ...blocks.link import EvictionRule, Link
 from ...blocks.needed_versions import NeededVersions
 from ...keys import split_timeline, timeline_hash, timestamp_floor
 from ...messages import PUT
@@ -22,7 +22,7 @@ from ..state.oldest_rows import OldRows
 from ..state.past_deletions import condensed, with_records
 from ..state.row_kinds import LOG
 from ..state.rows import Record, decode_record, log_key, prefix_end, rows_prefix, version_of, written_of
-from .old_entries import forget_records
+from .old_entries import forget_records, is_old
 
 _RECORD_BYTES = 4_096  # larger records are left to a visit, which reads them in slices
 _RECORDS_A_ROW = 2  # and so are more records than this
@@ -72,9 +72,8 @@ class PlainEvictions:
         while done < len(names):
             at = bisect_right(self._lows, names[done][len(prefix) :]) - 1
             link, high = self._links[at], prefix + self._highs[at]
-            if at < 0 or names[done] >= high or written >= link.written_before:
-                return 0
-            if not newest <= link.version_of(owner_hash) <= timeline.chosen:
+            rule = EvictionRule(link.version_of(owner_hash), link.event_before, link.written_before)
+            if at < 0 or names[done] >= high or rule.version > timeline.chosen or not rule.covers(newest, written):
                 return 0
             done = bisect_left(names, high, done)
         return newest
@@ -91,12 +90,13 @@ class PlainEvictions:
         is_in_use = key in core.held_versions or key == core.trim_queue.visiting
         if timeline.checked < floor or may_have_deletions or is_in_use or count > _RECORDS_A_ROW * len(old.rows):
             return None
-        records, last, old_us = {}, log_key(key, floor), core.wall_us() - core.settings.log_keep_s * 1e6
+        records, last = {}, log_key(key, floor)
         for name, row in islice(seek(log_key(key, timeline.log_low)), count):
             if name > last or len(row) > _RECORD_BYTES:
                 return None
             record = records[name] = decode_record(row)
-            if not (0 < record.written <= old_us and 0 < len(record.kinds) == record.kinds.count(PUT)):
+            only_puts = 0 < len(record.kinds) == record.kinds.count(PUT)
+            if not (only_puts and record.written and is_old(core, record.written)):
                 return None
         return records if len(records) == count else None
 

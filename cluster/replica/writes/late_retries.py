@@ -10,9 +10,8 @@ from __future__ import annotations
 from itertools import islice
 
 from ...timelines.fences import is_fence
-from ...timelines.request_stamps import stamp_of
 from ..state.log_archive import LogArchive, Segment
-from ..state.timeline import Timeline, Waiter
+from ..state.timeline import Timeline, Waiter, may_be_in_gap
 from .item_counts import CountedPart
 
 SEGMENTS_AT_ONCE = 8
@@ -54,7 +53,7 @@ def _checked_to(timeline: Timeline, waiter: Waiter) -> int:
 
 
 def _move_past(segment: Segment, waiter: Waiter) -> None:
-    if waiter.seen + 1 >= segment.first or stamp_of(waiter.request_id) > segment.forgotten:
+    if not may_be_in_gap(waiter.request_id, waiter.seen, segment.first, segment.forgotten):
         waiter.seen = max(waiter.seen, segment.last)
     if (records := segment.after(waiter.guard)) and not any(
         is_fence(request_id) for r in records for request_id in r.request_ids

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from timetier.cluster.messages import Accept, Accepts
-from timetier.cluster.replica.paxos.flights import _Columns
+from timetier.cluster.messages import Accept, Accepts, unpack_i64
+from timetier.cluster.replica.state.loops import flight_values
 
 
 def singles(message: Accepts) -> list[Accept]:
     """Return the entries of a flight as a list of single messages."""
-    ballot, columns = (0, message.life), _Columns(message)
-    return [
-        Accept(key, columns.entries[index], ballot, message.before, columns.value(index))
-        for index, key in enumerate(message.timelines)
-    ]
+    ballot, entries = (0, message.life), unpack_i64(message.entries)
+    columns = zip(message.timelines, entries, flight_values(message, entries), strict=True)
+    return [Accept(key, entry, ballot, message.before, value) for key, entry, value in columns]

@@ -93,7 +93,7 @@ BUGS = [
     Bug(
         "acceptor believes the proposer's time",
         "a replica notes its own time for an entry that is dated back",
-        [Edit("_note_own_time", "written < now_us - CLOCK_TOLERANCE_US", "False")],
+        [Edit("_note_own_time", "min(map(_written_of, values)) < now_us - CLOCK_TOLERANCE_US", "False")],
         schedule="test_a_write_with_a_stale_time_keeps_its_timeline",
     ),
     Bug(

@@ -9,13 +9,7 @@ BUGS = [
     Bug(
         "answer before fsync",
         "an acceptance is answered when it is on disk",
-        [
-            Edit(
-                "Acceptor.on_accept",
-                "Accepted(timeline.key, message.entry, ballot), timeline.last_write_batch)",
-                "Accepted(timeline.key, message.entry, ballot))",
-            )
-        ],
+        [Edit("Acceptor.on_accept", "message.ballot), timeline.last_write_batch)", "message.ballot))")],
     ),
     Bug(
         "own vote before fsync",
@@ -39,8 +33,7 @@ BUGS = [
         "first entry without a meta row",
         "every timeline with any state has a meta row",
         [
-            Edit("Acceptor._write_entry", "if entry == 1:", "if False:"),
-            Edit("accept_all", "if not timeline.chosen:", "if False:"),
+            Edit("entry_rows", "if not timeline.chosen:", "if False:"),
             Edit("ReplicaState._save_many", "self.engine.put_all(*loops.meta_rows(timelines))", "pass"),
         ],
     ),
@@ -69,14 +62,20 @@ BUGS = [
             Edit(
                 "ReplicaState._from_rows",
                 "if meta.promised_entry ==",
-                "if timeline.record is not None:\n        self._apply_loaded(timeline)\n    if meta.promised_entry ==",
+                "timeline.record and timeline.apply(timeline.record.chosen_ballot)\n    if meta.promised_entry ==",
             )
         ],
     ),
     Bug(
         "memory behind the engine after a restart",
         "a later record proves that the one before was chosen",
-        [Edit("ReplicaState._from_rows", "self._apply_loaded(timeline)\n        if entry", "break\n        if entry")],
+        [
+            Edit(
+                "ReplicaState._from_rows",
+                "timeline.apply(timeline.record.chosen_ballot)\n        if entry",
+                "break\n        if entry",
+            )
+        ],
         schedule="fsync",
     ),
     Bug(
@@ -90,16 +89,10 @@ BUGS = [
         "the record and the rows of an entry are one write",
         [
             Edit(
-                "Acceptor._write_entry",
-                "engine.put(log_key(key, entry), record)",
-                "engine.put(log_key(key, entry), record)\n    engine.commit()",
-            ),
-            Edit(
-                "accept_all",
-                "core.engine.put_all(*rows)",
-                "core.engine.put_all(rows[0][:1], rows[1][:1])\n        core.engine.commit()\n        "
-                "core.engine.put_all(rows[0][1:], rows[1][1:])",
-            ),
+                "Acceptor._begin_write",
+                "core.engine.put_all(names, rows)",
+                "core.engine.put(names[0], rows[0]); core.engine.commit(); core.engine.put_all(names[1:], rows[1:])",
+            )
         ],
         plans="restarts",
         schedule="fsync",
@@ -142,14 +135,7 @@ BUGS = [
     Bug(
         "second value in round 0",
         "the right to round 0 of an entry is used once",
-        [
-            Edit(
-                "Proposer._has_right",
-                "if timeline.promised != NO_BALLOT or timeline.accepted != NO_BALLOT:",
-                "if timeline.promised != NO_BALLOT:",
-            ),
-            Edit("claim_all", "and timeline.accepted is NO_BALLOT", ""),
-        ],
+        [Edit("Timeline.is_unused", "and self.accepted == NO_BALLOT", "")],
         plans="duels",
         schedule="first_entry",
     ),
@@ -157,13 +143,8 @@ BUGS = [
         "round 0 outlives a promise",
         "who has promised a higher round does not use round 0",
         [
-            Edit(
-                "Proposer._has_right",
-                "if timeline.promised != NO_BALLOT or timeline.accepted != NO_BALLOT:",
-                "if timeline.accepted != NO_BALLOT:",
-            ),
-            Edit("Proposer._send_accept", "if against > proposal.ballot:", "if False:"),
-            Edit("claim_all", "and timeline.promised is NO_BALLOT", ""),
+            Edit("Timeline.is_unused", "self.promised == NO_BALLOT and", ""),
+            Edit("Timeline.may_accept", "and ballot >= self.promised", ""),
         ],
         plans="duels",
         schedule="own_promise",
@@ -185,14 +166,7 @@ BUGS = [
     Bug(
         "an offer is stored as a vote",
         "the proposer's copy of an offer is below all ballots",
-        [Edit("Proposer._send_accept", "OFFERED if proposal.is_open_offer else proposal.ballot", "proposal.ballot")],
-        plans="restarts",
-        schedule="test_an_offer_that_no_peer_has_accepted_is_outranked_also_after_a_restart",
-    ),
-    Bug(
-        "offers in columns are stored as votes",
-        "the proposer's copy of an offer is below all ballots",
-        [Edit("record_head", "OFFERED if is_offer else ballot", "ballot")],
+        [Edit("Proposal.stored_ballot", "OFFERED if self.is_open_offer else self.ballot", "self.ballot")],
         plans="restarts",
         schedule="test_an_offer_that_no_peer_has_accepted_is_outranked_also_after_a_restart",
     ),
@@ -206,21 +180,14 @@ BUGS = [
     Bug(
         "an offer counts as a vote",
         "a majority of votes chooses",
-        [Edit("AcceptSender._send_single", "OFFER if proposal.is_offer else proposal.phase", "proposal.phase")],
-        plans="restarts",
-        schedule="test_an_offer_is_acknowledged_only_with_two_votes",
-    ),
-    Bug(
-        "a flight of offers counts as a vote",
-        "a majority of votes chooses",
-        [Edit("AcceptSender._send_message", "OFFER if flight.is_offer else FLIGHT", "FLIGHT")],
+        [Edit("_own_vote", "OFFER if accept.proposal.is_offer else phase", "phase")],
         plans="restarts",
         schedule="test_an_offer_is_acknowledged_only_with_two_votes",
     ),
     Bug(
         "a vote for an offer below a promise",
         "a promise excludes lower ballots",
-        [Edit("Proposer._vote_for_offer", "if highest > proposal.ballot:", "if False:")],
+        [Edit("Proposer._vote_for_offer", "if not self._may_vote(timeline, proposal, now):", "if False:")],
         plans="restarts",
         schedule="test_a_promise_keeps_the_proposer_from_voting_for_its_offer",
     ),
@@ -237,13 +204,7 @@ BUGS = [
     Bug(
         "accepts below its promise",
         "a promise excludes lower ballots",
-        [
-            Edit(
-                "Acceptor.on_accept",
-                "if ballot < max(timeline.promised, timeline.accepted) or",
-                "if ballot < timeline.accepted or",
-            )
-        ],
+        [Edit("Timeline.may_accept", "and ballot >= self.promised", "")],
         plans="duels",
         schedule="duel",
     ),
@@ -263,18 +224,12 @@ BUGS = [
     Bug(
         "one vote suffices",
         "an entry is chosen by a majority",
-        [Edit("Proposer.on_accepted", "< self.core.majority", "< self.core.majority - 1")],
+        [Edit("Proposer.on_accepted", "if not self._is_majority(self._votes_of(proposal)):", "if False:")],
     ),
     Bug(
         "chosen at another ballot",
         "word that an entry is chosen counts only at the ballot at which it was accepted",
-        [
-            Edit(
-                "Acceptor.on_chosen",
-                "timeline.accepted == message.ballot != NO_BALLOT",
-                "timeline.accepted != NO_BALLOT",
-            )
-        ],
+        [Edit("Timeline.has_accepted", "self.accepted == ballot != NO_BALLOT", "self.accepted != NO_BALLOT")],
         plans="duels",
         schedule="very_ballot",
     ),
@@ -291,20 +246,6 @@ BUGS = [
         [Edit("AcceptReceiver.on_accepts", "pack_u32(others)), after)", "pack_u32(others)))")],
     ),
     Bug(
-        "flight accepted below a promise",
-        "a promise excludes lower ballots, also of entries that travel with others",
-        [
-            Edit(
-                "AcceptReceiver.on_accepts",
-                "is_next and timeline.promised == NO_BALLOT == timeline.accepted",
-                "is_next and timeline.accepted == NO_BALLOT",
-            ),
-            Edit("admit_all", "and timeline.promised is NO_BALLOT", ""),
-        ],
-        plans="rivals",
-        schedule="test_a_timeline_that_a_peer_has_promised_away_does_not_hold_up_the_others",
-    ),
-    Bug(
         "vote for a flight counted for all of it",
         "an answer to a flight says nothing about the entries that it leaves out",
         [Edit("Proposer.on_accepted_all", "others = set(unpack_u32(message.others))", "others: set[int] = set()")],
@@ -314,10 +255,7 @@ BUGS = [
     Bug(
         "retried request applied twice",
         "request ids are checked at each proposal",
-        [
-            Edit("EntryValues.eligible", "applied = ids.get(waiter.request_id)", "applied = None"),
-            Edit("claim_all", "and not (timeline.ids and request_id in timeline.ids)", ""),
-        ],
+        [Edit("Timeline.entry_of", "self.ids.get(request_id, 0)", "0")],
     ),
     Bug(
         "request ids lost in a state transfer",
@@ -333,44 +271,25 @@ BUGS = [
     Bug(
         "request ids lost in a restart",
         "request ids are read back from the log",
-        [Edit("RequestIds.of", "low = max(timeline.log_low, ", "low = max(timeline.chosen, ")],
+        [Edit("RequestIds._first_to_read", "max(timeline.log_low, ", "max(timeline.chosen, ")],
         plans="lost answers",
     ),
     Bug(
         "stamp not raised by an entry",
         "no chosen request has a greater stamp than its timeline",
-        [Edit("Acceptor.choose", "last_stamp(record.request_ids)", "0")],
+        [Edit("Timeline.apply", "self.raise_stamp(record.request_ids)", "pass")],
         schedule="test_a_request_of_several_items_reads_no_ids_either",
-    ),
-    Bug(
-        "stamp not raised by a flight",
-        "no chosen request has a greater stamp than its timeline",
-        [Edit("choose_all", "timeline.stamp = stamp", "pass")],
-        schedule="test_a_retry_is_found_after_its_timeline_has_left_the_memory",
-    ),
-    Bug(
-        "stamp not raised in a restart",
-        "the entries after a meta row count for the stamp",
-        [Edit("ReplicaState._apply_loaded", "last_stamp(record.request_ids)", "0")],
-        schedule="test_a_retry_of_an_entry_after_the_meta_row_is_found",
     ),
     Bug(
         "stamp not raised by a state",
         "the ids that a state brings count for the stamp",
-        [Edit("put_state", "max(timeline.stamp,", "min(timeline.stamp,")],
+        [Edit("put_state", "timeline.raise_stamp(request_ids)", "pass")],
         schedule="test_the_ids_of_a_state_count_for_the_stamp",
     ),
     Bug(
         "stale request taken",
         "a request older than the remembered ids is refused",
-        [
-            Edit(
-                "EntryValues.eligible",
-                "elif waiter.seen < timeline.chosen - self.core.settings.request_id_entries:",
-                "elif False:",
-            ),
-            Edit("claim_all", "timeline.chosen - window <= known", "0 <= known"),
-        ],
+        [Edit("Timeline.is_stale", "seen < self.chosen - window or", "")],
         plans="transfers",
         schedule="stale",
     ),
@@ -383,10 +302,7 @@ BUGS = [
     Bug(
         "condition not checked",
         "if_version=v is applied as entry v+1 only",
-        [
-            Edit("EntryValues.eligible", "elif 0 <= waiter.if_version < timeline.chosen or", "elif"),
-            Edit("claim_all", "condition == timeline.chosen or condition < 0", "condition <= timeline.chosen"),
-        ],
+        [Edit("Timeline.has_passed", "0 <= version < self.chosen", "False")],
     ),
     Bug(
         "unknown outcome reported as unavailable",

@@ -32,14 +32,14 @@ BUGS = [
     Bug(
         "receipts missing for a flight",
         "applying an entry writes its receipt",
-        [Edit("Acceptor.choose_all", "if any_keyed(request_ids):", "if False:")],
+        [Edit("Acceptor._apply", "core.receipts.write(timelines)", "pass")],
         plans="keys",
         schedule="test_receipts_are_written_for_whole_flights_and_for_shared_entries",
     ),
     Bug(
         "receipt lost in a crash",
         "applying an entry writes its receipt",
-        [Edit("ReplicaState._from_rows", "if any_keyed(timeline.record.request_ids):", "if False:")],
+        [Edit("ReplicaState._from_rows", "self.receipts.write([timeline])", "pass")],
         plans="keys",
         schedule="test_a_receipt_that_a_crash_has_lost_is_written_again",
     ),
@@ -82,7 +82,7 @@ BUGS = [
     Bug(
         "alias not looked up",
         "a keyed request is proposed only if its alias has no receipt",
-        [Edit("EntryValues._find_receipts", "sought_ids(request_id, waiter.alias)", "[request_id]")],
+        [Edit("Receipts.find", "sought_ids(request_ids[index], aliases[index])", "[request_ids[index]]")],
         plans="keys",
     ),
     Bug(
@@ -95,12 +95,6 @@ BUGS = [
         "a key writes twice",
         "a tag is looked up by its key alone",
         [Edit("keyed_id_of", "listed[:TAG_KEY_BYTES] + _NO_CONTENT", "listed")],
-        plans="reused keys",
-    ),
-    Bug(
-        "tag not looked up on the fast path",
-        "a tag is looked up by its key alone",
-        [Edit("sought_rows", "sought_ids(request_id, alias)", "sought_ids(request_id, alias)[:1]")],
         plans="reused keys",
     ),
     Bug(
@@ -142,7 +136,7 @@ BUGS = [
     Bug(
         "condition on an item lost on the fast path",
         "a request by item conflicts only if its item was touched",
-        [Edit("Intake._propose", "bool(by_item[index])", "False")],
+        [Edit("propose_all", "bool(by_item[index])", "False")],
         plans="batches",
         schedule="test_a_condition_on_an_item_survives_the_loss_of_its_entry",
     ),

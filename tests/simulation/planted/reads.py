@@ -110,7 +110,7 @@ BUGS = [
         "accepted rows shown",
         "a row above the chosen version is invisible",
         [
-            Edit("_other_rows", "if version > timeline.chosen or key == last:", "if key == last:"),
+            Edit("is_newest", "version <= as_of and", ""),
             Edit("Reads._answer_one", "max(versions) <= timeline.chosen", "True"),  # so that the check has to find it
         ],
         plans="rivals",
@@ -124,18 +124,6 @@ BUGS = [
         "a lookup shows an open entry",
         "a row above the chosen version is invisible",
         [Edit("Reads._newest_row", "range(timeline.chosen, 0, -1)", "range(timeline.chosen + 1, 0, -1)")],
-        plans="rivals",
-    ),
-    Bug(
-        "a scan for one item shows an open entry",
-        "a row above the chosen version is invisible",
-        [Edit("Reads._newest_row", " and version_of(name) <= timeline.chosen", "")],
-        plans="rivals",
-    ),
-    Bug(
-        "accepted rows taken for plain ones",
-        "a row above the chosen version is invisible",
-        [Edit("plain_rows", "cleared < version <= chosen", "cleared < version")],
         plans="rivals",
     ),
     Bug(

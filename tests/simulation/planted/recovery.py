@@ -77,13 +77,7 @@ BUGS = [
     Bug(
         "copied acceptance is a vote",
         "what a learner copied is knowledge, not its vote",
-        [
-            Edit(
-                "Acceptor.learn",
-                "vote=False)\n    timeline.accepted, timeline.learned = ballot, True",
-                "vote=True)\n    timeline.accepted, timeline.learned = ballot, False",
-            )
-        ],
+        [Edit("Acceptor.learn", "vote=False", "vote=True")],
         plans="losses",
         schedule="learner",
     ),

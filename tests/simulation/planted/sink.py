@@ -11,7 +11,7 @@ BUGS = [
         "a replica applies a link, and evicts what it covers, when it is chosen",
         [
             Edit(
-                "Acceptor.on_accept",
+                "Acceptor.try_accept",
                 "self.accept(timeline, ballot, message.value)",
                 "self.accept(timeline, ballot, message.value)\n"
                 "        is_system(timeline.key) and self.choose(timeline, timeline.accepted)",
@@ -43,19 +43,19 @@ BUGS = [
     Bug(
         "eviction deletes young records",
         "a record stays for retries until it is old",
-        [Edit("PlainEvictions._records", "record.written <= old_us", "record.written")],
+        [Edit("PlainEvictions._records", "and is_old(core, record.written)", "")],
         schedule="test_young_log_records_outlast_their_rows",
     ),
     Bug(
         "rows newer than the link evicted together",
         "a link covers no row above the version that was read",
-        [Edit("PlainEvictions._covered_version", "newest <= link.version_of", "0 < link.version_of")],
+        [Edit("EvictionRule.covers", "version <= self.version and", "0 < self.version and")],
         schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
     ),
     Bug(
         "rows written late evicted together",
         "a link covers no row that was written after its cut-off",
-        [Edit("PlainEvictions._covered_version", "written >= link.written_before", "False")],
+        [Edit("EvictionRule.covers", "and written < self.written_before", "")],
         schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
     ),
     # ---- turns

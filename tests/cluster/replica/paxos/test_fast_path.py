@@ -22,7 +22,6 @@ from timetier.cluster.messages import (
     WIPE,
     Ballot,
     Message,
-    Value,
     Write,
     Written,
     pack_i64,
@@ -30,17 +29,8 @@ from timetier.cluster.messages import (
     unpack_i64,
 )
 from timetier.cluster.replica.paxos.acceptor import Acceptor
-from timetier.cluster.replica.paxos.flights import AcceptReceiver, _Columns
 from timetier.cluster.replica.paxos.intake import Intake
-from timetier.cluster.replica.state.rows import (
-    AFTER_ID,
-    SHORT_ITEM,
-    VOTE,
-    decode_record,
-    encode_record,
-    record_head,
-    record_of,
-)
+from timetier.cluster.replica.state import loops
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.replica.state.timeline import Timeline
 
@@ -54,14 +44,14 @@ def by_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     def requests(_: Intake, columns: Any, job: object, now: float) -> Iterable[int]:
         return range(len(columns.seen))
 
-    def acceptances(_: AcceptReceiver, columns: _Columns, found: object, ballot: object) -> tuple[list[int], int]:
-        return list(range(len(columns.entries))), 0
+    def acceptances(timelines: list[Timeline | None], *_: object) -> Any:
+        return [], [], list(range(len(timelines)))
 
     def chosen(_: Acceptor, timelines: list[Timeline | None], entries: list[int], ballot: Ballot) -> list[int]:
         return list(range(len(entries)))
 
     monkeypatch.setattr(Intake, "_propose_fast_path", requests)
-    monkeypatch.setattr(AcceptReceiver, "_accept_fast_path", acceptances)
+    monkeypatch.setattr(loops, "admit_all", acceptances)
     monkeypatch.setattr(Acceptor, "choose_all", chosen)
 
 
@@ -168,20 +158,8 @@ def test_all_requests_of_a_healthy_batch_go_the_usual_way_unless_it_has_a_new_op
     assert others == [count if has_new_option else 0] * 3
 
 
-def test_records_that_are_put_together_are_what_the_encoder_makes() -> None:
-    rng = random.Random(1)
-    for _ in range(500):
-        life = (rng.randrange(5), rng.randrange(1 << 40), rng.randrange(1 << 62))
-        written, kind = rng.choice([0, 5, 1_700_000_000_000_000, -3]), rng.choice([PUT, DELETE])
-        request_id, item = rng.randbytes(16), rng.randbytes(rng.choice([10, 12, 100, SHORT_ITEM]))
-        value = Value(life, written, [request_id], bytes((kind,)), [item], [b""])
-        encoded = encode_record(record_of((0, life), value))
-        assert record_head((0, life), written) + request_id + AFTER_ID[kind][len(item)] + item + VOTE == encoded
-        assert decode_record(encoded).keys == [item]
-
-
 def test_an_accepted_entry_is_told_in_full_while_it_is_open() -> None:
-    """It is kept as columns; a promise, a replacement and a reader need all of it."""
+    """A promise, a replacement and a reader need all of it."""
     group = ScriptedGroup(3)
     timelines = Client(3).timelines[:5]
     count = len(timelines)
@@ -197,7 +175,6 @@ def test_an_accepted_entry_is_told_in_full_while_it_is_open() -> None:
     core = group.replica(0).core
     for at, key in enumerate(timelines):
         timeline = core.timeline(key)
-        assert type(timeline.accepted_record) is tuple
         assert timeline.record is not None
         assert (timeline.record.ballot, timeline.record.origin) == ((0, core.life), core.life)
         assert timeline.record.vote
