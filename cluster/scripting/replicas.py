@@ -83,8 +83,8 @@ class Query(Generic[M]):
             view.suspect(node)
         elif isinstance(answer, Failure) and answer.kind in ("InvalidRequest", "TooLarge"):
             raise InvalidRequest(f"{node}: {answer.message}")
-        elif seconds := hint_s(answer):
-            view.rest(node, seconds)
+        elif hint_s(answer):  # else it is well, and the caller's topology may be stale
+            view.suspicion.blame(node, answer)
         raise Unavailable(f"{node}: {reason_of(answer)}")
 
 

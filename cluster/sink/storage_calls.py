@@ -27,7 +27,7 @@ from ..scripting.bucket_ownership import (
     served_versions,
 )
 from ..scripting.effects import Script, side_by_side
-from ..scripting.replicas import Ask, NotServed, Query, ask_any, outcome_of
+from ..scripting.replicas import Ask, NotServed, Query, ask_any
 from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
 from ..timelines.deleted_spans import DeletedSpans
@@ -151,19 +151,14 @@ def links_since(
     `owners`: False omits the links' owners, which take gigabytes for many buckets. Raises Unavailable, ProtocolError.
     """
     links: dict[int, list[Link]] = {}
+
+    def read(bucket: int) -> Script[None]:
+        found = yield from read_links(view, bucket, floors[bucket], settings)
+        links[bucket] = found if owners else [link.without_owners() for link in found]
+
     buckets = [bucket for bucket, floor in floors.items() if floor]
     for start in range(0, len(buckets), _BUCKETS_AT_ONCE):
-        part = buckets[start : start + _BUCKETS_AT_ONCE]
-        pages = []
-        for timeline, bucket in zip(map(system_timeline, part), part, strict=True):
-            node = min(view.routing.storage_order(timeline), key=view.is_suspect)
-            pages.append(outcome_of(_links_page(view, node, timeline, b"", floors[bucket], settings)))
-        for bucket, page in zip(part, (yield from side_by_side(pages)), strict=True):
-            if isinstance(page, Unavailable) or page.floors[0]:  # another replica may do better, or there is more
-                found = yield from _read_stored_links(view, bucket, floors[bucket], settings)
-            else:
-                found = _links_in(page)
-            links[bucket] = [one.link if owners else one.link.without_owners() for one in found]
+        yield from side_by_side(list(map(read, buckets[start : start + _BUCKETS_AT_ONCE])))
     return {bucket: links.get(bucket, []) for bucket in floors}
 
 
@@ -188,14 +183,16 @@ def _read_links_of(
     links: list[StoredLink] = []
     before, first_version = b"", 0
     while True:
-        page = yield from _links_page(view, node, timeline, before, version, settings)
+        message = Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
+        page = yield from Query(message, Checked, settings.patience, _is_page)(view, node)
+        _require_version(node, unpack_i64(page.chosen)[0], version)
         if not before:
             first_version = unpack_i64(page.chosen)[0]
         elif _has_later_window(page, first_version):  # it may have been merged with those read so far, or split
             links, before = [], b""
             continue
         links += _links_in(page)
-        if not (floor := page.floors[0]):
+        if not (floor := page.floors[0]):  # where the next page begins
             return links
         if before and floor >= before:
             raise ProtocolError(f"{node}: reading the links makes no progress")
@@ -206,16 +203,6 @@ def _has_later_window(page: Checked, version: int) -> bool:
     """Return whether a page of a system timeline has a link of items that was written after a version."""
     later = [key for key, entry in zip(page.keys, unpack_i64(page.versions), strict=True) if entry > version]
     return any(not is_record(key) and not is_parts_table(split_item_key(key)[1]) for key in later)
-
-
-def _links_page(
-    view: View, node: str, timeline: bytes, before: bytes, version: int, settings: SinkSettings
-) -> Script[Checked]:
-    """Return a page of a system timeline. Its floor is where the next one begins, b"" at the end."""
-    message = Check([timeline], pack_i64([-1]), bytes((RANGE,)), [before], pack_u32([_LINKS_PER_PAGE]))
-    page = yield from Query(message, Checked, settings.patience, _is_page)(view, node)
-    _require_version(node, unpack_i64(page.chosen)[0], version)
-    return page
 
 
 def _is_page(answer: Checked) -> bool:
