@@ -20,7 +20,7 @@ from typing import Generic, NamedTuple, TypeVar
 from ..errors import InvalidRequest, ProtocolError, Unavailable
 from ..identity.incarnations import R, current
 from ..messages import OK, Failure, Message, Settle, Settled, pack_i64, unpack_i64
-from ..node_names import group_of
+from ..node_names import NodeName, group_of
 from ..support.backoff import pause_before_s
 from ..support.majority import is_majority, majority_of
 from .effects import Call, CallFailed, Script, Sleep, reason_of, side_by_side
@@ -154,7 +154,10 @@ def majority_among(nodes: Sequence[str], outcomes: Mapping[str, R | Unavailable]
         failed = [(node, outcomes[node]) for node in nodes if node in outcomes and node not in votes]
         errors = [one if isinstance(one, Unavailable) else Unavailable(f"{node} was replaced") for node, one in failed]
         raise _failure(nodes, "majority", errors)
-    assert current(votes).keys() == votes.keys(), "A replaced replica is in no majority"
+    seen = {NodeName.parse(node).number: one.incarnations for node, one in votes.items() if one.incarnations}
+    assert all(seen[at][at] >= other[at] for at in seen for other in seen.values()), (
+        "A replaced replica is in no majority"
+    )
     return votes
 
 

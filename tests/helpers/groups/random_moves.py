@@ -249,7 +249,7 @@ class Schedule:
         return self.moves.replica(place).handover.version
 
     def _is_ready(self, place: Where) -> bool:
-        answer = self.moves.ask(f"{place[0]}-{place[1]}", AskArrived())
+        answer = self.moves.ask(f"storage-{place[0]}-{place[1]}", AskArrived())
         return isinstance(answer, Arrived) and answer.version == self.moves.growth.version and answer.ready
 
     def _place(self) -> Where:

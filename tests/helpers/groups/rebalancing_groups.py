@@ -21,6 +21,7 @@ from timetier.cluster.messages import (
     pack_i64,
     unpack_i64,
 )
+from timetier.cluster.node_names import NodeName
 from timetier.cluster.placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from timetier.cluster.placement.static_map import load_map
 from timetier.cluster.replica.replica import Replica
@@ -138,7 +139,7 @@ class RebalancingGroups:
 
     def _copy_of(self, place: Where) -> BucketCopy:
         group = self.groups[place[0]]
-        nodes = {number: [f"{number}-{replica}" for replica in range(3)] for number in range(2)}
+        nodes = {number: [f"storage-{number}-{replica}" for replica in range(3)] for number in range(2)}
         wanted = self.replica(place).handover.wanted()
         return BucketCopy(lambda work: work(self.replica(place)), lambda: group.now, nodes, wanted)
 
@@ -166,8 +167,8 @@ class RebalancingGroups:
                 answers = [self.ask(call.node, call.message) for call in effect]
 
     def ask(self, node: str, message: Message) -> Message | CallFailed:
-        """Call a replica by its name, such as "0-2"."""
-        place = int(node[0]), int(node[2])
+        """Call a replica by its name, such as "storage-0-2"."""
+        place = NodeName.parse(node)[1:]
         if place in self.away or not self.groups[place[0]].votes(place[1]):
             return CallFailed(node, "away", sent=False)
         if isinstance(message, AskLives):

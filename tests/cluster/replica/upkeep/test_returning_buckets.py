@@ -108,7 +108,7 @@ def test_a_late_copy_is_not_stored_among_rows_that_are_being_deleted() -> None:
     groups = RebalancingGroups()
     groups.move()
     groups.write((1, 0), KEY, b"a")
-    late = groups.ask("1-0", AskRows(pack_u32(MOVING)))
+    late = groups.ask("storage-1-0", AskRows(pack_u32(MOVING)))
     assert isinstance(late, EngineRows) and late.names
     groups.next(done=True)
     begin_return(groups)
