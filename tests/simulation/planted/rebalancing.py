@@ -207,7 +207,7 @@ BUGS = [
     Bug(
         "a seal waits for all groups",
         "a handover needs only its own groups, and that of the placement log",
-        [Edit("Mover._urgent_groups", "routing = self._view.routing", "return self._groups(rebalancing)")],
+        [Edit("Mover._urgent_groups", "rebalancing, rebalancing.span", "rebalancing, slice(None)")],
         plans="group down in moves",
     ),
     Bug(
