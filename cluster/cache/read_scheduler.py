@@ -110,6 +110,17 @@ class ReadScheduler:
         self._jobs.extend(self._reader.probes())
         self._start_jobs()
 
+    def hold(self, nbytes: int) -> bool:
+        """Add to `answer_bytes` what a read can do without, if that leaves half the limit. Return whether it does."""
+        fits = 2 * (self.answer_bytes + nbytes) <= self._max_queued_bytes
+        if fits:
+            self.answer_bytes += nbytes
+        return fits
+
+    def release(self, nbytes: int) -> None:
+        """End a `hold`."""
+        self.answer_bytes -= nbytes
+
     def read_all(
         self,
         reads: Collection[Read],

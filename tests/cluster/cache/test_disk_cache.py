@@ -126,6 +126,24 @@ def test_all_kinds_of_reads_do_without_the_storage_tier_and_see_each_write(
     play(tmp_path, steps)
 
 
+def test_the_heads_of_a_feed_come_from_the_disk_and_see_each_write(tmp_path: Path) -> None:
+    async def steps(world: World) -> None:
+        async def newest() -> list[str]:
+            return [item.owner for item in (await world.table.feed(OWNERS, limit=2)).items]
+
+        await world.table.put_many([(OWNERS[0], NOW_US + 10, b""), (OWNERS[1], NOW_US + 11, b"")])
+        await world.tiers.agree()
+        assert await newest() == await newest() == [OWNERS[1], OWNERS[0]]
+        before = dict(world.totals)
+        assert await newest() == [OWNERS[1], OWNERS[0]]
+        assert world.totals["piece_requests"] == before["piece_requests"] and not world.totals["batch_items"]
+        assert world.totals["disk_hits"] - before["disk_hits"] > len(OWNERS) / 2
+        await world.table.put(OWNERS[30], NOW_US + 12, b"")
+        assert await newest() == [OWNERS[30], OWNERS[1]]
+
+    play(tmp_path, steps)
+
+
 def test_a_long_page_is_stored_as_it_was_read_and_a_short_one_is_filled_up(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         await world.table.put_many([(owner, NOW_US + at, b"v") for owner in ("long", "short") for at in range(40)])

@@ -53,6 +53,22 @@ async def check_recovery(cluster: ClockedCluster, *others: bytes) -> None:
     assert not cluster.alarms()
 
 
+def test_a_head_of_a_feed_hides_no_item_after_its_horizon_is_lowered(tmp_path: Path) -> None:
+    async def steps(cluster: ClockedCluster) -> None:
+        async def feed() -> list[bytes]:
+            return [item.value for item in (await cluster.table.feed(["a", "b"])).items]
+
+        await cluster.table.put("b", NOW_US, b"expired")
+        await expire_by_a_wrong_time(cluster)
+        assert await feed() == [b"far"]
+        await cluster.run(lower_horizon(cluster.store.view, "t"))
+        assert await feed() == [b"far"]
+        await cluster.table.put("b", NOW_US + 1, b"new")
+        assert await feed() == [b"far", b"new"]
+
+    play(tmp_path, steps, retention=YEAR_US)
+
+
 def test_lowering_does_not_bring_the_name_of_an_erased_owner_back(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         await expire_by_a_wrong_time(cluster)

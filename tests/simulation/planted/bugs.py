@@ -9,6 +9,7 @@ from . import (
     consensus,
     consumers,
     deletion,
+    feeds,
     keys,
     large_values,
     objects,
@@ -32,6 +33,7 @@ _TABLES = (
     large_values,
     consumers,
     backups,
+    feeds,
 )
 BUGS = [bug for table in _TABLES for bug in table.BUGS]
 BY_NAME = {bug.name: bug for bug in BUGS}

@@ -1,0 +1,54 @@
+"""Messages from readers to storage nodes for feeds: the newest items of many timelines, and where the others begin."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from ..gates import Gate
+from .base import Message
+
+FEED_PIECES = Gate(7)
+
+MAX_PIECES: Annotated[int, FEED_PIECES] = 512  # timelines of a request, which a replica answers in one step
+MAX_PIECES_BYTES: Annotated[int, FEED_PIECES] = 256 << 10  # of the items in a response; a `Check` reads larger ones
+
+
+class AskPieces(Message):
+    """Request for the newest `limit` hot items of all `timelines` together, and for where each timeline goes on.
+
+    `bounds`: for each timeline the key below which its piece lies (b"" = no bound). `stop`: no lower item is wanted.
+    `others`: timelines whose pieces come from another replica. An `AskSame` follows, which needs them in the version
+    cache.
+    """
+
+    gate: ClassVar[Gate] = FEED_PIECES
+
+    timelines: list[bytes]
+    bounds: list[bytes]
+    stop: bytes
+    limit: int
+    others: list[bytes]
+
+
+class Pieces(Message):
+    """Response to `AskPieces`: at version `chosen`, a timeline has just these items from its low up to its bound.
+
+    That holds for all tiers. It is no vote: the version may be outdated.
+
+    `chosen`, `horizons`, `horizon_hash`: as in `Checked`, for the `timelines` and then the `others`. `lows`: b"" if
+    there is nothing older; a timestamp without an id if blocks come next. `places`, `counts`: uint32, the timelines
+    with items. Those of each are newest first.
+    """
+
+    gate: ClassVar[Gate] = FEED_PIECES
+
+    chosen: bytes
+    horizons: bytes
+    horizon_hash: int
+    lows: list[bytes]
+    places: bytes
+    counts: bytes
+    keys: list[bytes]
+    values: list[bytes]
+    versions: bytes
+    written: bytes
