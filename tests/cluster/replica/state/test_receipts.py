@@ -23,6 +23,7 @@ from timetier.cluster.messages import (
     Written,
     unpack_i64,
 )
+from timetier.cluster.replica.state.receipts import DELETED_ONE
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
 from timetier.cluster.timelines.holds import Hold
@@ -88,6 +89,17 @@ def test_receipts_are_written_for_whole_flights_and_for_shared_entries() -> None
     for version in range(2, 12):
         call(group, FIRST, merged(*[appending(rid(version), b"", timeline=one, seen=version) for one in timelines]))
     assert [call(group, replica, message) for replica in range(3)] == [answer] * 3
+
+
+def test_a_deletion_in_a_flight_gets_the_receipt_of_a_deletion() -> None:
+    group = ScriptedGroup(1, SETTINGS)
+    timelines = [key for key in map(key_of, "abcdefghijklmnop") if priority(key, 3)[0] == FIRST]
+    deletions = [write_message(one, keyed(1), [(1, b"", b"")], kinds=bytes((DELETE,))) for one in timelines]
+    call(group, FIRST, merged(*deletions))
+    group.run(1)
+    assert group.replica(FIRST).core.counters.totals["flights"]
+    receipts = [group.replica(number).core.receipts.get(one, 1) for number in range(3) for one in timelines]
+    assert {receipt and receipt.effect for receipt in receipts} == {DELETED_ONE}
 
 
 def test_a_receipt_that_a_crash_has_lost_is_written_again() -> None:
