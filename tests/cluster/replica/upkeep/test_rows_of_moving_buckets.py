@@ -89,7 +89,7 @@ def test_a_slow_replica_is_asked_for_its_final_list_again_if_it_is_needed(monkey
     groups, key = RebalancingGroups(), moving_key(0)
     groups.write((0, 0), key, b"first")
     groups.seal()
-    ask, silent = groups.ask, ["0-0", "0-1"]
+    ask, silent = groups.ask, ["storage-0-0", "storage-0-1"]
 
     def late_once(node: str, message: Message) -> Message | CallFailed:
         return CallFailed(silent.pop(0), "silent", sent=True) if node in silent else ask(node, message)
