@@ -1,4 +1,4 @@
-"""One HTTP/1.1 connection, built on h11 and asyncio streams. aiohttp would more than double the client's import time.
+"""One HTTP/1.1 connection, built on h11 and asyncio streams. httpx2 would double the client's CPU time for a call.
 
 Every request carries the token, so the client connects only to the URL's host. It ignores `HTTPS_PROXY` and redirects.
 """

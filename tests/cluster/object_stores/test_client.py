@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from servers.cloud_stores import BUCKET, SECRET, Cloud, cloud_store, use_dummy_credentials
+from servers.cloud_stores import BUCKET, Cloud, cloud_store, use_dummy_credentials
+from servers.minio_server import SECRET
 from timetier.cluster.backup.target import Target
 from timetier.cluster.errors import ConfigError, Unavailable
 from timetier.cluster.object_stores import client
