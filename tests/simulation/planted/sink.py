@@ -55,7 +55,7 @@ BUGS = [
     Bug(
         "rows written late evicted together",
         "a link covers no row that was written after its cut-off",
-        [Edit("EvictionRule.covers", "and written < self.written_before", "")],
+        [Edit("PlainEvictions._covered_version", "rule.covers(newest, written)", "rule.covers(newest, 0)")],
         schedule="test_evicting_many_timelines_at_once_leaves_what_single_evictions_and_visits_would",
     ),
     # ---- turns
