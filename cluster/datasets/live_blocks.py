@@ -29,6 +29,8 @@ from ..timelines.deleted_spans import DeletedSpan
 from .large_values import still_in_chunks
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
 
+ENOUGH_ROWS = 16_384  # count as half a fragment, however well they are compressed
+
 
 class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
     """A block of a link, and which of its rows are hidden. `length`, `crc` and others: see `link.Block`.
@@ -209,6 +211,7 @@ class _FragmentBuilder:
         self._blocks: list[bytes] = []
         self._oldest: list[int] = []
         self._newest: list[int] = []
+        self._rows: list[int] = []
         self._lengths: list[int] = []
 
     def add(self, blocks: Iterable[LiveBlock], routing: Routing) -> None:
@@ -221,6 +224,7 @@ class _FragmentBuilder:
             self._blocks.append(_encoder.encode(block))
             self._oldest.append(block.oldest)
             self._newest.append(block.newest)
+            self._rows.append(block.rows)
             self._lengths.append(block.length)
 
     def fragments(self) -> list[Fragment]:
@@ -231,15 +235,15 @@ class _FragmentBuilder:
     def _by_time(self) -> Iterator[list[int]]:
         """Group the blocks on disks by their oldest row."""
         part: list[int] = []
-        size = 0
+        size, rows, newest = 0, 0, MIN_TIMESTAMP
         for at in sorted(self._on_disks, key=self._oldest.__getitem__):
             # Half a fragment is enough before blocks of a later time, which a filter may skip.
-            later = part and 2 * size >= self._fragment_bytes and self._oldest[at] > max(self._newest[i] for i in part)
+            later = (2 * size >= self._fragment_bytes or rows >= ENOUGH_ROWS) and self._oldest[at] > newest
             if part and (later or size + self._lengths[at] > self._fragment_bytes):
                 yield part
-                part, size = [], 0
+                part, size, rows, newest = [], 0, 0, MIN_TIMESTAMP
             part.append(at)
-            size += self._lengths[at]
+            size, rows, newest = size + self._lengths[at], rows + self._rows[at], max(newest, self._newest[at])
         if part:
             yield part
 

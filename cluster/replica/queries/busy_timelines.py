@@ -13,10 +13,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from dataclasses import replace
+from itertools import compress, islice
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 
 from ...keys import MAX_TIMESTAMP, timestamp_floor
 from ...messages import ERASE, WIPE, RowFilter
@@ -24,11 +26,13 @@ from ..state.core import Core
 from ..state.engine import NAME
 from ..state.link_index import TableLinks
 from ..state.row_kinds import ITEM, META
-from ..state.rows import VERSION_BYTES, TimelineMeta, end_of_rows, log_key, prefix_end, written_of
+from ..state.rows import VERSION_BYTES, TimelineMeta, end_of_rows, log_key, prefix_end
 from ..state.timeline import Timeline
 
 _TIMELINES_AT_ONCE = 128  # one seek may pass over the evicted rows of them all
 _ROWS_PER_TIMELINE = 16  # whose write times are checked in the time that it takes to look at a timeline
+_PARTS_PER_SLICE = 4  # to check a row's write time costs a fraction of what `slice_rows` is meant for
+_WRITTEN_BYTES = 8  # begin a row
 _ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)  # item keys
 
 
@@ -50,6 +54,7 @@ class BusyTimelines:
     def __init__(self, core: Core, links: TableLinks, wanted: RowFilter) -> None:
         self._core = core
         self._wanted = wanted
+        self._slices = replace(core.settings, slice_rows=_PARTS_PER_SLICE * core.settings.slice_rows)
         self.links = TableLinks(horizon=links.horizon)
         for link in links.links:
             if blocks := [block for block in link.blocks if block.may_have(wanted.low, wanted.high, wanted.written)]:
@@ -126,13 +131,14 @@ class BusyTimelines:
         if wanted.written is None:
             return set(), 0, stop
         earliest, latest = wanted.written
-        rows = self._core.engine.slice_once(ITEM + at, ITEM + stop, self._core.settings)
+        rows = self._core.engine.slice_once(ITEM + at, ITEM + stop, self._slices)
         if not rows:
             return set(), 0, stop
         found: set[bytes] = set()
-        for name in [name[1:] for name, row in rows if earliest <= written_of(row) <= latest]:
-            key = _timeline_in(name, table_bytes)
-            if wanted.low <= name[len(key) : -VERSION_BYTES] < wanted.high:
+        times = np.frombuffer(b"".join([row[:_WRITTEN_BYTES] for _, row in rows]), "<i8")
+        for name, _ in compress(rows, ((earliest <= times) & (times <= latest)).tolist()):
+            key = _timeline_in(name[1:], table_bytes)
+            if wanted.low <= name[1 + len(key) : -VERSION_BYTES] < wanted.high:
                 found.add(key)
         last = rows[-1][NAME][1:]
         key = _timeline_in(last, table_bytes)

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pytest
 from clusters.storage_cluster import NUMBERS
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from timetier.cluster.datasets import whole_table
+from timetier.cluster.datasets import live_blocks, whole_table
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.table_dataset import TableDataset
 from timetier.cluster.datasets.whole_table import Selection, TableScan
@@ -86,6 +86,14 @@ def test_a_filter_reads_only_the_timelines_and_blocks_that_it_needs(tiers: Tiers
     assert cost(since < WRITTEN) == (1, 0, 1)
 
 
+def test_a_cold_dataset_skips_blocks_however_small_they_are(
+    tiers: TiersInThread, cost: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(live_blocks, "ENOUGH_ROWS", 100)
+    fill(tiers, neighbours(tiers, 12))
+    assert cost(TIMESTAMP < 10 * STEP, tiers.table().cold_dataset()) == (120, 0, 4)
+
+
 def test_blocks_with_many_rows_of_busy_owners_are_read_once(tiers: TiersInThread, cost: Any) -> None:
     table, owners = tiers.table(), neighbours(tiers, 2)
     fill(tiers, owners, each=60, sunk=60)
@@ -107,7 +115,7 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
     monkeypatch.setattr(overlays, "TIMELINES_PER_ANSWER", 1 + 4 * seed)
     for service in tiers.tiers.storage.services.values():
         core = service._life.replica.core
-        core.settings = dataclasses.replace(core.settings, slice_rows=5)
+        core.settings = dataclasses.replace(core.settings, slice_rows=2)
     gate = file_writer.WRITE_TIMES
 
     def write_time() -> int:
