@@ -163,9 +163,17 @@ def _sqlite(folder: Path, stack: contextlib.ExitStack) -> System:
 
 
 def _postgres(folder: Path, stack: contextlib.ExitStack) -> System:
-    """A primary and two standbys, of which one must have flushed a write. Only the primary is read."""
     import psycopg
 
+    address, server_pids = start_postgres(folder, stack)
+    return System(lambda: _Sql(psycopg.connect(address, autocommit=True), "%s", "VACUUM ANALYZE chat"), server_pids)
+
+
+def start_postgres(folder: Path, stack: contextlib.ExitStack) -> tuple[str, Callable[[], list[int]]]:
+    """Start a primary and two standbys, of which one must have flushed a write.
+
+    Return the address of the primary, which alone is read, and `System.server_pids`.
+    """
     from ..systems.servers import Postgres, postgres_programs
 
     settings = {"shared_buffers": "128MB", "random_page_cost": "1.1", "synchronous_standby_names": "ANY 1 (*)"}
@@ -184,10 +192,7 @@ def _postgres(folder: Path, stack: contextlib.ExitStack) -> System:
     subprocess.run([program, "-d", address, "-D", folder / "copy", "-R", "--no-sync", "-c", "fast"], check=True)
     start(folder / "copy")
     start(folder / "copy")
-    return System(
-        lambda: _Sql(psycopg.connect(address, autocommit=True), "%s", "VACUUM ANALYZE chat"),
-        lambda: [pid for server in servers for pid in server.parts({})["servers"]],
-    )
+    return address, lambda: [pid for server in servers for pid in server.parts({})["servers"]]
 
 
 STARTS = {"cluster": _cluster, "local": _local, "postgres": _postgres, "sqlite": _sqlite}

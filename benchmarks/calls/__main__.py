@@ -1,0 +1,5 @@
+"""`python -m benchmarks.calls`."""
+
+from .run import main
+
+main()
