@@ -101,7 +101,7 @@ def remark_on_process(pid: int) -> str:
 def process_state(pid: int) -> Literal["running", "suspended", "ended"]:
     import psutil  # slow to import, and seldom needed
 
-    with contextlib.suppress(psutil.Error):  # it has ended, or the system hides the processes of other users
+    with contextlib.suppress(OSError, psutil.Error):  # it has ended, or the system hides the processes of other users
         status = psutil.Process(pid).status()
         return "suspended" if status == "stopped" else "ended" if status in ("zombie", "dead") else "running"
     with contextlib.suppress(ProcessLookupError):

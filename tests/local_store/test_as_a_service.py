@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import msgspec
+import psutil
 import pytest
 import timetier
 from programs.python_prompt import python_prompt
@@ -100,13 +101,13 @@ def test_a_claim_counts_unless_its_process_has_certainly_ended(differences, is_r
 
 
 def test_a_process_that_is_reaped_while_it_is_looked_at_has_ended(monkeypatch):
-    child, send_signal = subprocess.Popen(["true"]), os.kill
+    child, status = subprocess.Popen(["true"]), psutil.Process.status
 
-    def send_and_reap(pid, number):
-        send_signal(pid, number)
+    def reap_and_ask(process):
         child.wait()
+        return status(process)
 
-    monkeypatch.setattr(os, "kill", send_and_reap)
+    monkeypatch.setattr(psutil.Process, "status", reap_and_ask)
     assert process_state(child.pid) == "ended"
 
 
