@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import ExitStack, asynccontextmanager
 from itertools import count, islice
+from typing import Any
 
 import pytest
 from clusters.many_groups import play
@@ -109,7 +110,7 @@ def test_calls_for_a_sealed_bucket_delay_no_other_owner_even_before_they_time_ou
         table, moving = cluster.table, [bucket for bucket, _ in first_moving(cluster, 1)]
         sealed, staying = owners_in(moving[:8]), owners_in(set(range(256)) - set(moving))
         async with down_at_seal(cluster, 1, batch=8):
-            doomed, others = [], []
+            doomed, others = list[Any](), list[Any]()
             for pair in islice(zip(sealed, staying, strict=True), 30):
                 for calls, owner in zip((doomed, others), pair, strict=True):
                     calls += map(
