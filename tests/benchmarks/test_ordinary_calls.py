@@ -22,6 +22,13 @@ def test_each_shape_of_a_read_is_measured() -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("part", ["first", "steady"])
+def test_feeds_are_paired_with_another_checkout(part: str) -> None:
+    (turn,) = quick_report("feeds", "--part", part)["turns"]["long"]
+    assert all(earlier > 0 < now for earlier, now in turn.values()) and len(turn) >= 2
+
+
+@pytest.mark.soak
 def test_each_call_is_paired_with_another_checkout() -> None:
     (workloads,) = quick_report("pairs")["ratios"].values()
     assert len(workloads) == 10

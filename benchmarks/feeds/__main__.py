@@ -1,0 +1,5 @@
+"""`python -m benchmarks.feeds`."""
+
+from .run import main
+
+main()
