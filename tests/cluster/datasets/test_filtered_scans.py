@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 import pytest
 from clusters.storage_cluster import NUMBERS
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from timetier.cluster.blocks.link import WRITE_TIMES
 from timetier.cluster.datasets import live_blocks, whole_table
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.table_dataset import TableDataset
@@ -114,9 +115,9 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
     monkeypatch.setattr(busy_timelines, "_TIMELINES_AT_ONCE", 3)
     monkeypatch.setattr(overlays, "TIMELINES_PER_ANSWER", 1 + 4 * seed)
     for service in tiers.tiers.storage.services.values():
+        assert service._life.replica is not None
         core = service._life.replica.core
         core.settings = dataclasses.replace(core.settings, slice_rows=2)
-    gate = file_writer.WRITE_TIMES
 
     def write_time() -> int:
         return began - choose.randrange(6) * HOUR_US
@@ -132,7 +133,7 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
             elif items := table.timeline(owner).items:
                 table.delete(owner, choose.choice(items).timestamp)
         if step % 3 == 1:
-            monkeypatch.setattr(file_writer, "WRITE_TIMES", CLOSED if step < 5 else gate)
+            monkeypatch.setattr(file_writer, "WRITE_TIMES", CLOSED if step < 5 else WRITE_TIMES)
             tiers.quiesce()
             tiers.sink(before=choose.randrange(20, 41) * STEP)
             tiers.quiesce()

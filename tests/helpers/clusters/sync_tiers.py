@@ -145,7 +145,7 @@ class TiersInThread:
     @contextmanager
     def writing_at(self, time_us: int) -> Iterator[None]:
         """Give all writes of the block this write time."""
-        cores = [service._life.replica.core for service in self.tiers.storage.services.values()]
+        cores = [one._life.replica.core for one in self.tiers.storage.services.values() if one._life.replica]
         clocks = [core.wall_us for core in cores]
         for core in cores:
             core.wall_us = lambda: time_us
