@@ -16,7 +16,7 @@ from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
-from ..catalog.erasure_records import RECORDS_IN_FOLDERS
+from ..catalog.erasure_records import RECORDS_IN_FOLDERS, folders_timeline
 from ..errors import Unavailable, VersionConflict
 from ..gates import Gate
 from ..keys import item_key
@@ -25,7 +25,6 @@ from ..object_stores.access import UriAccess
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..support.formatting import instant
-from ..timelines.internal import Internal
 from ..transport.single_calls import read_stored, write_one
 from ..transport.write_requests import WriteRequest
 from .erasure_files import Origin
@@ -145,7 +144,7 @@ def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:
 
 
 def _read(view: View, key: bytes, kind: type[T]) -> Script[tuple[T, int]]:
-    found = yield from read_stored(view, [_timeline(view)], [key], view.settings.timeout_s)
+    found = yield from read_stored(view, [folders_timeline(view)], [key], view.settings.timeout_s)
     (item,) = found.items
     return kind() if item is None else msgspec.msgpack.decode(item.value, type=kind), found.versions[0]
 
@@ -155,14 +154,10 @@ def _change(view: View, key: bytes, kind: type[T], change: Callable[[T], T]) -> 
         old, version = yield from _read(view, key, kind)
         if (value := msgspec.msgpack.encode(change(old))) == msgspec.msgpack.encode(old):
             return
-        request = WriteRequest(_timeline(view), bytes((PUT,)), [key], [value], version)
+        request = WriteRequest(folders_timeline(view), bytes((PUT,)), [key], [value], version)
         with suppress(VersionConflict):
             yield from write_one(view, request, view.settings.timeout_s)
             return
-
-
-def _timeline(view: View) -> bytes:
-    return Internal.BACKUPS.timeline(view.routing.topology.buckets)
 
 
 def _digest_of(target: Target) -> bytes:

@@ -72,6 +72,11 @@ def erased_timeline(view: View) -> bytes:
     return Internal.ERASED.timeline(view.routing.topology.buckets)
 
 
+def folders_timeline(view: View) -> bytes:
+    """Return the timeline with the cluster's folders of backups (`backup/destinations.py`)."""
+    return Internal.BACKUPS.timeline(view.routing.topology.buckets)
+
+
 def copies_timeline(view: View, bucket: int) -> bytes:
     """Return the timeline with the copies of the records of a bucket's owners."""
     return Internal.ERASURES.in_bucket(bucket, view.routing.topology.buckets)
