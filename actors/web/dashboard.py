@@ -26,10 +26,6 @@ from ...cluster.admin.disk_use import ask_space
 from ...cluster.admin.explanation import Explanation
 from ...cluster.admin.item_places import Places, find_places
 from ...cluster.admin.tiers import Survey, survey
-from ...cluster.client.arguments import table_bytes
-from ...cluster.client.large.explanation import explain_with_parts
-from ...cluster.client.transport.read_requests import ReadQueries
-from ...cluster.client.transport.reads_and_writes import read_pages
 from ...cluster.config.model import Config
 from ...cluster.connection.cluster_store import ClusterStore
 from ...cluster.dashboard import pages
@@ -43,7 +39,8 @@ from ...cluster.dashboard.tiers import tiers, totals
 from ...cluster.dashboard.timeline import NEWEST, newest, owner_of_form, shown_owner, timeline
 from ...cluster.errors import InvalidRequest, TimeTierError, TooLarge, Unavailable
 from ...cluster.http.gateway.tls import Certificate
-from ...cluster.keys import owner_bytes, timeline_key
+from ...cluster.keys import owner_bytes, table_bytes, timeline_key
+from ...cluster.large.explanation import explain_with_parts
 from ...cluster.logs.busiest import Busiest, Counts
 from ...cluster.logs.lines import Event
 from ...cluster.logs.writer import hide
@@ -59,6 +56,8 @@ from ...cluster.support.error_reasons import root_cause
 from ...cluster.support.own_folder import OwnFolder
 from ...cluster.support.task_runner import TaskRunner
 from ...cluster.timelines.packed_items import Item
+from ...cluster.transport.read_requests import ReadQueries
+from ...cluster.transport.reads_and_writes import read_pages
 from ..client.connection import connect_async
 from ..lifecycle.actor_calls import find_actor, start_actor
 from ..monitoring.cluster_metrics import ClusterMetrics
@@ -71,7 +70,7 @@ from ..runtime.metrics import export_metrics
 from ..runtime.names import DASHBOARD, STARTING
 from ..runtime.processes import become_session_leader
 from ..runtime.ray_nodes import ON_THE_HEAD
-from .dashboard_access import Access, load_token, replace_token
+from .dashboard_access import DashboardAccess, load_token, replace_token
 from .dashboard_site import DashboardSite
 
 POLL_S = 10.0
@@ -158,7 +157,7 @@ class Dashboard:
                     f"can't write {self._token_file} ({error.strerror}): the token is as before"
                 ) from None
             hide(token)
-            self._site.access = Access(token)
+            self._site.access = DashboardAccess(token)
         logger.info("the token was replaced, and all sessions have ended")
         return await self.place()
 

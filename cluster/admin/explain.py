@@ -35,10 +35,12 @@ from ..messages import (
     WindowFacts,
 )
 from ..object_stores.store import STORE_REASON, group_folder
-from ..scripting.bucket_ownership import await_move
+from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Call, CallFailed, Script, reason_of
+from ..scripting.replicas import NotServed, Patience, Query, ask_any
 from ..scripting.view import View
 from ..scripting.votes import PROVEN, Verdict, Votes
+from ..support.majority import is_majority
 from ..timelines.deleted_spans import DeletedSpan
 from ..timelines.heads import length_of
 from .explain_erasure import hidden_in_blocks, newer_rows, rounds_so_far
@@ -70,10 +72,6 @@ _LOOK_S = 3.0  # for one byte of an object: with a store that hangs, the dashboa
 _QUIET_S = 1.0  # a node that does not answer a ping is given up after twice as long
 _ATTEMPTS = 8  # while the timeline moves to another storage group, in all about two seconds
 _MISSING = "missing"  # `reason` of a cold node's Corrupt
-
-
-class _Refused(Unavailable):
-    """Replicas respond, but do not describe the timeline: maybe it is moving to another storage group."""
 
 
 @dataclass(slots=True)
@@ -143,15 +141,7 @@ def explain(
     `now_us`: microseconds since 1970. Raises InvalidRequest for an unknown table, or an owner without any writes;
     Unavailable if no replica of the timeline's group responds.
     """
-    attempt = 0
-    while True:
-        try:
-            return (yield from _explain(view, table, owner, timestamp, item_id, now_us))
-        except _Refused:
-            attempt += 1
-            if attempt == _ATTEMPTS:
-                raise
-            yield from await_move(view, attempt)
+    return despite_moves(view, lambda: _explain(view, table, owner, timestamp, item_id, now_us), _ATTEMPTS, NotServed)
 
 
 def _explain(
@@ -162,7 +152,7 @@ def _explain(
     low, high = (b"", b"") if timestamp is None else _bounds(timestamp, item_id)
     reports = yield from _ask_replicas(view, timeline, policy.window, low, high)
     best = reports.facts[reports.best]
-    windows, links, left_out, is_truncated = yield from _counts(timeline, policy.window, reports)
+    windows, links, left_out, is_truncated = yield from _counts(view, timeline, policy.window, reports)
     if not best.chosen and reports.verdict.state == PROVEN and reports.verdict.version == 0 and not links:
         bucket = bucket_of(timeline)
         raise InvalidRequest(
@@ -273,44 +263,41 @@ def _ask_replicas(view: View, timeline: bytes, window: int, low: bytes, high: by
         else:
             reasons[node] = reason_of(answer)
     refusals = sum(isinstance(answer, Failure) for answer in answers)
-    if not facts or refusals > len(order) // 2:
+    if not facts or is_majority(refusals, len(order)):
         details = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-        kind = _Refused if refusals else Unavailable
+        kind = NotServed if refusals else Unavailable
         raise kind(f"no replica of the timeline's storage group answers ({details})")
     best = max(facts, key=lambda node: (facts[node].chosen, facts[node].system_version))
     return _ReplicaReports(group, order, facts, reasons, votes.verdict(), best)
 
 
 def _counts(
-    timeline: bytes, window: int, reports: _ReplicaReports
+    view: View, timeline: bytes, window: int, reports: _ReplicaReports
 ) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
     """Count rows by window and list links, on the most advanced replica that keeps responding.
 
     Returns (windows, links, number of links left out, whether windows are missing). Raises Unavailable.
     """
-    reason = ""
-    for node in sorted(reports.facts, key=lambda node: node != reports.best):
+
+    def count(view: View, node: str) -> Script[tuple[list[WindowFacts], list[LinkFacts], int, bool]]:
         windows: list[WindowFacts] = []
-        links: list[LinkFacts] = []
-        left_out, low = 0, b""
-        for number in range(MAX_ANSWERS):
-            query = AskTimeline(timeline, window, COUNTS, low)
-            (answer,) = yield [Call(node, query, _CALL_TIMEOUT_S, _QUIET_S)]
-            if not isinstance(answer, TimelineFacts):
-                reason = f"{node}: {reason_of(answer)}"
-                break
-            if not number:
-                links, left_out = answer.links, answer.links_left_out
+        pages: list[TimelineFacts] = []
+        low, patience = b"", Patience(_CALL_TIMEOUT_S, _QUIET_S)
+        for _ in range(MAX_ANSWERS):
+            answer = yield from Query(AskTimeline(timeline, window, COUNTS, low), TimelineFacts, patience)(view, node)
+            pages.append(answer)
             _append(windows, answer.windows)
             if not answer.next:
-                return windows, links, left_out, False
-            if answer.next <= low:
-                reason = f"{node}: its responses make no progress"
                 break
+            if answer.next <= low:
+                raise Unavailable(f"{node}: its responses make no progress")
             low = answer.next
-        else:
-            return windows, links, left_out, True
-    raise _Refused(f"the rows of the timeline can't be counted ({reason})")
+        return windows, pages[0].links, pages[0].links_left_out, bool(answer.next)
+
+    try:
+        return (yield from ask_any(view, sorted(reports.facts, key=lambda node: node != reports.best), count))
+    except Unavailable as error:
+        raise NotServed(f"the rows of the timeline can't be counted: {error.message}") from None
 
 
 def _append(windows: list[WindowFacts], more: Sequence[WindowFacts]) -> None:

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from ..blocks.link import Block, Link
+from ..blocks.link import WRITE_TIMES, Block, Link
 from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
@@ -28,6 +28,8 @@ from ..timelines.chunks import is_chunk_key
 from ..timelines.deleted_spans import DeletedSpan
 from .large_values import still_in_chunks
 from .overlays import HiddenRows, OverlaySettings, parts_of, read_overlays
+
+ENOUGH_ROWS = 16_384  # count as half a fragment, however well they are compressed
 
 
 class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
@@ -53,6 +55,7 @@ class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
     wiped: list[tuple[bytes, int]]
     cold_group: int
     erased: list[tuple[bytes, DeletedSpan]] = []
+    written: Annotated[tuple[int, int] | None, WRITE_TIMES] = None
 
     @property
     def is_whole(self) -> bool:
@@ -72,6 +75,24 @@ class Fragment(NamedTuple):
     nbytes: int
     is_whole: bool
     encoded: bytes
+
+    @staticmethod
+    def of(blocks: Sequence[LiveBlock]) -> Fragment:
+        """Return the fragment of at least one block."""
+        return Fragment(
+            min(block.oldest for block in blocks),
+            max(block.newest for block in blocks),
+            sum(block.rows for block in blocks),
+            sum(block.length for block in blocks),
+            all(block.is_whole for block in blocks),
+            _encoder.encode(sorted(blocks, key=lambda block: (block.file, block.offset))),
+        )
+
+    def written(self) -> tuple[int, int] | None:
+        """Return the bounds of their write times, None if a block has none."""
+        spans = [block.written for block in self.blocks()]
+        times = [time for span in spans for time in span or ()]
+        return None if None in spans else (min(times), max(times))
 
     def blocks(self) -> list[LiveBlock]:
         """Decode the blocks, which are sorted by file and offset."""
@@ -158,6 +179,7 @@ def _live(
         wiped=wiped[low:high],
         cold_group=link.cold_group,
         erased=[one for one in spans if one[1].meets(block.low, block.high)],
+        written=block.written,
     )
 
 
@@ -213,29 +235,21 @@ class _FragmentBuilder:
     def _by_time(self) -> Iterator[list[int]]:
         """Group the blocks on disks by their oldest row."""
         part: list[int] = []
-        size = 0
+        size, rows, newest = 0, 0, MIN_TIMESTAMP
         for at in sorted(self._on_disks, key=self._oldest.__getitem__):
             # Half a fragment is enough before blocks of a later time, which a filter may skip.
-            later = part and 2 * size >= self._fragment_bytes and self._oldest[at] > max(self._newest[i] for i in part)
+            later = (2 * size >= self._fragment_bytes or rows >= ENOUGH_ROWS) and self._oldest[at] > newest
             if part and (later or size + self._lengths[at] > self._fragment_bytes):
                 yield part
-                part, size = [], 0
+                part, size, rows, newest = [], 0, 0, MIN_TIMESTAMP
             part.append(at)
-            size += self._lengths[at]
+            size, rows, newest = size + self._lengths[at], rows + self._rows[at], max(newest, self._newest[at])
         if part:
             yield part
 
     def _fragment(self, part: Sequence[int]) -> Fragment:
         decode = msgspec.msgpack.Decoder(LiveBlock).decode
-        blocks = sorted((decode(self._blocks[at]) for at in part), key=lambda block: (block.file, block.offset))
-        return Fragment(
-            min(self._oldest[at] for at in part),
-            max(self._newest[at] for at in part),
-            sum(self._rows[at] for at in part),
-            sum(self._lengths[at] for at in part),
-            all(block.is_whole for block in blocks),
-            _encoder.encode(blocks),
-        )
+        return Fragment.of([decode(self._blocks[at]) for at in part])
 
 
 def visible_rows(batch: pa.RecordBatch, block: LiveBlock) -> pa.RecordBatch:

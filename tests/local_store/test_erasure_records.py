@@ -19,10 +19,10 @@ from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
 from timetier.cluster.backup.leases import cluster_tag
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.erasure_records import erased_timeline
-from timetier.cluster.client.transport.write_requests import wipe_of
+from timetier.cluster.catalog.erasure_records import erased_timeline
 from timetier.cluster.router import erasure_keeper
 from timetier.cluster.router.erasure_keeper import ErasureKeeper
+from timetier.cluster.transport.write_requests import wipe_of
 
 pytestmark = pytest.mark.medium
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from timetier.cluster.backup.leases import Lease
 from timetier.cluster.carriers import base as carriers
-from timetier.cluster.client.catalog import table_changes
+from timetier.cluster.catalog import table_changes
 from timetier.cluster.client.watches import subscriptions
 from timetier.cluster.cold import disk_lanes
 from timetier.cluster.keys import split_item_key, timeline_key
@@ -243,7 +243,7 @@ class _Run:
         served = [one for one in workload.history.operations if one.kind != EXPIRED_WRITE]
         world.slowness.ended(served, began)
         if self.plan.shape.group_down:
-            check_independence(self.plan, world.routing, served, began, self.report)
+            check_independence(self.plan, served, self.faults.began_s, self.report)
         world.checks.objects.ended(served)
         if not self._given_up():
             self._settle()

@@ -15,13 +15,13 @@ import msgspec.inspect
 from ...errors import InvalidRequest
 from ..schema import types
 from ..schema.surrogates import why_invalid
-from .conditional_reads import SameAt, unchanged_since
+from .conditional_reads import UnchangedVersions, unchanged_since
 from .error_messages import Condition
 
 if TYPE_CHECKING:
-    from ...client.keyed_writes import IdempotencyKey
     from ...client.store import AsyncStore
     from ...client.table import AsyncTable
+    from ...transport.keyed_writes import IdempotencyKey
     from .limits import Call
     from .rights import Rights, Verb
     from .token_cache import TokenCache
@@ -137,7 +137,7 @@ class Request:
 
     def unchanged_since(self, oldest: int, version: int, base: int = 0) -> int | None:
         """Apply the conditions of a read: see `conditional_reads.unchanged_since`."""
-        headers, same = self.call.request.headers, SameAt(oldest, version, base)
+        headers, same = self.call.request.headers, UnchangedVersions(oldest, version, base)
         return unchanged_since(headers.getall("If-Match", ()), headers.getall("If-None-Match", ()), same)
 
 

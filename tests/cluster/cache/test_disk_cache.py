@@ -19,7 +19,6 @@ from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.cache.disk import disk_cache, segment_files
 from timetier.cluster.cache.disk.disk_cache import DiskSettings
 from timetier.cluster.cache.disk.segment_files import SegmentFiles
-from timetier.cluster.client.transport.write_requests import WriteRequest
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.http.gateway.rights import Rights
 from timetier.cluster.http.gateway.server import Gateway
@@ -28,6 +27,7 @@ from timetier.cluster.keys import bucket_of, system_timeline, timeline_key
 from timetier.cluster.messages import PUT, Check, Purge, pack_i64
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.script import sink
+from timetier.cluster.transport.write_requests import WriteRequest
 
 pytestmark = pytest.mark.medium
 
@@ -122,6 +122,24 @@ def test_all_kinds_of_reads_do_without_the_storage_tier_and_see_each_write(
         await table.put(OWNERS[20], NOW_US + 3, b"new")
         await table.delete_timeline(OWNERS[21])
         assert [len(page.items) for page in await table.timelines(OWNERS[20:23])] == [4, 0, 3]
+
+    play(tmp_path, steps)
+
+
+def test_the_heads_of_a_feed_come_from_the_disk_and_see_each_write(tmp_path: Path) -> None:
+    async def steps(world: World) -> None:
+        async def newest() -> list[str]:
+            return [item.owner for item in (await world.table.feed(OWNERS, limit=2)).items]
+
+        await world.table.put_many([(OWNERS[0], NOW_US + 10, b""), (OWNERS[1], NOW_US + 11, b"")])
+        await world.tiers.agree()
+        assert await newest() == await newest() == [OWNERS[1], OWNERS[0]]
+        before = dict(world.totals)
+        assert await newest() == [OWNERS[1], OWNERS[0]]
+        assert world.totals["piece_requests"] == before["piece_requests"] and not world.totals["batch_items"]
+        assert world.totals["disk_hits"] - before["disk_hits"] > len(OWNERS) / 2
+        await world.table.put(OWNERS[30], NOW_US + 12, b"")
+        assert await newest() == [OWNERS[30], OWNERS[1]]
 
     play(tmp_path, steps)
 

@@ -26,8 +26,8 @@ from support.waiting import until
 from timetier.actors.control.launch import stop_cluster
 from timetier.actors.runtime.local_ray import LocalRay, find_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
-from timetier.cluster.client.catalog import expiry_counts
-from timetier.cluster.client.catalog.timeline_listing import find_idle
+from timetier.cluster.catalog import expiry_counts
+from timetier.cluster.catalog.timeline_listing import find_idle
 from timetier.cluster.config.model import LOCAL_CONFIG
 from timetier.cluster.placement import static_map
 from timetier.cluster.placement.static_map import load_map
@@ -310,7 +310,7 @@ def test_a_file_is_loaded_and_loading_it_again_changes_nothing(shell: Shell) -> 
 
 
 def test_a_file_of_which_nothing_can_be_loaded_is_no_success(shell: Shell) -> None:
-    (shell.folder / "noise.jsonl").write_bytes(b"\xff\n{\n")
+    (shell.folder / "noise.jsonl").write_bytes(b"noise\n{\n")
     report = shell.quick("load", "noise.jsonl", "--owner", "who", "--time", "at", status=1)
     assert (report["rows"], report["rejected"]) == (2, 2)
 

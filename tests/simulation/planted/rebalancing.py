@@ -36,7 +36,7 @@ BUGS = [
     Bug(
         "one sealed replica suffices",
         "what was chosen is known by a majority of sealed replicas only",
-        [Edit("BucketCopy._majority_lists", "if len(lists) > len(nodes) // 2 and", "if lists and")],
+        [Edit("BucketCopy._majority_lists", "if is_majority(len(lists), len(nodes)) and", "if lists and")],
         plans="moves",
         schedule="test_a_copy_from_a_replica_that_was_behind_is_completed_from_a_majority",
     ),
@@ -203,6 +203,24 @@ BUGS = [
         "no call fails because whoever moves buckets has died",
         [Edit("finish_steps", "if rebalancing == seen and", "if False and")],
         plans="dead movers",
+    ),
+    Bug(
+        "a seal waits for all groups",
+        "a handover needs only its own groups, and that of the placement log",
+        [Edit("Mover._urgent_groups", "rebalancing, rebalancing.span", "rebalancing, slice(None)")],
+        plans="group down in moves",
+    ),
+    Bug(
+        "calls wait for a sealed bucket",
+        "calls for a sealed bucket fail at once while its new group is down",
+        [Edit("RequestBatch.retry_outcome", "self._unserved.add(index)", "pass")],
+        plans="group down in moves",
+    ),
+    Bug(
+        "a time-out alone blames a group",
+        "a group that answers its probe is never down",
+        [Edit("Outages.timed_out", "if self.silent_s(group) >= overdue_s:", "if True:")],
+        plans="group down in moves",
     ),
     # ---- blocks between cold groups
     Bug(

@@ -9,7 +9,6 @@ from typing import Any
 
 from timetier.cluster.client.batches import Batch
 from timetier.cluster.client.table import with_unit
-from timetier.cluster.client.table_unit import TableUnit
 from timetier.cluster.errors import (
     Expired,
     InvalidRequest,
@@ -31,9 +30,11 @@ from timetier.cluster.keys import (
 from timetier.cluster.messages import DELETE, ERASE, PUT, WIPE
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.fences import NO_ITEM_KEY
+from timetier.cluster.transport.table_unit import TableUnit
 
 from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.expiry import EXPIRED_WRITE
+from ..checks.independence import check_error
 from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
 from ..histories.history import (
     Arguments,
@@ -560,6 +561,8 @@ class Session:
     def _failed(self, operation: Operation, error: TimeTierError) -> Result:
         self.refused += 1
         self._world.checks.objects.call_failed(operation, error)
+        if self._world.plan.shape.group_down:
+            check_error(self._world.plan.shape, error, self._world.report)
         if not isinstance(error, Unavailable):
             self._world.report(
                 "errors say what happened",
