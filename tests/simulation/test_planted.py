@@ -24,7 +24,7 @@ from .planted.trials import try_plan, try_schedule
 from .runner import run_plan
 
 EASY, ITS_CHECK = "flush in place left out", "answers after the fsync"  # found by the first write of any seed
-MAJORITY = "majority = self._replicas // 2 + 1"
+MAJORITY = "majority = majority_of(self._replicas)"
 
 
 def test_bugs_have_distinct_names_and_known_plans() -> None:
@@ -44,7 +44,7 @@ def test_a_bug_is_taken_back() -> None:
 
 
 def test_an_edit_survives_a_change_of_layout() -> None:
-    edit = Edit("Votes.verdict", "majority=self._replicas//2\n    + 1", "majority = 1")
+    edit = Edit("Votes.verdict", "majority=majority_of(\n    self._replicas)", "majority = 1")
     assert Bug("", "", [edit]).sources() == BY_NAME["read from one replica"].sources()
 
 
@@ -55,10 +55,10 @@ def test_an_edit_survives_a_change_of_layout() -> None:
         (Edit("Votes.verdict", "majority", "1"), "times in Votes.verdict"),
         (Edit("FormerClass.verdict", MAJORITY, "majority = 1"), "there is no function"),
         (Edit("Votes.former_method", MAJORITY, "majority = 1"), "there is no function"),
-        (Edit("Votes.verdict", "former_name = self._replicas // 2 + 1", "former_name = 1"), "is not in"),
+        (Edit("Votes.verdict", "former_name = majority_of(self._replicas)", "former_name = 1"), "is not in"),
         (Edit("Votes.verdict", MAJORITY, "majority ="), "does not fit in"),
-        (Edit("Votes.verdict", "// 2 + 1", "// no_such_name"), "unknown name 'no_such_name'"),
-        (Edit("Votes.verdict", "// 2 + 1", "// self.no_such_name"), "unknown name 'no_such_name'"),
+        (Edit("Votes.verdict", "majority_of(self._replicas)", "no_such_name"), "unknown name 'no_such_name'"),
+        (Edit("Votes.verdict", "majority_of(self._replicas)", "self.no_such_name"), "unknown name 'no_such_name'"),
     ],
 )
 def test_an_edit_that_does_not_fit_is_an_error_that_names_its_bug(edit: Edit, reason: str) -> None:
