@@ -18,6 +18,7 @@ from timetier.cluster.support.compiled_sources import COMPILED
 ROOT = Path(__file__).parent.parent
 
 
+@pytest.mark.full
 @pytest.mark.native
 def test_its_steps_install_the_compiled_modules_and_its_command_serves(tmp_path: Path) -> None:
     recipe = (ROOT / "Dockerfile").read_text()

@@ -65,6 +65,7 @@ def output_of():
         yield run
 
 
+@pytest.mark.full
 def test_after_a_limit_in_duckdb(output_of):
     output_of(BLOCKING.format(is_whole=True, read=READS["duckdb"]) + "store.close()")
 
