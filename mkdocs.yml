@@ -81,6 +81,7 @@ nav:
       - Architecture: internals/architecture.md
       - Glossary: internals/glossary.md
       - Design: internals/design.md
+      - Inner limits: internals/inner-limits.md
       - The protocol by example: internals/protocol-by-example.md
       - Safety rules: internals/safety-rules.md
       - Changing a format: internals/changing-formats.md
