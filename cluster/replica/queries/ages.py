@@ -22,6 +22,7 @@ from ...timelines.deleted_spans import is_deleted
 from ..state.core import Core
 from ..state.engine import NAME
 from ..state.link_index import LinkIndex, TableLinks
+from ..state.loops import is_newest
 from ..state.row_kinds import ITEM, LOG, Trait, having
 from ..state.rows import VERSION_BYTES, TimelineMeta, meta_key, prefix_end, row_head_of, version_of
 from ..state.sink_bounds import table_prefix
@@ -293,7 +294,7 @@ class _Rows:
                         return seen, name[1:]
                     self._begin(item)
                 seen += 1 + len(row) // _ROW_BYTES if has_parts else 1
-                if self._census is None or version_of(name) <= self._state.chosen:
+                if self._census is None or is_newest(item, version_of(name), self._state.chosen, b""):
                     self._newest = name, row
                 self._nbytes += len(name) + len(row)
             if not is_full:

@@ -22,6 +22,7 @@ from ...messages import DELETE
 from .bucket_summaries import NO_SUMMARY, TableSummary
 from .core import Core
 from .link_directory import DirectoryLinks, Head, decode_head, head_key, owner_hash_of
+from .loops import is_newest
 from .rows import (
     VERSION_BYTES,
     decode_record,
@@ -288,7 +289,7 @@ class LinkIndex:
         newest: _Row | None = None
         for name, row in self.core.engine.scan(prefix, prefix_end(prefix)):
             key, entry = name[len(prefix) : -VERSION_BYTES], version_of(name)
-            if entry <= system.chosen:  # rows come oldest version first
+            if is_newest(key, entry, system.chosen, b""):  # so far: rows come oldest version first
                 if newest is not None and newest.key != key:
                     yield newest
                 newest = _Row(key, entry, row)

@@ -42,6 +42,7 @@ from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex
+from ..state.loops import is_newest
 from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix, written_of
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
@@ -270,7 +271,7 @@ class Appends:
         for key, version, row in walk.rows():
             if version > timeline.chosen:
                 seen = 0  # the walk can't record a run across an open entry
-            elif key != hidden:
+            elif is_newest(key, version, timeline.chosen, hidden):
                 if kind_of(row) == PUT and not timeline.hides(key, version):
                     walk.sees(key)
                     return key
