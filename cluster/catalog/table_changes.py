@@ -10,7 +10,8 @@ Why nothing is missed:
 * A new position (at the start, after a gap in the journal, in a new incarnation) says nothing of what came before it.
   So it counts only after a *scan* of that replica's timelines. If a majority of other journals is read to its end, the
   scan has only the open entries to add, and the caller sees nothing of it. Else it tells all: a restart.
-* Buckets move past the journals. So those that have moved are scanned, and each move ends in a restart.
+* Buckets move past the journals. So those that have moved are scanned, and each move ends in a restart. A replica
+  that has yet to copy some puts off its scan.
 * A storage group without a majority keeps its positions, and a timeline in quarantine stays in the cursor. The others
   go on, but no page says that it is the last.
 """
@@ -42,7 +43,7 @@ from ..messages import (
 )
 from ..messages.owners import MAX_UNREAD
 from ..placement.rebalancing import Rebalancing, moving_buckets
-from ..scripting.bucket_ownership import MOVE_ATTEMPTS, await_move, groups_in_use, seems_down, versions_query
+from ..scripting.bucket_ownership import await_move, despite_moves, groups_in_use, seems_down, versions_query
 from ..scripting.effects import Script, Sleep, side_by_side
 from ..scripting.replicas import OF_CLIENTS, Query, ask_each, majority_among, settle
 from ..scripting.view import View
@@ -55,6 +56,7 @@ _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
 _SETTLE_S = 5.0
 _CURSOR_BYTES = 1 << 20
+_IN_QUARANTINE = "has a changed timeline in quarantine: `timetier status` names it"
 _HAS_UNREAD = "?"  # after the cluster's id: an earlier release, which would drop `unread`, restarts instead
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -180,18 +182,21 @@ def read_changes(
     cursor = _Cursor(table, "", 0, {}) if text is None else _decoded(text, table, view)
     # A restored cluster has other versions of the records, and may have erasures that the caller has yet to learn of.
     erasures_in = {view.routing.topology.cluster_id: erasures} if text is None else {cursor.cluster: cursor.erasures}
-    restart, failures = False, 0
-    while True:
-        topology = view.routing.topology
-        growth = topology.growth
-        ended = 0 if growth is None else None if growth.is_under_way else growth.version
-        if cursor.cluster != topology.cluster_id or ended not in (None, cursor.placed):
-            cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
-            cursor.erasures = erasures_in.get(topology.cluster_id, 0)
-        placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
-        is_first = not cursor.places
-        is_behind_move = growth is not None and growth.is_under_way and not _scan_moved(view, cursor, growth)
-        try:
+    restart, failures = False, -1
+
+    def attempt() -> Script[FoundChanges]:
+        nonlocal cursor, restart, failures
+        failures += 1
+        while True:
+            topology = view.routing.topology
+            growth = topology.growth
+            ended = 0 if growth is None else None if growth.is_under_way else growth.version
+            if cursor.cluster != topology.cluster_id or ended not in (None, cursor.placed):
+                cursor, restart = _Cursor(table, topology.cluster_id, ended or 0, {}), True
+                cursor.erasures = erasures_in.get(topology.cluster_id, 0)
+            placed = ended if growth is None or growth.done else None  # with new groups, a move may begin at any time
+            is_first = not cursor.places
+            is_behind_move = growth is not None and growth.is_under_way and not _scan_moved(view, cursor, growth)
             found = yield from _round(view, cursor, partitions, placed, failures, pages * PAGE_TIMELINES)
             if found is None:
                 cursor.cluster = ""  # the next attempt restarts
@@ -199,18 +204,15 @@ def read_changes(
             told = yield from _chosen_versions(view, found.seen)
             if found.problem and not (found.more or any(told.values())):
                 raise found.problem
-        except Unavailable as error:
-            failures += 1
-            if failures == MOVE_ATTEMPTS or view.closing or error.group:
-                raise
-            yield from await_move(view, failures)
-            continue
-        cursor.places = found.places
-        if not is_first:  # else it has only taken positions
-            owner_at = len(timeline_key(table, b"", topology.buckets))
-            versions = {key[owner_at:]: version for key, version in told.items() if version}
-            more = found.more or is_behind_move or bool(found.problem)
-            return FoundChanges(versions, _encoded(cursor), more, restart, found.seen, found.is_moving, cursor.erasures)
+            cursor.places = found.places
+            if not is_first:  # else it has only taken positions
+                break
+        owner_at = len(timeline_key(table, b"", topology.buckets))
+        versions = {key[owner_at:]: version for key, version in told.items() if version}
+        more = found.more or is_behind_move or bool(found.problem)
+        return FoundChanges(versions, _encoded(cursor), more, restart, found.seen, found.is_moving, cursor.erasures)
+
+    return (yield from despite_moves(view, attempt))
 
 
 def _scan_moved(view: View, cursor: _Cursor, growth: Rebalancing) -> bool:
@@ -308,6 +310,7 @@ def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int
     """Add the answers of one storage group to a round."""
     places = found.places
     scanned = [one for node, one in answers.items() if one.is_whole and not (places[node].scan or one.unread)]
+    copying = [node for node, one in answers.items() if one.is_whole and places[node].scan and one.listed is None]
     is_covered = sum(not answer.more for answer in scanned) >= majority
     for node, answer in answers.items():
         place = places[node] if answer.is_whole else _Place()
@@ -320,12 +323,13 @@ def _take_answers(found: _Round, answers: dict[str, TableChanges], majority: int
             scan = listed.next if listed.next < end else b""
         unread = place.unread if answer.unread is None else answer.unread
         places[node] = _Place(answer.reached, scan, place.scan_end if scan else 0, unread)
-    unfinished = [node for node, answer in answers.items() if answer.more or places[node].scan]
-    if sum(not (node in unfinished or places[node].unread) for node in answers) < majority:
+    unfinished = [node for node, one in answers.items() if one.more or (places[node].scan and node not in copying)]
+    blocked = dict.fromkeys(copying, "is still copying buckets that have moved to it")
+    blocked |= {node: _IN_QUARANTINE for node in answers if places[node].unread}
+    if sum(not (node in unfinished or node in blocked) for node in answers) < majority:
         found.more |= bool(unfinished)
-        if blocked := [node for node in answers if places[node].unread]:
-            why = f"{blocked[0]} has a changed timeline in quarantine: `timetier status` names it"
-            found.problem = Unavailable(why)
+        if blocked and not found.problem:  # a group that is down tells more
+            found.problem = Unavailable(" ".join(min(blocked.items())))
 
 
 def _chosen_versions(view: View, seen: dict[str, list[_Seen]]) -> Script[dict[bytes, int]]:

@@ -25,6 +25,9 @@ from ..support.lazy_numpy import np, npt
 from .bucket_set import BucketSet
 from .static_map.map import StaticMap
 
+FIRST_BATCH = 8
+LEAST_BATCHES = 64  # per rebalancing, so that fewer than one call in a hundred meets a sealed bucket
+
 
 class Rebalancing(msgspec.Struct, frozen=True):
     """One state of a change of the number of storage groups.
@@ -108,6 +111,11 @@ def _moving(static_map: StaticMap, low: int, high: int) -> npt.NDArray[np.uint32
     buckets = np.flatnonzero(static_map.owners(low) != static_map.owners(high)).astype(np.uint32)
     buckets.flags.writeable = False
     return buckets
+
+
+def largest_batch(moving: int) -> int:
+    """Return how many of all `moving` buckets are handed over at once, at most."""
+    return max(FIRST_BATCH, moving // LEAST_BATCHES)
 
 
 def groups_of_moves(static_map: StaticMap, rebalancing: Rebalancing, span: slice) -> list[int]:

@@ -20,7 +20,7 @@ from ..errors import InvalidRequest
 from ..keys import PERMUTATIONS, bucket_of, buckets_of, first_replicas, priority
 from ..support.lazy_numpy import np, npt
 from .cold_rebalancing import BY_THE_MAP
-from .rebalancing import groups_of_moves, moving_buckets, owners_during
+from .rebalancing import largest_batch, moving_buckets, owners_during
 from .static_map import load_map
 from .static_map.map import StaticMap
 from .topology import TablePolicy, Topology
@@ -132,17 +132,24 @@ class Routing:
         return self._storage_owners[first:end]
 
     @cached_property
-    def batch(self) -> frozenset[int]:
-        """The buckets that move next. They may be sealed already, which no topology says."""
-        if (growth := self.topology.growth) is None:
-            return frozenset()
-        return frozenset(moving_buckets(self.static_map, growth.low, growth.high)[growth.span].tolist())
+    def handovers(self) -> dict[int, tuple[int, ...]]:
+        """The buckets that may be between two groups, each with the groups that it then needs, its owner first.
 
-    @cached_property
-    def batch_groups(self) -> list[int]:
-        """The storage groups that the handover of `batch` needs: its own, and group 0 for the placement log."""
-        growth = self.topology.growth
-        return [] if growth is None else sorted({0, *groups_of_moves(self.static_map, growth, growth.span)})
+        Those of the batch may be sealed already, which no topology says, and need group 0 for the placement log. Those
+        of the batch before may still have to be copied.
+        """
+        if (growth := self.topology.growth) is None or not growth.is_under_way:
+            return {}
+        moving, span = moving_buckets(self.static_map, growth.low, growth.high), growth.span
+        low, high = self.static_map.owners(growth.low), self.static_map.owners(growth.high)
+        reach = max(growth.batch, largest_batch(len(moving)))
+        first = max(0, growth.moved - reach)
+        near = moving[first : growth.moved + reach]  # on both sides, since the move may have turned
+        found: dict[int, tuple[int, ...]] = {}
+        for at, (bucket, *pair) in enumerate(np.stack([near, low[near], high[near]], axis=1).tolist(), first):
+            owner, other = reversed(pair) if at < growth.moved else pair
+            found[bucket] = (owner, other, 0) if span.start <= at < span.stop else (owner, other)
+        return found
 
     # ------------------------------------------------------------ nodes
 

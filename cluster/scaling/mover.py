@@ -4,7 +4,9 @@
     sealed    the old groups stop serving it; the new ones copy the rest from a majority of them
     moved     the new groups serve it
 
-While calls wait for a batch, only the groups that give or take its buckets are needed, and the log's.
+While calls wait for a bucket, only its two groups are needed, and the log's. So a batch of more than two groups counts
+as moved after `LONGEST_SEAL_S` in any case. That is safe, since a replica serves no bucket before it has copied it
+(`replica/upkeep/handover.py`): each pair of groups then completes its own buckets.
 
 A mover has no state of its own: it reads the log before each step, and each step is safe to repeat. So it can be
 killed at any instant, and several of them at once do no harm.
@@ -12,6 +14,7 @@ killed at any instant, and several of them at once do no harm.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
@@ -19,15 +22,18 @@ from dataclasses import dataclass
 import msgspec
 
 from ..carriers.base import Carrier
+from ..gates import Gate
 from ..messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
 from ..node_names import group_of
-from ..placement.rebalancing import Rebalancing, groups_of_moves, moving_buckets
+from ..placement.rebalancing import FIRST_BATCH, Rebalancing, groups_of_moves, largest_batch, moving_buckets
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.view import View
 from ..support.majority import majority_of
 from .placement_log import read_rebalancing, write_rebalancing
 
+HANDOVERS_BY_PAIRS = Gate(7)  # a replica of 0.8 may rejoin from peers that have both yet to copy a bucket
+LONGEST_SEAL_S = 1.0
 CALL_S = 1.0  # all queries are answered at once, and may be repeated
 COUNT_S = 3.0  # for a slice of a bucket's timelines, which is background work
 QUIET_S = 0.1
@@ -36,7 +42,6 @@ HASTY_S = 0.075  # replaces both at first: calls to a sealed batch are waiting, 
 LONGEST_POLL_S = 0.2
 REPEAT_SEAL_S = 1.0  # while a batch stays sealed
 STALL_CHECK_S = 0.5  # between two reads of the log by `finish_steps`; a batch is normally sealed for a tenth of that
-LEAST_BATCHES = 64  # per rebalancing, so that fewer than one call in a hundred meets a sealed bucket
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +55,7 @@ class MoveSettings:
     """
 
     sealed_s: float = 0.15
-    first_batch: int = 8
+    first_batch: int = FIRST_BATCH
     most_buckets: int = 4_096
     few: int = 100
     poll_s: float = 0.01
@@ -75,7 +80,8 @@ class Mover:
         self._sealed_at: float | None = None
         self._sealed_s: deque[float] = deque(maxlen=8)  # how long the last batches were sealed
         self._seal: Rebalancing | None = None  # the last one announced, which the view's topology may be far behind
-        self._untold: list[int] = []  # the groups that the last `announce` has left out
+        self._untold: list[int] = []  # the groups that the last `announce` has left out, or has given up
+        self._deadline = math.inf  # from then on, the handover of the last state waits for no group
         self._log_version = 0  # of the log's timeline, after the last state that this mover has read or written
 
     def read(self) -> Script[Rebalancing | None]:
@@ -94,19 +100,24 @@ class Mover:
 
     def announce(self, rebalancing: Rebalancing) -> Script[None]:
         """Send a state to the groups that calls wait for, until a majority of each has applied it."""
-        groups = self._urgent_groups(rebalancing)
+        urgent = self._urgent_groups(rebalancing)
+        groups = self._groups(rebalancing) if urgent is None else urgent
+        if len(urgent or ()) <= 2 or not HANDOVERS_BY_PAIRS.is_open(self._view.routing.topology.cluster_version):
+            self._deadline = math.inf
+        elif self._seal is None or rebalancing.version != self._seal.version + 1:
+            self._deadline = self._view.now() + LONGEST_SEAL_S
         self._untold = [group for group in self._groups(rebalancing) if group not in groups]
+        apply = ApplyRebalancing(rebalancing)
         if rebalancing.sealed:
             self._seal = rebalancing
             # The owners first: until they are sealed, the others' queries to them would fail, and be retried after a
             # pause.
             targets = self._targets(rebalancing)
-            yield from self._query_groups(
-                [group for group in groups if group not in targets], ApplyRebalancing(rebalancing), _is_pong
-            )
+            sources = [group for group in groups if group not in targets]
+            yield from self._query_groups(sources, apply, _is_pong, self._deadline)
             groups = [group for group in groups if group in targets]
         self._adapt_batch_size(rebalancing)
-        yield from self._query_groups(groups, ApplyRebalancing(rebalancing), _is_pong)
+        self._untold += yield from self._query_groups(groups, apply, _is_pong, self._deadline)
 
     def announce_to_others(self, rebalancing: Rebalancing) -> Script[None]:
         """Do the same for all other groups, once no call waits. So no batch is sealed while a group is down."""
@@ -122,16 +133,19 @@ class Mover:
         moving = len(moving_buckets(self._view.routing.static_map, rebalancing.low, rebalancing.high))
         left = rebalancing.left_of(moving)
         if rebalancing.sealed:
-            yield from self._wait(rebalancing, lambda answer: answer.ready)
+            yield from self._wait(rebalancing, self._targets(rebalancing), lambda answer: answer.ready)
             following = self._moved(rebalancing, left - rebalancing.batch)
         elif rebalancing.batch:
+            if len(rebalancing.turns) > 1:  # only those who have copied a bucket can give it back
+                groups = groups_of_moves(self._view.routing.static_map, rebalancing, rebalancing.span)
+                yield from self._wait(rebalancing, groups, lambda answer: not answer.missing)
             began_s = self._view.now()
 
             def is_near(answer: Arrived) -> bool:
                 # Under heavy writes a copy never gets that close, so the threshold doubles each second.
                 return 0 <= answer.behind <= self._settings.few * 2 ** min(30.0, self._view.now() - began_s)
 
-            yield from self._wait(rebalancing, is_near)
+            yield from self._wait(rebalancing, self._targets(rebalancing), is_near)
             following = msgspec.structs.replace(rebalancing, version=rebalancing.version + 1, sealed=True)
         elif left:
             following = msgspec.structs.replace(
@@ -194,7 +208,7 @@ class Mover:
             elif sealed_s < max(self._settings.sealed_s, 1.5 * least_s):
                 factor = 4 if sealed_s < self._settings.sealed_s / 2 else 2
                 moving = len(moving_buckets(self._view.routing.static_map, rebalancing.low, rebalancing.high))
-                most = max(self._settings.first_batch, moving // LEAST_BATCHES)
+                most = max(self._settings.first_batch, largest_batch(moving))
                 self._buckets = min(self._most_buckets, most, factor * self._buckets)
 
     # ------------------------------------------------------------ waiting
@@ -203,19 +217,19 @@ class Mover:
         """Return the groups that take part. At the end, empty ones are removed."""
         return list(range(min(rebalancing.high, self._view.routing.topology.storage_groups)))
 
-    def _urgent_groups(self, rebalancing: Rebalancing) -> list[int]:
-        """Return the groups of a sealed batch, or of the buckets that have just moved; else all, if it is news."""
+    def _urgent_groups(self, rebalancing: Rebalancing) -> list[int] | None:
+        """Return the groups of a sealed batch, or of the buckets that have just moved. None: other news, for all."""
         routing = self._view.routing
         states = filter(None, (routing.topology.growth, self._seal))
         known = max(states, key=lambda state: state.version, default=None)
         if rebalancing.sealed:
             return groups_of_moves(routing.static_map, rebalancing, rebalancing.span)
         if rebalancing.done:  # once that is published, empty groups are removed
-            return self._groups(rebalancing)
+            return None
         if known is not None and known.version >= rebalancing.version:
             return []
         moved = rebalancing.moved_since(known)
-        return groups_of_moves(routing.static_map, rebalancing, moved) or self._groups(rebalancing)
+        return groups_of_moves(routing.static_map, rebalancing, moved) or None
 
     def _targets(self, rebalancing: Rebalancing) -> list[int]:
         """Return the groups that the batch moves to."""
@@ -224,16 +238,16 @@ class Mover:
         owners = static_map.owners(rebalancing.goal)
         return sorted({int(group) for group in owners[batch]})
 
-    def _wait(self, rebalancing: Rebalancing, is_done: Callable[[Arrived], bool]) -> Script[None]:
-        """Wait until a majority of each group that the batch moves to satisfies `is_done`."""
-        targets = self._targets(rebalancing)
+    def _wait(self, rebalancing: Rebalancing, groups: list[int], is_done: Callable[[Arrived], bool]) -> Script[None]:
+        """Wait until a majority of each of some groups satisfies `is_done`, or a sealed batch can wait no longer."""
 
         def is_good(answer: object) -> bool:
             if not isinstance(answer, Arrived) or answer.version < rebalancing.version:
                 return False
             return answer.version > rebalancing.version or is_done(answer)  # the log has advanced without this mover
 
-        yield from self._query_groups(targets, AskArrived(), is_good, seal=rebalancing if rebalancing.sealed else None)
+        deadline, seal = (self._deadline, rebalancing) if rebalancing.sealed else (math.inf, None)
+        yield from self._query_groups(groups, AskArrived(), is_good, deadline, seal)
 
     def _repeat_seal(self, seal: Rebalancing) -> Script[None]:
         """Send a sealed state to all replicas of its groups once more, also to those that have failed.
@@ -241,7 +255,7 @@ class Mover:
         No topology carries it. And the majority that has applied it may not do for the copy: one of them may have lost
         its data, or have stopped since. Then the batch waits for a replica that has missed the announcement.
         """
-        nodes = [node for group in self._urgent_groups(seal) for node in self._view.routing.storage_nodes(group)]
+        nodes = [node for group in self._urgent_groups(seal) or () for node in self._view.routing.storage_nodes(group)]
         yield [Call(node, ApplyRebalancing(seal), CALL_S, QUIET_S, SILENCE_S) for node in nodes]
 
     def _wait_for_all(self, rebalancing: Rebalancing) -> Script[bool]:
@@ -275,12 +289,14 @@ class Mover:
         groups: Collection[int],
         query: Message,
         is_good: Callable[[object], bool],
+        deadline: float = math.inf,
         seal: Rebalancing | None = None,
-    ) -> Script[None]:
+    ) -> Script[list[int]]:
         """Ask the storage nodes of some groups until a majority of each has given a good answer.
 
         Nodes that failed are left out while there are enough others; the last one of a group gets a little more time.
-        `seal`: a state that is repeated while this lasts.
+        `seal`: a state that is repeated while this lasts. Return the groups without such a majority at the `deadline`;
+        each is asked at least once.
         """
         topology = self._view.routing.topology
         nodes = {group: [topology.storage_node(group, r) for r in range(topology.storage_replicas)] for group in groups}
@@ -288,7 +304,7 @@ class Mover:
         good: set[str] = set()
         enough_at: float | None = None
         began_s, quiet_s, silence_s = self._view.now(), HASTY_S, HASTY_S
-        repeat_at = began_s + REPEAT_SEAL_S
+        repeat_at, has_asked = began_s + REPEAT_SEAL_S, False
         while True:
             short = [group for group in groups if len(good.intersection(nodes[group])) < majority]
             waiting = [node for group in groups for node in nodes[group] if node not in good]
@@ -297,6 +313,8 @@ class Mover:
                 enough_at = enough_at or self._view.now()
                 if not healthy or self._view.now() >= enough_at + self._settings.late_s:
                     break
+            elif has_asked and self._view.now() >= deadline:
+                return short
             elif seal is not None and self._view.now() >= repeat_at:
                 yield from self._repeat_seal(seal)
                 repeat_at = self._view.now() + REPEAT_SEAL_S
@@ -304,6 +322,7 @@ class Mover:
                 healthy if not short or all(_are_enough(nodes[g], good, healthy, majority) for g in short) else waiting
             )
             answers = yield [Call(node, query, CALL_S, quiet_s, silence_s) for node in asked]
+            has_asked = True
             for node, answer in zip(asked, answers, strict=True):
                 if isinstance(answer, Arrived):
                     self._copied[node] = answer.copied_bytes
@@ -319,6 +338,7 @@ class Mover:
             poll_s = max(self._settings.poll_s, min((self._view.now() - began_s) / 4, LONGEST_POLL_S))
             yield Sleep(poll_s if len(good) < sum(map(len, nodes.values())) else 0)
         self.reason = ""
+        return []
 
 
 def _is_pong(answer: object) -> bool:

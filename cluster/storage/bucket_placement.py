@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ..errors import TimeTierError
+from ..errors import TimeTierError, Unavailable
 from ..placement.rebalancing import GroupShare, Rebalancing, moving_buckets, share_of
 from ..replica.paxos.member import VOTING
 from ..replica.replica import Replica
@@ -39,6 +39,7 @@ RETRY_S = 0.1
 LEAVE_S = 0.3  # after this, sealing no longer pauses: the mover waits, and reads of the batch take the slow path
 # A replica that has missed a move holds the names of all timelines that it copies at once, so it takes them in parts.
 LATE_PARTS, LEAST_LATE_BUCKETS = 64, 8
+GROUPS_AT_ONCE = 8  # from which sealed buckets are copied; each may send some megabytes at a time
 
 _OVER = object()
 
@@ -58,6 +59,7 @@ class BucketPlacement:
         self._life = life
         self._latest = node.topology.growth
         self._changed = asyncio.Event()
+        self._completing: dict[int, asyncio.Task[Exception | None]] = {}  # by old group
         self._preparing = asyncio.Lock()
         self._tokens = TokenBucket(0.0, node.now())
 
@@ -161,29 +163,57 @@ class BucketPlacement:
         """Run one round: complete what was sealed, else preview."""
         handover = replica.handover
         version, wanted = handover.version, handover.wanted()
-        step, topology = self._steps.of(replica), self._node.topology
-        nodes = {
-            group: [topology.storage_node(group, number) for number in range(topology.storage_replicas)]
-            for group in set(wanted.values())
-        }
-        late = [(bucket, group) for bucket, group in wanted.items() if bucket not in handover.share.coming]
+        sealed: dict[int, list[int]] = {}
+        for bucket, group in wanted.items():
+            if handover.is_sealed or bucket not in handover.share.coming:
+                sealed.setdefault(group, []).append(bucket)
+        if sealed or self._completing:
+            await self._complete(replica, sealed)
+            return
+        nodes = {group: self._nodes_of(group) for group in set(wanted.values())}
+        copy = BucketCopy(self._charged(replica), self._node.now, nodes, wanted, partial(self._throttle, replica))
+        behind = await self._node.drive(TASK, copy.preview(version))
+        self._steps.of(replica)(lambda r: r.handover.record_comparison(version, behind, self._node.now()))
+        if behind > FEW:
+            await self._pause(ROUND_S)
+            return
+        while self._life.replica is replica and not (handover.wants_comparison or self._changed.is_set()):
+            self._node.tasks.note_progress(TASK)  # the move may be paused
+            await self._pause(POLL_S)
+
+    async def _complete(self, replica: Replica, sealed: dict[int, list[int]]) -> None:
+        """Copy sealed buckets from each old group by itself, so that one that is down holds up no other.
+
+        Return when one of these copies has ended, or there is a new state. The others go on.
+        """
+        running = self._completing
+        for group in sorted(sealed.keys() - running.keys())[: GROUPS_AT_ONCE - len(running)]:
+            completion = self._complete_from(replica, replica.handover.version, group, sealed[group])
+            running[group] = self._node.tasks.spawn(TASK, completion)
+        while not (self._changed.is_set() or any(task.done() for task in running.values())):
+            await asyncio.wait(running.values(), timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
+        errors = [running.pop(group).result() for group in list(running) if running[group].done()]
+        if error := next(filter(None, errors), None):
+            raise error
+
+    async def _complete_from(self, replica: Replica, version: int, group: int, buckets: list[int]) -> Exception | None:
+        """Return its error, for the task that repeats the copy. A later state of the rebalancing is none."""
+        coming, nodes = replica.handover.share.coming, {group: self._nodes_of(group)}
+        late = [bucket for bucket in buckets if bucket not in coming]
         size = max(LEAST_LATE_BUCKETS, len(late) // LATE_PARTS)
-        for first in range(0, len(late), size):
-            part = dict(late[first : first + size])
-            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, part).complete(version))
-        coming = {bucket: group for bucket, group in wanted.items() if bucket in handover.share.coming}
-        if coming and handover.is_sealed:
-            await self._node.drive(TASK, BucketCopy(step, self._node.now, nodes, coming).complete(version))
-        elif coming:
-            copy = BucketCopy(self._charged(replica), self._node.now, nodes, coming, partial(self._throttle, replica))
-            behind = await self._node.drive(TASK, copy.preview(version))
-            step(lambda r: r.handover.record_comparison(version, behind, self._node.now()))
-            if behind > FEW:
-                await self._pause(ROUND_S)
-                return
-            while self._life.replica is replica and not (handover.wants_comparison or self._changed.is_set()):
-                self._node.tasks.note_progress(TASK)  # the move may be paused
-                await self._pause(POLL_S)
+        parts = [late[first : first + size] for first in range(0, len(late), size)]
+        try:
+            for part in filter(None, [*parts, [bucket for bucket in buckets if bucket in coming]]):
+                copy = BucketCopy(self._steps.of(replica), self._node.now, nodes, dict.fromkeys(part, group))
+                await self._node.drive(TASK, copy.complete(version))
+        except Exception as error:
+            return None if isinstance(error, Unavailable) and replica.handover.version > version else error
+        return None
+
+    def _nodes_of(self, group: int) -> list[str]:
+        """Return the replicas of a group, which this node's topology may not have yet."""
+        topology = self._node.topology
+        return [topology.storage_node(group, number) for number in range(topology.storage_replicas)]
 
     def _charged(self, replica: Replica) -> ReplicaStep:
         """Return steps that count as background work."""

@@ -382,11 +382,11 @@ class RequestBatch(ABC, Generic[Q, R]):
         return self.view.routing.storage_groups([self.requests[index].timeline for index in indices])
 
     def _awaited_groups(self) -> list[list[int]]:
-        """Return for each pending request its storage group; if its bucket is sealed, also all that must release it."""
+        """Return for each pending request its storage group; if that refuses it, also those of its handover."""
         routing, awaited = self.view.routing, []
         for index, group in zip(self.pending, self._groups_of(self.pending), strict=True):
-            is_sealed = index in self._unserved and bucket_of(self.requests[index].timeline) in routing.batch
-            awaited.append([group, *routing.batch_groups] if is_sealed else [group])
+            needed = routing.handovers.get(bucket_of(self.requests[index].timeline), ())
+            awaited.append([group, *needed] if index in self._unserved else [group])
         return awaited
 
     def _obstacles(self) -> dict[int, int]:

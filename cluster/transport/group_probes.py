@@ -80,9 +80,9 @@ def _probe(view: View, kind: Callable[[View, bytes], _Probe], group: int) -> Scr
     """Return whether a group answers in time, or no call can need it."""
     routing = view.routing
     buckets = routing.buckets_of_storage_group(group).tolist() if group < routing.topology.storage_groups else []
-    if view.closing or not (buckets or group in routing.batch_groups):
+    if view.closing or not (buckets or any(group in needed for needed in routing.handovers.values())):
         return True
-    bucket = next((one for one in buckets if one not in routing.batch), 0)
+    bucket = next((one for one in buckets if one not in routing.handovers), 0)
     probe = kind(view, Internal.PROBE.in_bucket(bucket, routing.topology.buckets))
     probe.group = group
     try:

@@ -5,7 +5,7 @@ to what arrives in one round trip, and all requests of a message share its cost.
 only add waiting: it measured no better.
 
 Each storage group has its own lane, so a group with problems delays only its own calls. Its buckets that are being
-handed over have a second one. Within a lane a batch may be slow too (it reads from the cold tier, or a node hangs), so
+handed over have further ones. Within a lane a batch may be slow too (it reads from the cold tier, or a node hangs), so
 a call waits for the batch before it no longer than `patience_s`.
 Big calls gain nothing from merging: a few of them are sent in parallel.
 
@@ -472,8 +472,12 @@ class Lane(Generic[Q, R]):
             call.answer.set_result(self._shape.gathered(call.completed, call.parts))
 
 
+LaneKey = int | tuple[int, ...]
+"""A storage group, or the groups of one of `Routing.handovers`."""
+
+
 class Lanes(Generic[Q, R]):
-    """The lanes of a client: `group` for each storage group, and `~group` for its buckets that move next.
+    """The lanes of a client.
 
     `down`: the groups whose batches fail at once, at present.
     """
@@ -492,9 +496,9 @@ class Lanes(Generic[Q, R]):
         self._size_bytes = size_bytes
         self._shape = shape
         self._limits = limits or LaneLimits()
-        self._lanes: dict[int, Lane[Q, R]] = {}
+        self._lanes: dict[LaneKey, Lane[Q, R]] = {}
 
-    async def submit(self, groups: Sequence[int], requests: Q) -> R:
+    async def submit(self, groups: Sequence[LaneKey], requests: Q) -> R:
         """Send requests and return their results. `groups[i]` is the group of the request at index i.
 
         A full queue is an error in the results of its group only: writes to other groups may have succeeded.
@@ -502,7 +506,7 @@ class Lanes(Generic[Q, R]):
         first = groups[0]
         if groups.count(first) == len(groups):
             return await self._submit_part(first, requests)
-        parts: dict[int, list[int]] = {}
+        parts: dict[LaneKey, list[int]] = {}
         for index, group in enumerate(groups):
             parts.setdefault(group, []).append(index)
         shape = self._shape
@@ -512,16 +516,17 @@ class Lanes(Generic[Q, R]):
         results: R = shape.gathered(len(requests), zip(parts.values(), answers, strict=True))
         return results
 
-    def lane(self, group: int) -> Lane[Q, R]:
+    def lane(self, group: LaneKey) -> Lane[Q, R]:
         """Return the lane of one group, for callers with requests of that group only."""
-        if self._down and max(group, ~group) in self._down:  # the refusal must not wait behind batches that hang
+        # A refusal must not wait behind batches that hang.
+        if self._down and (group if isinstance(group, int) else group[0]) in self._down:
             return Lane(self._run_batch, self._limits, shape=self._shape)
         lane = self._lanes.get(group)
         if lane is None:
             lane = self._lanes[group] = Lane(self._run_batch, self._limits, shape=self._shape)
         return lane
 
-    async def _submit_part(self, group: int, requests: Q) -> R:
+    async def _submit_part(self, group: LaneKey, requests: Q) -> R:
         try:
             return await self.lane(group).submit(requests, self._size_bytes(requests))
         except Unavailable as error:

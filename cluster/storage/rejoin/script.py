@@ -17,7 +17,9 @@ from ...messages import (
     NO_LIFE,
     AcceptedList,
     ApplyRebalancing,
+    Arrived,
     AskAccepted,
+    AskArrived,
     AskDigests,
     AskLives,
     Digests,
@@ -206,11 +208,21 @@ class Rejoin:
             if rebalancing is not None:
                 for peer in self._nodes:
                     answers.append((yield from self._ask(peer, ApplyRebalancing(rebalancing))))
-            if not all(isinstance(answer, Pong) for answer in answers):
+            if not all(isinstance(answer, Pong) for answer in answers) or not (yield from self._has_donor(rebalancing)):
                 yield Sleep(RETRY_S)
                 continue
             self._step(lambda replica, known=rebalancing: replica.handover.growth != known or replica.learning.begin())  # type: ignore[misc]
         return True
+
+    def _has_donor(self, rebalancing: Rebalancing | None) -> Script[bool]:
+        """Return whether a peer has copied all buckets that have moved here, which would else be served empty."""
+        if rebalancing is None or rebalancing.done:
+            return True
+        for peer in self._nodes:
+            if isinstance(answer := (yield from self._ask(peer, AskArrived())), Arrived) and not answer.missing:
+                return True
+        self.progress.reason = "waiting until a peer has copied the buckets that have moved to this group"
+        return False
 
     # ---- copy
 

@@ -11,9 +11,9 @@ import pytest
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.cluster.messages import ApplyRebalancing, Arrived, AskArrived, Pong, ReadItems, Write, unpack_i64
-from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
+from timetier.cluster.placement.rebalancing import LEAST_BATCHES, Rebalancing, moving_buckets
 from timetier.cluster.placement.routing import Routing
-from timetier.cluster.scaling.mover import LEAST_BATCHES, Mover
+from timetier.cluster.scaling.mover import Mover
 from timetier.cluster.scaling.placement_log import turned_back, write_rebalancing
 from timetier.cluster.scripting.effects import CallFailed, Sleep
 from timetier.cluster.scripting.view import View

@@ -1,19 +1,20 @@
 """A storage group goes down while a batch of buckets is sealed. Times are virtual."""
 
 import asyncio
+import shutil
 from contextlib import ExitStack, asynccontextmanager
 from itertools import count, islice
 from typing import Any
 
 import pytest
-from clusters.many_groups import play
+from clusters.many_groups import FAULTS, play
 from timetier import Unavailable
 from timetier.cluster.config.defaults import CLIENT_TIMEOUT_S
 from timetier.cluster.keys import bucket_of, timeline_key
 from timetier.cluster.messages import ApplyRebalancing
 from timetier.cluster.placement.rebalancing import Rebalancing, moving_buckets
 from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps, move_buckets
-from timetier.cluster.scaling.placement_log import change, to_groups
+from timetier.cluster.scaling.placement_log import change, to_groups, turned_back
 
 pytestmark = pytest.mark.long
 
@@ -32,8 +33,8 @@ def first_moving(cluster, low):
 
 
 @asynccontextmanager
-async def down_at_seal(cluster, group, *, moved=0, batch=1, mover_dies=False):
-    """Add a storage group. `group` goes down when the batch after `moved` buckets is sealed, until the block ends."""
+async def down_at_seal(cluster, group, *, moved=0, batch=1, mover_dies=False, added=1, fault="silent"):
+    """Add storage groups. `group` goes down when the batch after `moved` buckets is sealed, until the block ends."""
     low, view, is_down = cluster.topology.storage_groups, cluster.connect().view, asyncio.Event()
 
     async def publish(growth):
@@ -42,14 +43,14 @@ async def down_at_seal(cluster, group, *, moved=0, batch=1, mover_dies=False):
     def seen(_, message):
         is_due = isinstance(message, ApplyRebalancing) and message.growth.sealed and message.growth.moved == moved
         if is_due and not is_down.is_set():
-            outage.enter_context(cluster.down(f"storage group {group}"))
+            outage.enter_context(cluster.down(f"storage group {group}", fault))
             is_down.set()
             if mover_dies:
                 tasks[0].cancel()
 
-    cluster.change_topology(storage_groups=low + 1, growth=Rebalancing(0, low, low + 1))
+    cluster.change_topology(storage_groups=low + added, growth=Rebalancing(0, low, low + added))
     await cluster.start()
-    await cluster.run(change(view, to_groups(view.routing, low + 1)))
+    await cluster.run(change(view, to_groups(view.routing, low + added)))
     cluster.seen = seen
     mover = Mover(view, MoveSettings(first_batch=batch, most_buckets=batch))
     tasks = [asyncio.create_task(move_buckets(mover, cluster.client, publish))]
@@ -125,16 +126,122 @@ def test_calls_for_a_sealed_bucket_delay_no_other_owner_even_before_they_time_ou
     play(tmp_path, steps, storage_groups=1, storage_replicas=3)
 
 
-def test_a_batch_that_waits_for_one_of_its_old_groups_names_that_one(tmp_path):
+async def owners_by_pair(cluster, added=1):
+    """Write to an owner in each of the first eight buckets that leave two groups. Return them by old and new group."""
+    static_map, found = cluster.store.view.routing.static_map, dict[tuple[int, int], list[str]]()
+    for bucket in moving_buckets(static_map, 2, 2 + added)[:8].tolist():
+        pair = int(static_map.owners(2)[bucket]), int(static_map.owners(2 + added)[bucket])
+        found.setdefault(pair, []).append(owner := next(owners_in({bucket})))
+        await cluster.table.put(owner, 1, b"before")
+    return found
+
+
+@pytest.mark.parametrize(
+    ("group", "fault", "mover_dies"),
+    [
+        (1, "silent", True),
+        (3, "silent", False),
+        *(pytest.param(1, fault, False, marks=pytest.mark.full) for fault in FAULTS),
+        pytest.param(3, "gone", True, marks=pytest.mark.full),
+    ],
+)
+def test_each_bucket_of_a_batch_needs_only_its_own_two_groups(tmp_path, group, fault, mover_dies):
     async def steps(cluster):
-        batch = first_moving(cluster, 2)[:8]
-        assert {source for _, source in batch} == {0, 1}
-        owner = next(owners_in({bucket for bucket, source in batch if not source}))
+        table, pairs = cluster.table, await owners_by_pair(cluster, added=2)
+        stuck = [owner for pair, owners in pairs.items() if group in pair for owner in owners]
+        free = [owner for pair, owners in pairs.items() if group not in pair for owner in owners]
+        assert stuck and free
+        async with down_at_seal(cluster, group, batch=8, added=2, fault=fault, mover_dies=mover_dies):
+            await table.put_many([(owner, 2, b"meanwhile") for owner in free])
+            doomed = [asyncio.create_task(cluster.timed(table.put(owner, 3, b"x"))) for owner in stuck * 5]
+            for owner in free:
+                await asyncio.sleep(0.5)
+                took_s, version = await cluster.timed(table.put(owner, 3, b"x"))
+                assert version == 3 and took_s < AT_ONCE_S
+            assert {error.group for _, error in await asyncio.gather(*doomed)} == {f"storage group {group}"}
+            for owner in stuck:
+                took_s, error = await cluster.timed(table.timeline(owner))
+                assert took_s < AT_ONCE_S and error.group == f"storage group {group}"
+            assert cluster.store.view.read_outages.down == {group}
+            assert cluster.topology.growth.moved == 8, "no further batch is sealed"
+        for owner in stuck:
+            assert (await table.get(owner, 1)).value == b"before"
+
+    play(tmp_path, steps, storage_groups=2, storage_replicas=3)
+
+
+def test_a_batch_moves_as_a_whole_until_the_upgrade_is_finished(tmp_path):
+    async def steps(cluster):
+        owner = (await owners_by_pair(cluster))[0, 2][0]
+        async with down_at_seal(cluster, 1, batch=8, mover_dies=True):
+            await asyncio.sleep(5)
+            assert not cluster.topology.growth.moved
+        assert await cluster.table.put(owner, 2, b"back") == 2
+
+    play(tmp_path, steps, storage_groups=2, cluster_version=6)
+
+
+def test_a_new_group_that_lacks_buckets_still_tells_its_other_changes(tmp_path):
+    async def steps(cluster):
+        table, pairs = cluster.table, await owners_by_pair(cluster)
+        cursor = None
+
+        async def changed():
+            nonlocal cursor
+            owners = set()
+            for _ in range(20):
+                page = await table.changes(cursor)
+                owners, cursor = owners | {one.owner for one in page.changed}, page.cursor
+                if not page.more:
+                    return owners
+            raise AssertionError("there is more for ever")
+
+        await changed()
+        await table.put(late := pairs[1, 2][0], 2, b"untold")
         async with down_at_seal(cluster, 1, batch=8):
-            assert (await cluster.timed(cluster.table.put(owner, 1, b"x")))[1].group == "storage group 1"
-            took_s, error = await cluster.timed(cluster.table.timeline(owner))
-            assert took_s < AT_ONCE_S and error.group == "storage group 1"
-        assert await cluster.table.put(owner, 1, b"back") == 1
+            assert (await cluster.timed(table.timeline(late)))[1].group == "storage group 1"
+            cursor = (await table.changes(cursor)).cursor  # with a position in the new group's journal
+            await table.put(owner := pairs[0, 2][0], 2, b"meanwhile")
+            page = await table.changes(cursor)
+            assert (owner, 2) in page.changed and page.more
+            cursor = page.cursor
+            with pytest.raises(Unavailable, match="storage group 1 is down"):
+                await changed()
+        assert late in await changed()
+
+    play(tmp_path, steps, storage_groups=2)
+
+
+def test_no_replica_rejoins_from_peers_that_have_yet_to_copy_a_bucket(tmp_path):
+    async def steps(cluster):
+        owner = (await owners_by_pair(cluster))[1, 2][0]
+        async with down_at_seal(cluster, 1, batch=8):
+            await asyncio.sleep(3)
+            await cluster.stop_nodes(name := "storage-2-0")
+            shutil.rmtree(cluster.folder / name)
+            options = {"clock": cluster.now, "flush_in_place_s": 1.0}
+            node = await cluster.start_storage_node(name, may_format=False, may_learn=True, **options)
+            await asyncio.sleep(20)
+            assert node.status()["state"] != "voting", "it would vouch that these buckets are empty"
+        await cluster.ready()
+        assert await cluster.table.count(owner) == 1
+
+    play(tmp_path, steps, storage_groups=2, storage_replicas=3)
+
+
+def test_a_move_is_rolled_back_while_a_new_group_lacks_buckets(tmp_path):
+    async def steps(cluster):
+        pairs, view = await owners_by_pair(cluster), cluster.store.view
+
+        async def publish(growth):
+            cluster.change_topology(growth=growth)
+
+        async with down_at_seal(cluster, 1, batch=8):
+            await cluster.table.put(pairs[0, 2][0], 1, b"meanwhile")
+            await publish(await cluster.run(change(view, turned_back)))
+        assert (await move_buckets(Mover(view), cluster.client, publish)).done
+        assert [await cluster.table.count(owner) for owners in pairs.values() for owner in owners] == [1] * 8
+        assert (await cluster.table.get(pairs[0, 2][0], 1)).value == b"meanwhile"
 
     play(tmp_path, steps, storage_groups=2, storage_replicas=3)
 
@@ -143,7 +250,10 @@ def test_a_bucket_that_is_only_being_copied_needs_no_new_group(tmp_path):
     async def steps(cluster):
         await cluster.begin_move()
         routing = cluster.store.view.routing
-        owner, lost = next(owners_in(routing.batch)), next(owners_in(set(routing.buckets_of_storage_group(1).tolist())))
+        owner, lost = (
+            next(owners_in({first_moving(cluster, 1)[cluster.topology.growth.moved][0]})),
+            next(owners_in(set(routing.buckets_of_storage_group(1).tolist()))),
+        )
         with cluster.down("storage group 1"):
             assert (await cluster.timed(cluster.table.timeline(lost)))[1].group == "storage group 1"
             await cluster.table.put(owner, 1, b"x")
