@@ -163,7 +163,7 @@ tables:                       # policy of each table; names are 1 to 64 of A-Z a
                               # `timetier tables set` replaces a section while the cluster runs, until it is edited
   commits:                    # the sample data set of the package
     timestamp_unit: us        # unit of the timestamps: s, ms, us or ns
-    timestamps: times         # numbers = they are no times, but such as sequence numbers or Snowflake ids
+    timestamps: times         # or numbers, such as sequence numbers or Snowflake ids
     cold_after: 730d          # age at which items sink, from event time or write time, whichever is later
     window: 4y                # event time that a cold block covers; with 1,024 buckets shorter ones would be tiny here
     retention: null           # age at which items expire, longer than cold_after; null = never

@@ -66,7 +66,7 @@ tables: {}                    # <- policies of individual tables, like the one b
 
 default_table:                # policy of all other tables; null = only listed tables exist
   timestamp_unit: us          # unit of the timestamps: s, ms, us or ns
-  timestamps: times           # numbers = they are no times, but such as sequence numbers or Snowflake ids
+  timestamps: times           # or numbers, such as sequence numbers or Snowflake ids
   cold_after: 30d             # age at which items sink, from event time or write time, whichever is later
   window: 30d                 # span of event time that a cold block covers
   retention: null             # age at which items expire; null = never

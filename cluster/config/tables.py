@@ -46,7 +46,7 @@ class TableConfig(Section):
     timestamps: Literal["times", "numbers"] = gated_key(
         CHECKED_UNITS,
         default="times",
-        description="numbers = they are no times, but such as sequence numbers or Snowflake ids, and none is refused",
+        description="times, or numbers such as sequence numbers or Snowflake ids, of which all are accepted",
     )
     cold_after: Duration = Field(
         default=30 * 86_400.0,

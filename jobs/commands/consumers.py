@@ -78,7 +78,7 @@ def retry(table: str, group: str, cluster: ClusterOptions) -> None:
     "--start",
     type=click.Choice(["all", "now"]),
     required=True,
-    help="Hand out all that is there again, or skip all that is not done yet.",
+    help="With `all`, deliver all items again; with `now`, skip all changes that are waiting.",
 )
 @cluster_options
 def reset(table: str, group: str, start: Start, cluster: ClusterOptions) -> None:

@@ -62,7 +62,7 @@ def export(
     for standard output. The file appears complete or not at all.
 
     It has each item of all tiers once, in no order, with all that was written before the command began. At the end the
-    command prints the `timetier load` that takes the file back byte for byte.
+    command prints the `timetier load` that loads the file back byte for byte.
 
     It also prints the --written-since for a next export that misses no write. That time lies two hours back, so the two
     files may have items in common.

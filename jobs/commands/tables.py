@@ -78,7 +78,7 @@ def tables(context: click.Context, cluster: ClusterOptions) -> None:
 @click.option(
     "--timestamps",
     type=click.Choice(["times", "numbers"]),
-    help="With `numbers` they are no times, but such as sequence numbers or Snowflake ids, and none is refused.",
+    help="Pass `numbers` if the timestamps are sequence numbers or Snowflake ids: the table then accepts all.",
 )
 @click.option("--as-configured", is_flag=True, help="Return to the policy of the configuration file.")
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")

@@ -80,7 +80,7 @@ def verify(
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="Instead, go on with what is left of timelines that damaged blocks have left with too few good copies.",
+    help="Instead, rebuild timelines that have too few good copies from the items that are still intact.",
 )
 @only_table
 @rate_option

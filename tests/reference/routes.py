@@ -6,7 +6,6 @@ from typing import Any
 
 from timetier.cluster.http.gateway import openapi
 from timetier.cluster.http.gateway.routes import ROUTES
-from timetier.cluster.http.schema.errors import CODES
 
 from .markup import FOLDER, document, either, paragraph, sentence, span, table
 
@@ -21,7 +20,7 @@ _INTRODUCTION = """\
 
 [openapi.json](openapi.json) describes these routes, and every field of their JSON types, as OpenAPI 3.1. A gateway
 serves it at `/v1/openapi.json`. The [HTTP guide](../guide/http.md) has examples, and [the gateway's page](gateway.md)
-explains retries, event streams and errors.
+explains retries, event streams and [errors](gateway.md#errors).
 
 Send a token in the header `Authorization: Bearer TOKEN`. It needs the right that a route names."""
 _SECTIONS = {
@@ -31,17 +30,23 @@ _SECTIONS = {
     "/v1/tables/{table}/consumers/{group}": "Consumer groups",
 }
 """A route belongs to the last of these that its path begins with."""
-_WRITE_HEADERS = "`If-Match`, `Idempotency-Key`, `Idempotency-Digest`"
+_FOR_WORKERS = """\
+These routes are the steps of `consume` in the Python client, and need the rights `--consume` and `--read` for all
+owners. [openapi.json](openapi.json) describes them:"""
+_SETS = {
+    "write headers": "`If-Match`, `Versions-Of`, `Units-Per-Second`, `Idempotency-Key`, `Idempotency-Digest`",
+    "bounds": "`since`, `before`, `after`, `before_id`, `after_id`, `since_id`",
+}
+"""Parameters that many routes have together."""
 _RESPONSE_HEADERS = """\
 A response with the bytes of a value has these headers; `Content-Range` only in a 206, the response to `Range`. A
 result with a `version` has `ETag` too."""
-_ERRORS = "The body of an error is a `Problem`. Its `code` tells errors with the same status apart."
 _TYPES = """\
 Fields mean what their namesakes in the [Python API](api.md) do. Timestamps are strings. A list in a request has at most
 10,000 elements. A value is in one of `value`, `value_base64` and `value_json`, the last with at most 1 MiB and 32
 levels."""
-_EXPLAINED = ["Change", "Feed", "Items", "Pages", "Problem", "WriteWarning"]
-"""The types with rules that every HTTP client needs, and that the page of the Python API lacks."""
+_EXPLAINED = ["Change", "Problem", "WriteWarning"]
+"""The types with rules that every HTTP client needs, and that the pages of the Python API and the gateway lack."""
 
 
 def page() -> str:
@@ -49,23 +54,26 @@ def page() -> str:
     described = openapi.document(ROUTES)
     operations = [(method, path, one) for path, each in described["paths"].items() for method, one in each.items()]
     parts = [_INTRODUCTION, paragraph(described["info"]["description"])]
+    explained: list[Json] = []
     for prefix, title in _SECTIONS.items():
-        rows = [
-            _operation(f"{method.upper()} …{path.removeprefix(prefix)}", one)
+        routes = {
+            f"{method.upper()} …{path.removeprefix(prefix)}": one
             for method, path, one in operations
             if prefix == max(filter(path.startswith, _SECTIONS), key=len)
-        ]
-        parts += [f"## {title}", f"`…` is `{prefix}`.", table(["request", "right", "meaning", "result"], rows)]
-    parts += ["## Parameters", f"The *write headers* are {_WRITE_HEADERS}."]
-    parts += [_parameters([one for _, _, one in operations], place) for place in ("path", "query", "header")]
+        }
+        parts += [f"## {title}", f"`…` is `{prefix}`."]
+        if title == "Consumer groups":
+            parts.append(paragraph(f"{_FOR_WORKERS} {', '.join(f'`{request}`' for request in routes)}."))
+        else:
+            rows = [_operation(request, one) for request, one in routes.items()]
+            parts.append(table(["request", "right", "meaning", "result"], rows))
+            explained += routes.values()
+    parts += ["## Parameters", paragraph(" ".join(f"The *{name}* are {names}." for name, names in _SETS.items()))]
+    parts += [_parameters(explained, place) for place in ("path", "query", "header")]
     headers = described["paths"]["/v1/links/{link}"]["get"]["responses"]["206"]["headers"]
     parts += ["## Response headers", _RESPONSE_HEADERS]
     parts.append(table(["header", "meaning"], [(f"`{name}`", one["description"]) for name, one in headers.items()]))
-    codes = [
-        (str(status), ", ".join(f"`{code}`" for code, its in CODES.values() if its == status))
-        for status in sorted({status for _, status in CODES.values()})
-    ]
-    parts += ["## Errors", _ERRORS, table(["status", "codes"], codes), "## JSON types", _TYPES]
+    parts += ["## JSON types", _TYPES]
     schemas = described["components"]["schemas"]
     parts += [paragraph(f"**`{name}`**: {schemas[name]['description']}") for name in _EXPLAINED]
     return document(parts)
@@ -77,7 +85,9 @@ def _operation(request: str, operation: Json) -> list[str]:
     if "requestBody" in operation:
         meaning += f" Body: {_content(operation['requestBody'])}."
     if names := ", ".join(f"`{one['name']}`" for one in operation["parameters"] if one["in"] != "path"):
-        meaning += f" [Parameters](#parameters): {names.replace(_WRITE_HEADERS, 'write headers')}."
+        for name, members in _SETS.items():
+            names = names.replace(members, name)
+        meaning += f" [Parameters](#parameters): {names}."
     return [f"`{request}` ({operation['operationId']})", right, meaning, _content(operation["responses"]["200"])]
 
 

@@ -181,7 +181,7 @@ export interface Feed<V> {
   next: string | null;
 }
 
-/** A page of the owners that can be read at present. `next` goes on behind it for all, also for the `missing` ones. */
+/** A page of the owners that can be read at present. The next page does not make up for the `missing` ones. */
 export interface PartialFeed<V> extends Feed<V> {
   missing: { owner: Name }[];
 }

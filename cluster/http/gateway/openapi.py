@@ -45,7 +45,7 @@ _WRITE_HEADERS: dict[str, dict[str, Any]] = {
     types.UNIT_HEADER: {
         **_TEXT,
         "description": "The `per_second` in which a client has converted the request's times, also those of a read. "
-        "The request is refused if the table has another unit; otherwise none of its numbers is.",
+        "If the table has another unit, the request is refused. Otherwise no number is refused for its unit.",
     },
     KEY_HEADER: {
         **_TEXT,
@@ -67,8 +67,8 @@ _RANGE_HEADERS = {
     "If-Range": "The ETag of an earlier response. If the item was written since, Range is ignored.",
 }
 _READ_CONDITIONS = {
-    "If-Match": "ETags. Respond with 412 unless what is read is as it was at one of them.",
-    "If-None-Match": "ETags. Respond with 304 if what is read is as it was at one of them.",
+    "If-Match": "ETags. Respond with 412 unless the item or page is unchanged since one of them.",
+    "If-None-Match": "ETags. Respond with 304 if the item or page is unchanged since one of them.",
     "Versions-Of": _VERSIONS_OF,
 }
 _RESPONSE_HEADERS = {

@@ -72,7 +72,7 @@ class PopQuery(ItemQuery):
 
 
 class ItemWriteQuery(ItemQuery):
-    unchanged_since: Annotated[int, Meta(ge=0, description="Only if no later version wrote it.")] | UnsetType = UNSET
+    unchanged_since: Annotated[int, Meta(ge=0, description="Only if unchanged since that version.")] | UnsetType = UNSET
 
 
 class PutQuery(ItemWriteQuery):
@@ -457,8 +457,8 @@ class Feed(Struct):
     To follow a feed, open a watch of its owners, and read the feed after the `start` event. Polling with `after` can
     miss items, because an item may be written after another owner's item that has a newer timestamp.
 
-    Only with `partial`, `missing` names the owners that can't be read now. The page is that of the other owners, and
-    `next` goes on behind it for all.
+    Only with `partial`, `missing` names the owners that can't be read now. The next page does not make up for their
+    items.
     """
 
     items: list[FeedItem]
