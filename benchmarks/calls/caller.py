@@ -9,27 +9,35 @@ import contextlib
 import inspect
 import os
 import time
-from collections.abc import AsyncIterable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterator, Sequence
 from itertools import islice
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
-from ..harness.processes import cpu_seconds, machine_cpu_seconds
+from ..harness.processes import cpu_seconds, family_cpu_seconds
 from .data import HOT, SUNK, TYPED, VALUE_BYTES, WRITTEN, Data, Row, times, value_of
 
 BLOCKING, ASYNC, HTTP, LOCAL, POSTGRES = INTERFACES = "blocking", "async", "http", "local", "postgres"
 _SETTLE_S = 0.002  # for the last notices to other replicas
 
 
-@dataclass(frozen=True)
-class Side:
+def without_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    raise AssertionError("a case has awaited something on a blocking interface")
+
+
+class Side(NamedTuple):
     """An open interface. `connect`: opens another store of the same kind. `pids`: of the servers."""
 
     name: str
     store: Any
     connect: Callable[[], Any]
     pids: Sequence[int]
+    run: Callable[[Coroutine[Any, Any, Any]], Any] = without_loop
 
 
 class Caller:
@@ -72,10 +80,10 @@ class Caller:
         return self.random.sample(self.data.keys, count)
 
     @contextlib.contextmanager
-    def clock(self, *, calls: int = 1, items: int = 1, of_machine: bool = False) -> Iterator[None]:
-        """Count the CPU of a block. `of_machine`: of all processes that there are, since the block starts some."""
+    def clock(self, *, calls: int = 1, items: int = 1, of_family: bool = False) -> Iterator[None]:
+        """Count the CPU of a block. `of_family`: of all descendants of this process, since the block starts some."""
         pids = [os.getpid(), *self.side.pids]
-        read = machine_cpu_seconds if of_machine else lambda: cpu_seconds(pids)
+        read = family_cpu_seconds if of_family else lambda: cpu_seconds(pids)
         time.sleep(_SETTLE_S)
         before = read()
         yield

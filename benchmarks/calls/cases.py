@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
@@ -30,13 +31,13 @@ class Input(NamedTuple):
     repeats: dict[int, int]
 
 
-BYTES = Input("bytes", {VALUE_BYTES: 100, 100_000: 20})
-ITEMS = Input("items", {10: 50, 10_000: 2})
-OWNERS = Input("owners", {10: 50, 1_000: 3})
-FEW_ITEMS = Input("items", {10: 5, 1_000: 2})
-FEW_OWNERS = Input("owners", {1: 3, 200: 1})
+BYTES = Input("bytes", {VALUE_BYTES: 25, 100_000: 10})
+ITEMS = Input("items", {10: 15, 5_000: 1})
+OWNERS = Input("owners", {10: 15, 1_000: 1})
+FEW_ITEMS = Input("items", {10: 3, 1_000: 1})
+FEW_OWNERS = Input("owners", {1: 3, 100: 1})
 IN_MEMORY = Input("items", {1: 2_000, 1_000: 5})
-NONE = Input("", {1: 20})  # of a call that has no input whose size could differ
+NONE = Input("", {1: 5})  # of a call that has no input whose size could differ
 ONCE = Input("", {1: 1})
 
 
@@ -128,6 +129,9 @@ async def _owners(c: Caller, size: int) -> None:
     await c.time(partial(c.hot.owners, limit=size), items=size)
 
 
+case("Store.tables", ONCE)(lambda c, _: c.time(c.store.tables))  # before the cases that create tables
+
+
 @case("Table.explain", FEW_ITEMS, DIRECT)
 async def _explain(c: Caller, size: int) -> None:
     ((owner, _, _), *_) = await c.stored_rows(size, each=size)
@@ -149,15 +153,23 @@ async def _scan(c: Caller, open_dataset: Callable[[], Any], size: int) -> None:
     await c.time(scan, items=size)
 
 
-SCANS = Input("items", {10: 2, 100_000: 1})
+SCANS = Input("items", {10: 1, 20_000: 1})
 case("Table.dataset", SCANS, DIRECT)(lambda c, size: _scan(c, c.hot.dataset, size))
 case("Table.dataset", SCANS, DIRECT, "sunk")(lambda c, size: _scan(c, c.sunk.dataset, size))
 case("Table.cold_dataset", SCANS, DIRECT)(lambda c, size: _scan(c, c.sunk.cold_dataset, size))
 
 
+def _ray_data() -> Any:
+    """Import Ray Data, and keep it from logging its progress."""
+    module = importlib.import_module("ray.data")
+    logging.getLogger("ray.data").setLevel(logging.ERROR)
+    return module
+
+
 async def _scan_by_ray(c: Caller, open_dataset: Callable[[], Any], size: int) -> None:
+    _ray_data()
     since, column = sorted(at for _, at in c.data.keys)[-size], importlib.import_module("ray.data.expressions").col
-    with c.clock(items=size, of_machine=True):
+    with c.clock(items=size, of_family=True):
         dataset = (await result(open_dataset())).filter(expr=column("timestamp") >= since)
         assert dataset.materialize().count() == size, "a scan has other rows than it should"
 
@@ -169,8 +181,8 @@ case("Table.cold_ray_dataset", SCANS, ON_RAY)(lambda c, size: _scan_by_ray(c, c.
 @case("TableSink", SCANS, ON_RAY)
 async def _table_sink(c: Caller, size: int) -> None:
     rows = [dict(zip(("owner", "timestamp", "value"), row, strict=True)) for row in c.new_rows(size)]
-    dataset = importlib.import_module("ray.data").from_items(rows, override_num_blocks=1)
-    with c.clock(items=size, of_machine=True):
+    dataset = _ray_data().from_items(rows, override_num_blocks=1)
+    with c.clock(items=size, of_family=True):
         dataset.write_datasink(timetier.TableSink(c.written))
 
 
@@ -187,7 +199,7 @@ async def _put_many(c: Caller, size: int) -> None:
     await c.time(c.written.put_many, lambda: [c.new_rows(size)], size)
 
 
-@case("Table.write", Input("items", {10: 20, 100_000: 1}), ALL)
+@case("Table.write", Input("items", {10: 10, 20_000: 1}), ALL)
 async def _write(c: Caller, size: int) -> None:
     await c.time(c.written.write, lambda: [c.new_rows(size)], size)
 
@@ -249,7 +261,7 @@ async def _delete_range(c: Caller, size: int) -> None:
     await c.time(lambda owner, at: c.written.delete_range(owner, since=at), partial(_new_timeline, c, size), size)
 
 
-@case("Store.erase_owner", FEW_ITEMS)
+@case("Store.erase_owner", Input("items", {10: 1, 1_000: 1}))
 async def _erase_owner(c: Caller, size: int) -> None:
     await c.time(lambda owner, _: c.store.erase_owner(owner), partial(_new_timeline, c, size), size)
 
@@ -405,7 +417,7 @@ async def _drop_table(c: Caller, size: int) -> None:
 @case("connect", ONCE, frozenset({BLOCKING, HTTP, POSTGRES}))
 @case("connect_async", ONCE, frozenset({ASYNC}))
 async def _connect(c: Caller, _: int) -> None:
-    with c.clock(of_machine=c.side.name == POSTGRES):  # which starts a process
+    with c.clock(of_family=c.side.name == POSTGRES):  # which starts a process
         store = await result(c.side.connect())
     await result(close(store))
 
@@ -419,7 +431,6 @@ async def _in_list(returned: Any) -> list[Any]:
     return [await result(returned)]
 
 
-case("Store.tables", NONE)(lambda c, _: c.time(c.store.tables))
 case("Store.status", NONE, DIRECT)(lambda c, _: c.time(c.store.status))
 case("Store.sink_outlook", NONE, DIRECT)(lambda c, _: c.time(c.store.sink_outlook))
 
@@ -437,7 +448,7 @@ case("Store.revoke_subject", NONE, _OF_HTTP)(lambda c, _: c.time(c.store.revoke_
 
 @case("local", ONCE, _OF_LOCAL)
 async def _local(c: Caller, _: int) -> None:
-    with c.clock(of_machine=True):
+    with c.clock(of_family=True):
         store = timetier.local()
     store.close()
 
@@ -445,7 +456,7 @@ async def _local(c: Caller, _: int) -> None:
 @case("local_async", ONCE, _OF_LOCAL)
 async def _local_async(c: Caller, _: int) -> None:
     async def open_and_close() -> None:
-        with c.clock(of_machine=True):
+        with c.clock(of_family=True):
             store = await timetier.local_async()
         await store.close()
 
@@ -459,12 +470,12 @@ def _of_new_store(call: str, use: Callable[[Any], object], input: Input = ONCE) 
     async def run(c: Caller, size: int) -> None:
         with timetier.local() as store:
             store.table(HOT).write(c.new_rows(size))
-            with c.clock(items=size, of_machine=True):
+            with c.clock(items=size, of_family=True):
                 use(store)
 
 
 _of_new_store("LocalStore.close", lambda store: store.close(), SCANS)
-_of_new_store("LocalStore.sink", lambda store: store.sink(by_event_time=True), SCANS)
+_of_new_store("LocalStore.sink", lambda store: store.sink(by_event_time=True), FEW_ITEMS)
 _of_new_store("LocalStore.gateway", lambda store: store.gateway())
 case("LocalStore.confirm_clock", NONE, _OF_LOCAL)(lambda c, _: c.time(c.store.confirm_clock))
 case("LocalStore.advance_clock", NONE, _OF_LOCAL)(lambda c, _: c.time(partial(c.store.advance_clock, 0.001)))

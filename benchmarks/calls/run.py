@@ -3,22 +3,23 @@
     python -m benchmarks.calls [--seed N] [--interface NAME]... [--call TEXT]... [--json] [--quick]
 
 `blocking`, `async` and `http` are the clients of a default cluster; `local` is `timetier.local()`. `postgres` has two
-synchronous standbys, and runs the calls that it has a statement for. A figure is the median of some rounds after one
-that warms up, and counts the caller, the nodes and the gateway. For calls that start processes it counts the whole
-machine, so let nothing else run.
+synchronous standbys, and runs the calls that it has a statement for. A figure counts the caller, the nodes and the
+gateway; for calls that start processes, all descendants. It is the median of the rounds that begin within `--seconds`,
+without the first, which warms up, unless that has taken all the time. A whole run takes about four minutes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import platform
 import sysconfig
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+import time
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import click
 import timetier
@@ -28,6 +29,7 @@ from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.machine import describe_machine
+from ..harness.processes import adopt_orphans, cpu_seconds
 from ..harness.sink_runs import run_sink, until_evicted
 from ..ordinary.clients import start_postgres
 from ..systems.servers import Postgres
@@ -38,6 +40,8 @@ from .sql import SqlStore
 
 NAMESPACE = "timetier-calls"
 _QUICK_SIZE = 12
+_MOST_ROUNDS = 10
+_QUIET_S, _QUIET_POLLS = 0.01, 200
 
 
 def _fill(store: timetier.Store, data: Data) -> list[int]:
@@ -51,45 +55,50 @@ def _fill(store: timetier.Store, data: Data) -> list[int]:
         before = 1 + max(at for _, at in data.keys)
         left -= store.run(run_sink(direct, SUNK, before=before, settings=SinkSettings(), run=f"calls-{runs}")).rows
     store.run(until_evicted(direct))
+    for name in (HOT, TYPED):  # else the first interface would fill the cache for the others
+        store.table(name).timelines(data.owners, limit=100)
     return sorted({node["pid"] for node in store.status()["nodes"].values()})
 
 
-def _without_loop(coroutine: Coroutine[Any, Any, Report]) -> Report:
-    """Run a coroutine that never suspends."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        found: Report = stop.value
-        return found
-    raise AssertionError("a case has awaited something on a blocking interface")
+def _await_quiet(pids: Sequence[int]) -> None:
+    """Wait a while for the end of work that an earlier case has left behind, such as compactions."""
+    for _ in range(_QUIET_POLLS):
+        before = cpu_seconds(pids)
+        time.sleep(_QUIET_S)
+        if cpu_seconds(pids) - before < _QUIET_S / 5:
+            return
 
 
 class _Run:
     """The cases of a run, and their figures by interface, case and size."""
 
-    def __init__(self, cases: Sequence[Case], seed: int, rounds: int, *, quick: bool) -> None:
+    def __init__(self, cases: Sequence[Case], seed: int, seconds: float, *, quick: bool) -> None:
         self.figures: Report = {}
-        self._cases, self._rounds, self._quick = cases, rounds, quick
-        sizes = (_QUICK_SIZE, 3, _QUICK_SIZE) if quick else (2_000, 50, 10_000)
+        self._cases, self._seconds, self._quick = cases, 0.0 if quick else seconds, quick
+        sizes = (_QUICK_SIZE, 3, _QUICK_SIZE) if quick else (2_000, 20, 10_000)
         self._data = Data(seed, **dict(zip(("owners", "each", "long"), sizes, strict=True)))
 
     def on_cluster(self, interfaces: Sequence[str]) -> None:
-        with temporary_cluster(namespace=NAMESPACE) as first:
+        with temporary_cluster(namespace=NAMESPACE) as first, contextlib.ExitStack() as stack:
             pids = [*_fill(first, self._data), *(gateway["pid"] for gateway in first.status()["gateways"])]
             url, token = first.gateway()
-            for name, connect in [
-                (BLOCKING, partial(timetier.connect, namespace=NAMESPACE)),
-                (HTTP, partial(timetier.connect, url, token=token)),
-            ]:
-                if name in interfaces:
-                    self._blocking(name, connect, pids)
-            if ASYNC in interfaces:
-                self.figures[ASYNC] = asyncio.run(self._asynchronous(pids))
+            sides = [
+                Side(name, stack.enter_context(connect()), connect, pids)
+                for name, connect in [
+                    (BLOCKING, partial(timetier.connect, namespace=NAMESPACE)),
+                    (HTTP, partial(timetier.connect, url, token=token)),
+                ]
+            ]
+            runner = stack.enter_context(asyncio.Runner())
+            connect_async = partial(timetier.connect_async, namespace=NAMESPACE)
+            store = runner.run(connect_async())
+            stack.callback(lambda: runner.run(store.close()))
+            sides.append(Side(ASYNC, store, connect_async, pids, runner.run))
+            self._measure([side for side in sides if side.name in interfaces])
 
     def on_local_store(self) -> None:
         with timetier.local() as store:
-            side = Side(LOCAL, store, timetier.local, _fill(store, self._data))
-            self.figures[LOCAL] = _without_loop(self._measure(side))
+            self._measure([Side(LOCAL, store, timetier.local, _fill(store, self._data))])
 
     def on_postgres(self) -> None:
         with temporary_folder("calls") as folder, contextlib.ExitStack() as stack:
@@ -97,29 +106,17 @@ class _Run:
             store = stack.enter_context(contextlib.closing(SqlStore(address)))
             store.create(HOT, self._data.rows(is_typed=False))
             store.create(WRITTEN, self._data.rows(is_typed=False))  # so that its plans are those of a large table
-            side = Side(POSTGRES, store, partial(SqlStore, address), server_pids())
-            self.figures[POSTGRES] = _without_loop(self._measure(side))
+            self._measure([Side(POSTGRES, store, partial(SqlStore, address), server_pids())])
 
-    def _blocking(self, name: str, connect: Callable[[], timetier.Store], pids: list[int]) -> None:
-        with connect() as store:
-            self.figures[name] = _without_loop(self._measure(Side(name, store, connect, pids)))
-
-    async def _asynchronous(self, pids: list[int]) -> Report:
-        connect = partial(timetier.connect_async, namespace=NAMESPACE)
-        async with await connect() as store:
-            return await self._measure(Side(ASYNC, store, connect, pids))
-
-    async def _measure(self, side: Side) -> Report:
-        figures: Report = {}
+    def _measure(self, sides: Sequence[Side]) -> None:
+        """The sides take turns, so that all find as much data and as many tables."""
         for case in self._cases:
-            if side.name in case.interfaces:
+            for side in (side for side in sides if side.name in case.interfaces):
                 progress(f"{side.name}: {case.name}")
-                sizes = figures[case.name] = {}
+                sizes = self.figures.setdefault(side.name, {})[case.name] = {}
                 for size, repeats in self._sizes(case):
-                    sizes[f"{size:,} {case.input.unit}" if case.input.unit else ""] = await self._one(
-                        side, case, size, repeats
-                    )
-        return figures
+                    label = f"{size:,} {case.input.unit}" if case.input.unit else ""
+                    sizes[label] = side.run(self._one(side, case, size, repeats))
 
     def _sizes(self, case: Case) -> Iterator[tuple[int, int]]:
         if self._quick:
@@ -128,12 +125,13 @@ class _Run:
             yield from case.input.repeats.items()
 
     async def _one(self, side: Side, case: Case, size: int, repeats: int) -> Report:
-        rounds = []
-        for number in range(1 if self._quick else 1 + self._rounds):
-            name = f"{CASES.index(case)}-{size}-{number}"
+        _await_quiet(side.pids)
+        rounds, end = list[Caller](), time.monotonic() + self._seconds
+        while not rounds or (time.monotonic() < end and len(rounds) < _MOST_ROUNDS):
+            name = f"{CASES.index(case)}-{size}-{len(rounds)}"
             rounds.append(Caller(side, self._data, name, repeats, is_typed=case.call.startswith("Typed")))
             await case.run(rounds[-1], size)
-        rounds = rounds[-self._rounds :]
+        rounds = rounds[1:] or rounds
         return {
             "call_us": median(1e6 * one.cpu_s / one.calls for one in rounds),
             "item_us": median(1e6 * one.cpu_s / one.items for one in rounds),
@@ -167,17 +165,19 @@ def _python() -> str:
     "--interface", "interfaces", type=click.Choice(INTERFACES), multiple=True, default=INTERFACES, help="Repeat it."
 )
 @click.option("--call", "calls", multiple=True, help="Only cases whose name has this text; repeat it.")
-@click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
+@click.option("--seconds", type=click.FloatRange(0), default=0.1, show_default=True, help="For each figure.")
 @output_options()
 def main(
-    output: Output, quick: bool, seed: int, interfaces: tuple[str, ...], calls: tuple[str, ...], rounds: int
+    output: Output, quick: bool, seed: int, interfaces: tuple[str, ...], calls: tuple[str, ...], seconds: float
 ) -> None:
     cases = [case for case in CASES if not calls or any(part in case.name for part in calls)]
     if not cases:
         raise click.UsageError("no case has such a name: pass a call such as Table.iterate")
 
     def measure() -> Report:
-        run, machine = _Run(cases, seed, rounds, quick=quick), describe_machine(Path.cwd())
+        adopt_orphans()
+        logging.getLogger("timetier").setLevel(logging.ERROR)  # each new table would be reported as a likely typo
+        run, machine = _Run(cases, seed, seconds, quick=quick), describe_machine(Path.cwd())
         if LOCAL in interfaces:
             run.on_local_store()
         if POSTGRES in interfaces:

@@ -54,7 +54,8 @@ class SqlTable:
 
     def _run(self, query: str, *values: object) -> list[Any]:
         cursor = self._cursor.execute(query.format(table=self._name), values)
-        return cursor.fetchall() if cursor.description else []  # type: ignore[no-any-return]
+        rows: list[Any] = cursor.fetchall() if cursor.description else []
+        return rows
 
     def get(self, owner: str, at: int) -> list[Any]:
         return self._run("SELECT value FROM {table} WHERE owner = %s AND at = %s", owner, at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import signal
 import socket
@@ -12,9 +13,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
+import psutil
+
 ROOT = Path(__file__).resolve().parents[2]  # of the repository: `python -m benchmarks.NAME` runs there
 _END_S = 20.0
 _POLL_S = 0.05
+_SET_CHILD_SUBREAPER = 36  # of prctl(2)
 _SCHEDULED = 2  # clock type of a process: the scheduler's, in nanoseconds (clock_getcpuclockid(3))
 
 
@@ -150,6 +154,21 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     for pid in pids:
         with contextlib.suppress(OSError):  # it has ended: what it used before is lost
             total += time.clock_gettime((~pid << 3) | _SCHEDULED)
+    return total
+
+
+def adopt_orphans() -> None:
+    """Keep processes whose parent has ended among the descendants of this one."""
+    ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def family_cpu_seconds() -> float:
+    """Return the CPU time of this process and its descendants. Those that were waited for count in whole ticks."""
+    total, this = 0.0, psutil.Process()
+    for process in [this, *this.children(recursive=True)]:
+        with contextlib.suppress(psutil.NoSuchProcess):  # it counts for its parent
+            times = process.cpu_times()
+            total += cpu_seconds([process.pid]) + times.children_user + times.children_system
     return total
 
 
