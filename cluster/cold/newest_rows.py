@@ -1,4 +1,4 @@
-"""Answers `AskNewestRows`: the first reads of a cache node's batch (`cache/reader/newest_rows.py`), in one message.
+"""Answers `AskNewestRows`: the cold rows of a cache node's batch (`cache/reader/newest_rows.py`), in one message.
 
 Blocks in memory are read on the event loop, the others by one job for each disk. The response waits only for quick
 disks, and only until a deadline. Whatever it lacks, damaged blocks too, the reader then asks for block by block.
@@ -79,6 +79,8 @@ class NewestRowsReader:
         """Start to answer a message. Raises InvalidRequest."""
         if len(message.limits) != len(message.blocks) or min(message.limits, default=1) < 1:
             raise InvalidRequest("malformed AskNewestRows: each block needs a limit of 1 or more")
+        if len(message.before) not in (0, len(message.blocks)):
+            raise InvalidRequest("malformed AskNewestRows: each block needs a bound, or none has one")
         request = _Request(message, reply)
         on_disks = self._take_from_memory(request)
         if any(map(self._is_slow, on_disks)):
@@ -163,12 +165,13 @@ class NewestRowsReader:
         self._take(request, index, block)
 
     def _take(self, request: _Request, index: int, block: OpenBlock) -> None:
-        before = block.decompressed
+        message, decompressed = request.message, block.decompressed
+        before = message.before[index] if message.before else b""
         try:
-            rows = block.newest_rows(request.message.blocks[index].owner, request.message.limits[index])
+            rows = block.newest_rows(message.blocks[index].owner, message.limits[index], before)
         except Corrupt:
             return
-        request.work -= block.decompressed - before
+        request.work -= block.decompressed - decompressed
         request.room -= sum(map(len, rows[0])) + sum(map(len, rows[1])) + _ROW_BYTES * len(rows[0])
         if request.room >= 0:
             request.found[index] = rows

@@ -14,3 +14,8 @@ _HEAD_BYTES = 290  # the object and its label, without the bytes of its low; all
 def head_of(version: int, low: bytes, high: bytes, horizon: int) -> CachedPage:
     """Return a page that has no items in [low, high)."""
     return CachedPage(version, low, high, horizon, NO_PAGE.keys, b"", NO_PAGE.starts, _HEAD_BYTES + len(low))
+
+
+def is_head(page: CachedPage) -> bool:
+    """Return whether a page comes from `head_of`. A fetched one may be empty too: then its items have sunk."""
+    return page.keys is NO_PAGE.keys

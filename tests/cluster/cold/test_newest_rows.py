@@ -129,11 +129,24 @@ def test_a_response_is_bounded(tmp_path: Path) -> None:
     run(tmp_path, body)
 
 
-@pytest.mark.parametrize("limits", [[], [0], [1, 1]])
-def test_wrong_limits_are_refused(tmp_path: Path, limits: list[int]) -> None:
+def test_a_bound_leaves_out_the_rows_from_it_on(tmp_path: Path) -> None:
+    async def body(group: ColdGroup) -> None:
+        await group.write("a.arrow", 0, owners=1, each=50)
+        (read,), (rows,) = reads_of(group, "a.arrow", 50)
+        assert rows is not None
+        await group.call(0, read)
+        answer = await group.call(0, AskNewestRows([read] * 3, [2] * 3, [b"", rows[0][9], rows[0][-1]]))
+        assert isinstance(answer, NewestRows)
+        assert [found[0] for found in msgspec.msgpack.decode(answer.data)] == [rows[0][:2], rows[0][10:12], []]
+
+    run(tmp_path, body)
+
+
+@pytest.mark.parametrize(("limits", "before"), [([], []), ([0], []), ([1, 1], []), ([1], [b"", b""])])
+def test_wrong_limits_and_bounds_are_refused(tmp_path: Path, limits: list[int], before: list[bytes]) -> None:
     async def body(group: ColdGroup) -> None:
         await group.write("a.arrow", 0)
-        answer = await group.call(0, AskNewestRows(reads_of(group, "a.arrow")[0][:1], limits))
+        answer = await group.call(0, AskNewestRows(reads_of(group, "a.arrow")[0][:1], limits, before))
         assert isinstance(answer, Failure) and answer.kind == "InvalidRequest"
 
     run(tmp_path, body)
