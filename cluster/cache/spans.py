@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ..errors import InvalidRequest
-from ..keys import MAX_BATCH_ITEMS
-from ..messages import DEFERRED, INVALID, OK, ReadSpan, ReadSpans, SpanPart, SpanParts, unpack_u32
+from ..keys import MAX_BATCH_ITEMS, MIN_ITEM_KEY_BYTES
+from ..messages import DEFERRED, INVALID, OK, WITH_IDS, ReadSpan, ReadSpans, SpanPart, SpanParts, unpack_u32
 from ..timelines.packed_items import array_head
 from .client_reads import ClientRead, checked_count, share_of_answer
 from .lookups import MAX_ANSWER_BYTES, FeedLookup, damages_of, is_page_read, outcome_of, raw
@@ -36,7 +36,7 @@ class _SpanLookup(FeedLookup):
 
 
 class _Spans(ClientRead):
-    """What both requests share. `counted`: by read, whether only the number of items is wanted."""
+    """What both requests share. `counted`: by read, whether only a number is wanted, as in `ReadSpans`."""
 
     def __init__(self, reads: list[Read], counted: bytes, cache: PageCache, *, own: bool) -> None:
         self.timelines = [read.timeline for read in reads]
@@ -73,6 +73,8 @@ class _Spans(ClientRead):
         else:
             end = part.low if part.low > read.after else b""
         count = len(part)
+        if self._counted[index] == WITH_IDS:
+            count = sum([len(key) > MIN_ITEM_KEY_BYTES for key in part.keys])
         if self._counted[index]:
             return SpanPart(OK, part.version, count, end, [], horizon=part.horizon)
         self._sent[index] = part
@@ -92,7 +94,7 @@ class SpanRead(_Spans):
                 f"malformed ReadSpan: limit {limit} (1 to {MAX_BATCH_ITEMS}), from {after!r} to {before!r}"
             )
         read.searches_until = now + SEARCH_SHARE * (deadline - now)
-        super().__init__([read], bytes([message.counted]), cache, own=message.own)
+        super().__init__([read], bytes([WITH_IDS if message.with_ids else message.counted]), cache, own=message.own)
 
     def answer(self) -> SpanPart:
         return self._part(0)

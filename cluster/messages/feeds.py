@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.packed_items import Item
 from .base import Message
@@ -32,10 +35,16 @@ class ReadFeed(Message):
     max_bytes: int = 0
 
 
+COUNTED_IDS = Gate(7)
+WITH_IDS: Annotated[int, COUNTED_IDS] = 2
+"""A value of `ReadSpans.counted`, for `ReadSpan.with_ids`."""
+
+
 class ReadSpan(Message):
     """Request for items of one timeline with after <= item key < before (b"" = no bound): the newest `limit`.
 
-    `oldest`: the oldest ones. `counted`: only their number. `own`: as in `ReadPages`.
+    `oldest`: the oldest ones. `counted`: only their number; `with_ids`: of those among them that have an id. `own`: as
+    in `ReadPages`.
     """
 
     epoch: int
@@ -47,6 +56,7 @@ class ReadSpan(Message):
     counted: bool
     timeout_ms: int
     own: bool = False
+    with_ids: Annotated[bool, COUNTED_IDS] = False
 
 
 class SpanPart(Message):

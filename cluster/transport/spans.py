@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..errors import TimeTierError
 from ..keys import encode_token, item_key
-from ..messages import OK, Message, ReadSpan, ReadSpans, SpanPart, SpanParts, pack_u32
+from ..messages import OK, WITH_IDS, Message, ReadSpan, ReadSpans, SpanPart, SpanParts, pack_u32
 from ..scripting.effects import Script
 from ..scripting.view import View
 from ..timelines.packed_items import Item
@@ -42,11 +42,14 @@ class TimelineSpan(NamedTuple):
 
 
 class PartRequest(NamedTuple):
-    """A request for the first `limit` items of a span that is not empty. `counted`: only for their number."""
+    """A request for the first `limit` items of a span that is not empty. `counted`: only for their number.
+
+    If that is `WITH_IDS`, for the number of those that have an id.
+    """
 
     span: TimelineSpan
     limit: int
-    counted: bool = False
+    counted: int = False
 
     @property
     def items_sent(self) -> int:
@@ -156,8 +159,8 @@ def _message(
 ) -> ReadSpan | ReadSpans:
     epoch = view.routing.topology.epoch
     if len(indices) == 1:
-        span, limit, is_counted = requests[indices[0]]
-        return ReadSpan(epoch, span.timeline, span.after, span.before, limit, span.oldest, is_counted, timeout_ms)
+        (timeline, low, high, is_oldest), limit, count = requests[indices[0]]
+        return ReadSpan(epoch, timeline, low, high, limit, is_oldest, bool(count), timeout_ms, False, count == WITH_IDS)
     spans, limits, counted = zip(*picked(requests, indices), strict=True)
     timelines, after, before, oldest = map(list, zip(*spans, strict=True))
     return ReadSpans(epoch, timelines, after, before, pack_u32(limits), bytes(oldest), bytes(counted), timeout_ms)
