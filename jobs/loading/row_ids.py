@@ -58,7 +58,7 @@ class RowIds:
         numbers = self._positions.count(times)
         if self._is_first_pass:
             self._stored.read(batch, numbers)
-        if self._stored.has_items:
+        if self._stored.is_read:  # also before any item is found, so that `_added` has all rows of a time
             is_stored = self._stored.has(batch, rows, repeats)
             if self._is_first_pass:
                 self._stored.note_matches(batch, times, is_stored)

@@ -68,13 +68,13 @@ class _Search(NamedTuple):
 class StoredRows:
     """Reads each timestamp of an owner once, before the load writes anything.
 
-    `is_read`: the table may have items. `has_items`: some were found. `versions`: for each owner that was read, one
-    more than the version that its timeline had at first.
+    `is_read`: the table may have items. `versions`: for each owner that was read, one more than the version that its
+    timeline had at first.
     """
 
     def __init__(self, table: ComparedTable, *, is_empty: bool) -> None:
         self.is_read = not is_empty
-        self.has_items = False
+        self._has_items = False
         self.versions = KeyMemory()
         self._table = table
         self._has_asked = False
@@ -100,7 +100,7 @@ class StoredRows:
         """Read the items at the timestamps of a batch. `numbers`: of its rows at their times. Raises Unavailable."""
         if self.is_read and not self._has_asked and len(batch) >= _MANY_ROWS:
             self._has_asked = True
-            self.is_read = self.has_items or not is_surely_empty(self._table, ITEMS_A_PAGE)
+            self.is_read = self._has_items or not is_surely_empty(self._table, ITEMS_A_PAGE)
         if not self.is_read:
             return
         whole_times = _whole_times(batch)
@@ -156,7 +156,7 @@ class StoredRows:
         made = [(owner, item, parts) for owner, item in found if (parts := _MADE_ID.fullmatch(item.id))]
         if not made:
             return
-        self.has_items = True
+        self._has_items = True
         ids, values = [parts[1] or b"" for _, _, parts in made], [item.value for _, item, _ in made]
         times = key_digests([owner for owner, _, _ in made], [item.timestamp for _, item, _ in made], ids)
         numbers = np.array([int(parts[2] or 1) for _, _, parts in made], dtype=np.uint64)

@@ -52,6 +52,13 @@ def test_rows_of_one_time_keep_their_order_and_the_first_has_no_id(load):
     assert table.items[b"a", DAY_S, b""] == b"tea"
 
 
+def test_rows_of_one_time_stay_apart_if_the_first_stored_row_is_found_between_them(load):
+    table, stored = MemoryTable(per_second=1), "a,2024-01-14,rent\n"
+    load(table, stored)
+    load(table, day_of("tea", "bus", "cake", "soap"), stored + day_of("milk"))
+    assert values(table) == ["rent", "tea", "bus", "cake", "soap", "milk"]
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_each_row_is_there_as_often_as_in_the_file_that_has_it_most(load, monkeypatch, seed):
     chance, table, expected = random.Random(seed), MemoryTable(per_second=1), Counter[tuple[str, int, str]]()
