@@ -49,6 +49,14 @@ def test_the_pauses_of_a_failing_repair_grow_and_a_read_shortens_them(
     monkeypatch.setattr(repairs_module, "_BACK_OFF_S", 0.01)
     monkeypatch.setattr(repairs_module, "_LONGEST_BACK_OFF_S", 1_000.0)
     monkeypatch.setattr(repairs_module, "_WANTED_AGAIN_S", 0.0)
+    pauses, postpone = [], repairs_module.RepairQueue._postpone
+
+    def postpone_and_note(queue, one, reason):
+        now_s = queue._clock()
+        postpone(queue, one, reason)
+        pauses.append(one.due_s - now_s)
+
+    monkeypatch.setattr(repairs_module.RepairQueue, "_postpone", postpone_and_note)
 
     async def body(group: HealingGroup) -> None:
         for replica in (1, 2):
@@ -56,11 +64,8 @@ def test_the_pauses_of_a_failing_repair_grow_and_a_read_shortens_them(
         flip(group.path(0), BLOCKS[0].offset + 3)
         await group.call(0, block_read())
         (one,) = group.nodes[0].repairs._open.values()
-        pauses = []
-        for attempt in range(1, 6):
-            await group.wait_for(lambda attempt=attempt: one.attempts == attempt)  # type: ignore[misc]
-            pauses.append(one.due_s - asyncio.get_running_loop().time())
-        assert pauses == sorted(pauses)
+        await group.wait_for(lambda: len(pauses) >= 5)
+        assert pauses[:5] == sorted(set(pauses[:5]))
         one.due_s += 1_000
         group.network.heal()
         await group.call(0, block_read())

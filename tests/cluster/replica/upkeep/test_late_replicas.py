@@ -272,7 +272,7 @@ def test_a_replica_that_copied_late_learns_what_was_chosen_meanwhile() -> None:
 
     def compare() -> None:
         for peer in (FIRST, SECOND):
-            groups.drive(catch_up(lambda work: work(replica), lambda: groups.groups[1].now, peer, f"1-{peer}"))
+            groups.drive(catch_up(lambda work: work(replica), lambda: groups.groups[1].now, peer, f"storage-1-{peer}"))
 
     compare()
     groups.copy((1, THIRD))
@@ -288,7 +288,7 @@ def test_a_replica_that_lost_its_data_has_its_peers_know_of_a_seal_before_it_cop
     groups.seal()
     groups.away.clear()
     groups.lose((0, FIRST), hears=False)
-    replica, nodes = groups.replica((0, FIRST)), {peer: f"0-{peer}" for peer in (SECOND, THIRD)}
+    replica, nodes = groups.replica((0, FIRST)), {peer: f"storage-0-{peer}" for peer in (SECOND, THIRD)}
     assert replica.handover.growth is None
     rejoin = Rejoin(lambda work: work(replica), lambda: groups.groups[0].now, nodes, math.inf, RejoinProgress())
     groups.drive(rejoin.agree(lambda _: groups.apply((0, FIRST), learns=True)))
