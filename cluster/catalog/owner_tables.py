@@ -10,7 +10,7 @@ from typing import NamedTuple
 from ..errors import Unavailable
 from ..keys import MAX_TIMESTAMP, is_internal, item_key, main_table, parts_timeline, timeline_key
 from ..messages import AskTables, Tables
-from ..scripting.bucket_ownership import ServedBuckets, await_move, groups_in_use, query_rebalancing, served_between
+from ..scripting.bucket_ownership import ServedBuckets, despite_moves, groups_in_use, query_rebalancing, served_between
 from ..scripting.effects import Script
 from ..scripting.replicas import Query, ask_majority
 from ..scripting.stored_tables import next_bucket
@@ -44,20 +44,20 @@ def _tables_of_moving_buckets(view: View) -> Script[set[str]]:
     """No group lists a bucket that is being handed over. So ask until a majority has listed each bucket."""
     names: set[bytes] = set()
     is_listed = np.zeros(view.routing.topology.buckets, dtype=bool)
-    progress_s = view.now()
-    for attempt in count(1):
-        listed_before = is_listed.sum()
+    rounds = count()
+
+    def list_further_buckets() -> Script[None]:
+        view.require_all_groups()
+        listed_before, of_all = is_listed.sum(), next(rounds) > 0
         for group in range(groups_in_use(view)):
             if group < view.routing.topology.storage_groups:  # else it was removed meanwhile
                 with suppress(Unavailable):
-                    is_listed |= yield from _add_tables(view, group, names, of_all=attempt > 1)
-        if is_listed.all():
-            break
-        if is_listed.sum() > listed_before:
-            progress_s = view.now()
-        elif view.now() > progress_s + view.settings.timeout_s:
+                    is_listed[(yield from _add_tables(view, group, names, of_all=of_all))] = True
+        if is_listed.sum() == listed_before:
             raise Unavailable("some buckets are moving between storage groups, and no majority serves them")
-        yield from await_move(view, attempt)
+
+    while not is_listed.all():
+        yield from despite_moves(view, list_further_buckets)
     return {main_table(name.decode()) for name in names if not is_internal(name)}
 
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 from ..catalog.table_changes import earliest_of, read_changes
 from ..errors import TimeTierError, Unavailable
 from ..keys import decode_token, timestamp_floor
-from ..scripting.bucket_ownership import await_move
+from ..scripting.bucket_ownership import despite_moves
 from ..scripting.effects import Script
+from ..scripting.replicas import NotServed
 from ..scripting.view import View
 from ..status.consumers import GroupLag, unmeasured
 from ..timelines.version_bases import VersionBases
@@ -23,7 +24,7 @@ from .positions import OtherGeneration, Place
 
 MOST_OWNERS = 200_000  # that one measurement of a group looks up
 NAMED_OWNERS = 10
-_PAGE_COST, _SPAN_COST, _MOVE_COST = 10, 200, 10_000  # in owners
+_PAGE_COST, _SPAN_COST = 10, 200  # in owners
 # When its loss is accepted, a timeline's version jumps to the time in microseconds. No count of writes gets that far.
 _JUMPED_VERSION = 10**15
 _LEAST_JUMP = 10**6
@@ -107,19 +108,23 @@ class _Measurement:
         if generation in bookmarks and bookmarks[generation][0] == stored:
             _, cursor, behind = bookmarks[generation]
             yield from self._add(behind)
-        while True:
-            found = yield from read_changes(view, table, cursor)
-            cursor = found.cursor
-            yield from self._add(found.versions)
-            if len(self._behind) <= MOST_AT_ONCE:
-                bookmarks[generation] = stored, cursor, dict(self._behind)
-            if found.more:
-                self._spend(_PAGE_COST + len(found.versions))
-            elif found.is_moving:
-                self._spend(_MOVE_COST, "buckets are being handed over to another storage group")
-                yield from await_move(view, 4)
-            else:
-                return
+
+        def read_to_the_end() -> Script[None]:
+            nonlocal cursor
+            while True:
+                found = yield from read_changes(view, table, cursor)
+                cursor = found.cursor
+                yield from self._add(found.versions)
+                if len(self._behind) <= MOST_AT_ONCE:
+                    bookmarks[generation] = stored, cursor, dict(self._behind)
+                if found.more:
+                    self._spend(_PAGE_COST + len(found.versions))
+                elif found.is_moving:
+                    raise NotServed("buckets are being handed over to another storage group")
+                else:
+                    return
+
+        yield from despite_moves(view, read_to_the_end, retried=NotServed)
 
     def _add(self, versions: dict[bytes, int]) -> Script[None]:
         """Count those of some owners that are behind these versions."""
@@ -174,7 +179,7 @@ class _Measurement:
                 span = span.beyond(decode_token(page.next) + b"\x00")
         self._lag["unknown"] = "the first change that waits for an owner has left the log, and no item has its time"
 
-    def _spend(self, cost: int, reason: str = "there are too many changes to look at") -> None:
+    def _spend(self, cost: int) -> None:
         self._budget -= cost
         if self._budget < 0:
-            raise Unavailable(reason)
+            raise Unavailable("there are too many changes to look at")
