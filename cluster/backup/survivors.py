@@ -25,6 +25,7 @@ from ..scripting.effects import Call, Script, Sleep, reason_of
 from ..scripting.replicas import Query, ask_any
 from ..scripting.view import View
 from ..sink.settings import SinkSettings
+from ..support.majority import majority_of
 from .dump import CutLost, DumpPage, DumpPosition, page_of
 from .open_jumps import with_jump
 
@@ -91,7 +92,7 @@ def _lone_replicas(routing: Routing, replicas: Mapping[str, Survivor], reasons: 
     lacks = {node: (len(replica.missing), replica.is_damaged) for node, replica in replicas.items()}
     best = [min(nodes, key=lacks.__getitem__, default="") for nodes in left]
     voters = [sum(replicas[node].votes and not any(lacks[node]) for node in nodes) for nodes in left]
-    is_broken = 2 * np.array(voters) <= topology.storage_replicas
+    is_broken = np.array(voters) < majority_of(topology.storage_replicas)
     if not is_broken.any():
         return []
     sources = routing.storage_owners(0, topology.buckets).copy()

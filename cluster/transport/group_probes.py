@@ -82,7 +82,7 @@ def _probe(view: View, kind: Callable[[View, bytes], _Probe], group: int) -> Scr
     buckets = routing.buckets_of_storage_group(group).tolist() if group < routing.topology.storage_groups else []
     if view.closing or not (buckets or any(group in needed for needed in routing.handovers.values())):
         return True
-    bucket = next((one for one in buckets if one not in routing.handovers), 0)
+    bucket = min(buckets, key=lambda one: len(routing.handovers.get(one, ())), default=0)  # it needs the fewest groups
     probe = kind(view, Internal.PROBE.in_bucket(bucket, routing.topology.buckets))
     probe.group = group
     try:
