@@ -843,14 +843,18 @@ def group_down(seed: int) -> Plan:
 
 
 def group_down_in_moves(seed: int) -> Plan:
-    """One group grows to three. While a bucket is sealed, its new group goes down; or the third one, or its old one."""
+    """One group grows to three. While a bucket is sealed, its new group goes down; or the third one, or its old one.
+
+    With half of the seeds, four buckets are sealed together, and calls have the time to wait for the end of that.
+    """
     random, static_map = stream(seed, "group down in moves"), map_for(3)
-    number = random.randint(1, 5)
-    *moved, sealed = moving_buckets(static_map, 1, 3)[:number].tolist()
+    together = 1 if seed % 10 < 5 else 4
+    number, moving = random.choice(range(1, 6, together)), moving_buckets(static_map, 1, 3).tolist()
+    moved, sealed = moving[: number - 1], moving[number - 1 :][:together]
     staying = [bucket for bucket in range(BUCKETS) if not static_map.owners(3)[bucket]]
     by_bucket = {_bucket_of(name): name for name in (f"o{at}" for at in random.sample(range(9_000), 4_000))}
-    owners = tuple(by_bucket[bucket] for bucket in [sealed, *moved, *random.sample(staying, 7 - len(moved))])
-    target = int(static_map.owners(3)[sealed])
+    owners = tuple(by_bucket[bucket] for bucket in [*sealed, *moved, *random.sample(staying, 7 - len(moved))])
+    target = int(static_map.owners(3)[sealed[0]])
     group = [target, 3 - target, target, 3 - target, 0][seed % 5]
     shape = replace(_plain(seed, random), grows=True, owners=owners, clients=2, timeout_s=1.5, attempt_timeout_s=0.1)
     shape = replace(shape, duration_s=12.0, disk_high_s=0.0005, request_id_entries=128)
@@ -866,7 +870,8 @@ def group_down_in_moves(seed: int) -> Plan:
     kind, lasts_s = random.choice(["crash", "pause"]), random.choice([8.0, 60.0])
     faults = [Fault(0, 0.3, "scale", amount=3, lasts_s=random.choice([2.0, 8.5])), Fault(0, 0.0, "stand-in")]
     faults += [Fault(0, 0.0, kind, node, lasts_s=lasts_s) for node in nodes]
-    shape = replace(shape, group_down=f"storage group {group}", down_at_seal=number)
+    shape = replace(shape, group_down=f"storage group {group}", down_at_seal=number, sealed_together=together)
+    shape = replace(shape, timeout_s=4.0) if together > 1 else shape
     return Plan(seed, shape, operations, _numbered(faults))
 
 

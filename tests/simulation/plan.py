@@ -105,7 +105,8 @@ class Shape:
     restores: bool = False  # one of the backups is restored at the end; see `restored_world.py`
     upgrades: bool = False  # the cluster begins with an earlier release; see `mixed_world.py`
     group_down: str = ""  # such as "storage group 1": it stays down; feeds are partial. See `checks/independence.py`
-    down_at_seal: int = 0  # it goes down when this bucket is sealed, of those that move one by one to two more groups
+    down_at_seal: int = 0  # it goes down when this bucket is sealed, of those that move to two more groups
+    sealed_together: int = 1  # buckets of each batch of that move
     in_shares: bool = False  # runs of the sink have tasks; see `workloads/tasks.py`
     cold_groups: int = 1  # unless `cold_grows`
     stays_down: str = ""  # a storage group, or a cold node, without which runs of the sink have to do their work

@@ -49,8 +49,9 @@ def _storage_groups_for(shape: Shape, owner: str) -> set[int]:
     last = int(static_map.owners(shape.most_groups)[bucket])
     if not shape.down_at_seal:
         return {last}
-    *moved, sealed = moving_buckets(static_map, 1, 3)[: shape.down_at_seal].tolist()
-    return {last} if bucket in moved else {0, last} if bucket == sealed else {0}
+    moving, first = moving_buckets(static_map, 1, 3).tolist(), shape.down_at_seal - 1
+    moved, sealed = moving[:first], moving[first : first + shape.sealed_together]
+    return {last} if bucket in moved else {0, last} if bucket in sealed else {0}
 
 
 def check_independence(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from .planting import Bug, Edit
 
+_ENDLESS_SEAL = Edit("Mover.announce", "LONGEST_SEAL_S", "math.inf")
+
 BUGS = [
     # ---- buckets between storage groups
     Bug(
@@ -207,8 +209,21 @@ BUGS = [
     Bug(
         "a seal waits for all groups",
         "a handover needs only its own groups, and that of the placement log",
-        [Edit("Mover._urgent_groups", "rebalancing, rebalancing.span", "rebalancing, slice(None)")],
+        [Edit("Mover._urgent_groups", "rebalancing, rebalancing.span", "rebalancing, slice(None)"), _ENDLESS_SEAL],
         plans="group down in moves",
+    ),
+    Bug(
+        "a batch waits for all of its groups",
+        "each bucket of a batch needs only its own two groups",
+        [_ENDLESS_SEAL],
+        plans="group down in moves",
+    ),
+    Bug(
+        "learner trusts peers that lack a bucket",
+        "a replica that lost its data copies a moved bucket from a peer that has it",
+        [Edit("Rejoin._has_donor", " and not answer.missing", "")],
+        plans="moves",
+        schedule="test_no_replica_rejoins_from_peers_that_have_yet_to_copy_a_bucket",
     ),
     Bug(
         "calls wait for a sealed bucket",

@@ -205,8 +205,8 @@ class Jobs:
                 self._world.publish(growth)
 
             settings = MoveSettings(first_batch=random.choice([8, 64, 64]), few=random.choice([0, 2]))
-            if self._world.plan.shape.down_at_seal and name != "last mover":
-                settings = MoveSettings(first_batch=1, most_buckets=1)
+            if (shape := self._world.plan.shape).down_at_seal and name != "last mover":
+                settings = MoveSettings(first_batch=shape.sealed_together, most_buckets=shape.sealed_together)
             try:
                 mover = _DyingMover(store.view, settings, killed_at, end)
                 if to is not None:
