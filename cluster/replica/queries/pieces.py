@@ -4,6 +4,9 @@ Most timelines have no item in a feed. For those the answer is a *head*: a versi
 has nothing. A head is only an upper bound, so any row will do for it: a tombstone, a deleted item, or one of the open
 entry. It takes one seek, and all seeks share an iterator. Only the timelines with the newest heads are scanned.
 
+A row from before a wipe will not do. A head names its item, and may be written to a disk cache after the purge that
+has removed all such names. So a timeline gets no piece while such a row is in the way.
+
 Versions, links and visible rows are found by the functions of `reads.py`, so no rule is repeated here.
 """
 
@@ -25,7 +28,7 @@ from ...messages import (
     unpack_i64,
     unpack_u32,
 )
-from ..state.rows import TIMESTAMP_BYTES, VERSION_BYTES, end_of_rows, rows_prefix
+from ..state.rows import TIMESTAMP_BYTES, VERSION_BYTES, end_of_rows, rows_prefix, version_of
 from ..state.timeline import Timeline
 from .reads import RANGE_BYTES, CheckAnswer, Reads, add_newest
 from .timeline_blocks import TimelineBlocks
@@ -96,14 +99,18 @@ class PiecesAnswer:
         blocks = TimelineBlocks(links, timeline)
         sunk = blocks.newest_timestamp(bound)
         end_of_blocks = b"" if sunk is None else timestamp_floor(sunk + 1)
-        newest = self._go_on_below(index, bound, end_of_blocks)
+        newest = self._go_on_below(index, timeline, bound, end_of_blocks)
         least = max(self._request.stop, end_of_blocks, timestamp_floor(links.horizon))
         return _Head(newest, index, least, end_of_blocks, timeline, blocks) if newest >= least else None
 
-    def _go_on_below(self, index: int, bound: bytes, end_of_blocks: bytes) -> bytes:
+    def _go_on_below(self, index: int, timeline: Timeline, bound: bytes, end_of_blocks: bytes) -> bytes:
         """Lower a timeline's low from `bound` to its next row or block. Return that row's item key, b"" for none."""
-        prefix = rows_prefix(self._request.timelines[index])
-        key = self._last_row(prefix, end_of_rows(prefix, bound))[len(prefix) : -VERSION_BYTES]
+        prefix = rows_prefix(timeline.key)
+        name = self._last_row(prefix, end_of_rows(prefix, bound))
+        if timeline.wiped and name and version_of(name) <= timeline.wiped:
+            self._chosen[index], self._lows[index] = -1, b""
+            return b""
+        key = name[len(prefix) : -VERSION_BYTES]
         if self._horizons[index] > MIN_TIMESTAMP and key < timestamp_floor(self._horizons[index]):
             key = b""
         self._lows[index] = max(key and key + b"\x00", end_of_blocks)
@@ -137,4 +144,4 @@ class PiecesAnswer:
                 column.pop()
         if len(rows.keys) > start:
             self._counts[head.index] = len(rows.keys) - start
-        self._go_on_below(head.index, reached, head.end_of_blocks)
+        self._go_on_below(head.index, timeline, reached, head.end_of_blocks)

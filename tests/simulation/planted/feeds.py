@@ -60,7 +60,13 @@ BUGS = [
     Bug(
         "a head by the meta row alone",
         "only a clean version proves that nothing follows a meta row",
-        [Edit("ReplicaState.recall_versions", "if at not in following", "")],
+        [
+            Edit(
+                "ReplicaState.recall_versions",
+                "[timeline for",
+                "[Timeline(timeline.key, timeline.meta(), timeline.digest) for",
+            )
+        ],
         schedule="test_the_head_of_a_timeline_with_an_open_entry_behind_its_meta_row_is_not_confirmed",
     ),
 ]

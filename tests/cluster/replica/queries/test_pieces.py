@@ -15,6 +15,7 @@ from timetier.cluster.messages import (
     MAX_PIECES,
     MAX_PIECES_BYTES,
     OK,
+    WIPE,
     AskPieces,
     AskSame,
     Pieces,
@@ -23,6 +24,7 @@ from timetier.cluster.messages import (
     unpack_i64,
     unpack_u32,
 )
+from timetier.cluster.replica.state.rows import meta_key
 from timetier.cluster.replica.state.settings import ReplicaSettings
 from timetier.cluster.timelines.deleted_spans import span_key
 from timetier.cluster.timelines.version_bases import ALL_TABLES, LEAST_BASE, VersionBases
@@ -86,6 +88,22 @@ def test_a_piece_has_no_item_of_a_deleted_span() -> None:
     assert pieces(group, FIRST, ALICE).keys == keys(4, 1)
 
 
+def test_no_piece_names_an_item_of_a_deleted_timeline() -> None:
+    group = ScriptedGroup(3)
+    put(group, ALICE, 1, 4)
+    put(group, BOB, 9)
+    replica: Any = group.replica(FIRST)
+    replica.run_maintenance = lambda _now: None  # which would remove the rows
+    message = write_message(ALICE, rid(7), [(0, b"", b"")], seen=1, kinds=bytes((WIPE,)))
+    message.keys = [b""]
+    group.call(FIRST, message)
+    found = pieces(group, FIRST, ALICE, BOB, limit=1)
+    assert (unpack_i64(found.chosen), found.lows, found.keys) == ([-1, 1], [b"", b""], keys(9))
+    assert group.put(FIRST, ALICE, rid(8), [(20, b"", b"v")], seen=2)[0] == OK
+    found = pieces(group, FIRST, ALICE, limit=1)
+    assert (unpack_i64(found.chosen), found.lows) == ([-1], [b""])
+
+
 def test_the_head_of_a_timeline_with_an_open_entry_behind_its_meta_row_is_not_confirmed() -> None:
     group = ScriptedGroup(4, ReplicaSettings(meta_delay_s=1e6))
     put(group, ALICE, 0)
@@ -108,6 +126,20 @@ def test_the_other_timelines_can_be_confirmed_afterwards() -> None:
     assert not confirms(group, SECOND, ALICE, 1)
     group.call(SECOND, AskPieces([], [], b"", 1, [ALICE]))
     assert confirms(group, SECOND, ALICE, 1) and not core.holds(ALICE)
+
+
+def test_a_damaged_meta_row_among_the_other_timelines_fails_only_its_own() -> None:
+    group = ReplicaGroup(5)
+    put(group, ALICE, 1)
+    put(group, BOB, 2)
+    core = group.replica(SECOND).core
+    core.isolates_errors = True
+    core.evict(core.timeline(ALICE))
+    core.versions.forget([ALICE])
+    core.engine.put(meta_key(ALICE), b"x")
+    found = group.call(SECOND, AskPieces([BOB], [b""], b"", 1, [ALICE]))
+    assert isinstance(found, Pieces) and (unpack_i64(found.chosen), found.keys) == ([1, -1], keys(2))
+    assert core.quarantine.covers(ALICE)
 
 
 def test_a_piece_ends_where_blocks_begin() -> None:
