@@ -14,7 +14,17 @@ from support.read_answers import travelled
 from timetier.cluster.cache.piece_fetches import MAX_FETCHES
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
-from timetier.cluster.messages import FEED_PIECES, MAX_PIECES, AskPieces, Check, FeedPart, Message, Pieces, ReadFeed
+from timetier.cluster.messages import (
+    FEED_PIECES,
+    MAX_PIECES,
+    AskPieces,
+    Check,
+    FeedPart,
+    Message,
+    Pieces,
+    ReadFeed,
+    unpack_u32,
+)
 
 OWNERS = [key_of(f"author {number}") for number in range(60)]
 
@@ -172,6 +182,17 @@ def test_a_replica_that_takes_too_long_for_its_pieces_leaves_time_for_strong_rea
         node.may_answer.clear()
         part = await node.service.handle(ReadFeed(1, OWNERS, b"", b"", 1, 1_000))
         assert isinstance(part, FeedPart) and not part.failed and travelled(part).items[0].timestamp == 259
+        await node.service.stop()
+
+    virtual_time.run(main())
+
+
+def test_a_feed_that_gets_no_pieces_does_not_fill_the_cache_with_long_pages() -> None:
+    async def main() -> None:
+        node = Node(page_items=128)
+        node.may_answer.clear()
+        assert await node.times() == [259, 258, 257]
+        assert {limit for check in node.sent(Check) for limit in unpack_u32(check.limits)} == {3}
         await node.service.stop()
 
     virtual_time.run(main())

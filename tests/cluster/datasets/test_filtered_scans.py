@@ -105,7 +105,7 @@ def test_blocks_with_many_rows_of_busy_owners_are_read_once(tiers: TiersInThread
     assert cost(TIMESTAMP >= 0) == (122, 2, 6)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
     tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
