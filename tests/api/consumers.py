@@ -79,7 +79,13 @@ class Consumers(Writes):
             run(Group(self.client.view, table, "unknown").retry())
         with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
             works = consumer.take_many()
-            for work in works:
+            for work in works[::2]:
+                with work:
+                    for _ in work.changes:
+                        break  # at the first change, so the work has failed
+                    else:
+                        work.retry()
+            for work in works[1::2]:
                 work.retry()
         group = Group(self.client.view, table, "g")
         assert run(group.retry()) == len(works)

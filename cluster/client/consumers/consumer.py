@@ -7,6 +7,7 @@ tell the worker before they note that they have, and tell it again if they are i
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -25,9 +26,12 @@ from ...timelines.packed_items import V
 from ...transport.changes import Change
 from ...transport.keyed_writes import OnceKey
 from ..changes import checked_timeout
+from .tracked_changes import TrackedChanges
 from .worker import Worker
 
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
 
 _place_of = attrgetter("version", "kind", "timestamp", "id", "end")
 
@@ -69,7 +73,7 @@ class BaseWork(Generic[V]):
         self._failures = turn.owner.failures
         self._reached = turn.start  # the index in the portion up to which it is done
         self._ended_by = ""
-        self._changes: list[Change[V]] | None = None  # `cached_property` has a lock, which a fork can leave held
+        self._changes: TrackedChanges[Change[V]] | None = None  # a fork can leave the lock of `cached_property` held
         # Not `__del__`, which would run for ended work too: Python swallows a Ctrl-C that comes within a finalizer.
         turn.on_drop = weakref.ref(self, lambda _: _soon(worker, worker.report, turn, Outcome.FAILED))
 
@@ -86,7 +90,7 @@ class BaseWork(Generic[V]):
         not decode raises `BadValue` here, unless the table has `bad_values="return"`.
         """
         if self._changes is None:
-            self._changes = self._decoded()
+            self._changes = TrackedChanges(self._decoded())
         return self._changes
 
     def _decoded(self) -> list[Change[V]]:
@@ -169,7 +173,20 @@ class BaseWork(Generic[V]):
             return None
         if error is not None:
             return Outcome.FAILED
-        return Outcome.RETURNED if self._reached > self._delivery.start else Outcome.DONE
+        if self._reached > self._delivery.start:
+            return Outcome.RETURNED
+        if self._changes is None or (stopped_at := self._changes.stopped_at) is None:
+            return Outcome.DONE
+        if stopped_at:  # the change at which the loop was left may not have been handled
+            self._report(self._delivery.start + stopped_at)
+            return Outcome.RETURNED
+        logger.warning(
+            "%s left the loop over work.changes of owner %r at the first change, so the work comes again: "
+            "call work.done() before `break` or `return` if it is finished",
+            self._worker,
+            self.owner,
+        )
+        return Outcome.FAILED
 
     def _report(self, outcome: Outcome | int) -> None:
         """Tell the worker an outcome, without waiting until it is saved."""
@@ -332,8 +349,9 @@ class Work(BaseWork[V]):
     `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which propagates, and else
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
 
-    So a `break` or `return` before the first `done(through=...)` marks all as done. Write a loop that may end early
-    without `with`: call `done(through=change)` after each change, and `done()` in the loop's `else`.
+    If `break` or `return` leaves a loop over `changes`, and no other loop has reached their end, only the changes
+    before the current one are done. If there are none, the work has failed. To give up at any other point of the block,
+    call `retry()`.
     """
 
     def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import dis
 import doctest
+import pickle
 import re
 import sys
 import textwrap
@@ -72,6 +73,66 @@ def test_no_exit_from_the_loop_of_the_guide_skips_a_change_under_asyncio(tmp_pat
             assert handled == values_with_parcel(at), leave
 
     play(tmp_path, main)
+
+
+# ------------------------------------------------------------ `with work:`
+
+
+@pytest.mark.parametrize("at", range(3))
+def test_a_block_whose_loop_is_left_has_done_only_the_changes_before(local, caplog, at):
+    table = local.table("t", values="text")
+    table.append_many([("ann", value) for value in values_with_parcel(at)])
+    with consume(table) as consumer:
+        with next(consumer) as work:
+            for change in work.changes:
+                if change.value == "parcel":
+                    break
+        assert ("call work.done() before `break`" in caplog.text) == (at == 0)
+        with next(consumer) as work:
+            assert [change.value for change in work.changes] == values_with_parcel(at)[at:]
+            assert work.failures == (at == 0)
+    assert drained(table) == []
+
+
+def test_a_block_that_returns_from_its_loop_skips_no_change_under_asyncio(tmp_path):
+    async def handle_two(work, handled):
+        async with work:
+            for number, change in enumerate(work.changes):
+                if number == 2:
+                    return
+                handled.append(change.value)
+
+    async def main(cluster):
+        table = cluster.store.table("t", values="json")
+        await table.append_many([("ann", number) for number in range(7)])
+        handled: list[int] = []
+        async for work in table.consume("g", drain=True):
+            await handle_two(work, handled)
+        assert handled == list(range(7))
+
+    play(tmp_path, main)
+
+
+def test_a_block_that_only_searches_or_pairs_its_changes_has_done_all(local):
+    def done_early(work):
+        for _ in work.changes:
+            work.done()
+            break
+
+    table = local.table("t")
+    for handle in (
+        lambda work: any(change.kind == "put" for change in work.changes),
+        lambda work: list(zip([change.value for change in work.changes], work.changes, strict=False)),
+        lambda work: work.changes[0],
+        lambda work: work.owner,
+        done_early,
+    ):
+        table.append_many([("ann", b"1"), ("ann", b"2")])
+        with consume(table) as consumer, next(consumer) as work:
+            handle(work)
+        assert drained(table) == []
+    copy = pickle.loads(pickle.dumps(work.changes))
+    assert (type(copy), copy) == (list, work.changes)
 
 
 # ------------------------------------------------------------ signals
