@@ -6,7 +6,6 @@ Libraries are recognised by what their objects offer, and pyarrow is imported on
 from __future__ import annotations
 
 import reprlib
-import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from datetime import datetime
 from numbers import Integral
@@ -41,7 +40,6 @@ class RowReader:
     def __init__(self, encoding: Encoding | None, *, keeps_dates: bool = False) -> None:
         self._encoding = encoding
         self._keeps_dates = keeps_dates
-        self._has_warned = False
         self._joiner = ChunkJoiner[Put]()
         self._rounded = RoundedTimes()
 
@@ -49,7 +47,7 @@ class RowReader:
         """Yield the checked items of a row or a frame. Raises Rejected."""
         data = _with_names(data)
         if isinstance(data, tuple | list) and len(data) in (3, 4):
-            self._warn_of_order(data)
+            _require_clear_order(data)
             value = data[2] if self._encoding is None else self._encoding.encode(data[2])
             if item := self._whole(self._checked(unit, data[0], data[1], value, *data[3:]), unit.per_second):
                 yield item
@@ -111,18 +109,16 @@ class RowReader:
         is_kept = self._keeps_dates and not isinstance(time, Integral)
         return Put(owner, time if is_kept else timestamp, value, item_id)
 
-    def _warn_of_order(self, row: Sequence[Any]) -> None:
-        """Warn once of a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
-        if self._has_warned or len(row) < 4 or getattr(row, "_fields", ())[2:] == ("value", "id"):
-            return
-        if type(row[2]) is type(row[3]) and isinstance(row[2], str | bytes):
-            self._has_warned = True
-            warnings.warn(
-                "write() takes a tuple of four as (owner, timestamp, value, id), but datasets and exports have the id "
-                "before the value. If these rows come from one, their ids and values are being swapped. To leave no "
-                "doubt, pass a frame, dicts, or Put(owner, timestamp, value, id)",
-                stacklevel=1,  # under asyncio the caller is in another thread
-            )
+
+def _require_clear_order(row: Sequence[Any]) -> None:
+    """Refuse a row that is valid in the order of `Put` and in that of datasets: nothing tells them apart."""
+    if len(row) < 4 or getattr(row, "_fields", ())[2:] == ("value", "id"):
+        return
+    if type(row[2]) is type(row[3]) and isinstance(row[2], str | bytes):
+        raise InvalidRequest(
+            "a tuple of four may be (owner, timestamp, value, id), or have the id before the value, as datasets and "
+            "exports do: pass Put(owner, timestamp, value, id), dicts or a frame"
+        )
 
 
 def _rounded(time: Any, per_second: int) -> RoundedTime | None:

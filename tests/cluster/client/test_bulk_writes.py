@@ -95,7 +95,7 @@ def test_the_rows_of_a_dataset_go_back_in(table: Table) -> None:
         assert (copy.write(data), stored(copy)) == (7, ITEMS)
 
 
-def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table, gateway: ServedGateway) -> None:
+def test_tuples_of_a_dataset_keep_id_and_value_or_are_refused(table: Table, gateway: ServedGateway) -> None:
     table.write(ROWS)
     copy, rows = table.store.table("copy"), pl.DataFrame(table.dataset().to_table())
     named = rows.drop("version", "written").rename({"owner": "user"}).to_pandas()
@@ -109,9 +109,9 @@ def test_tuples_of_a_dataset_keep_id_and_value_or_get_a_warning(table: Table, ga
         copy.delete_timeline("a")
         call(data)
         assert stored(copy) == ITEMS
-    with pytest.warns(UserWarning, match="ids and values are being swapped") as warned:
+    with pytest.raises(InvalidRequest, match=r"^row 0: a tuple of four .* pass Put"):
         copy.write(named.itertuples(index=False, name=None))
-    assert sum("swapped" in str(one.message) for one in warned) == 1
+    assert stored(copy) == ITEMS
 
 
 def test_the_later_of_two_rows_wins(table: Table) -> None:
