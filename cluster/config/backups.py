@@ -44,6 +44,10 @@ class BackupConfig(ScheduledSection):
         default=False, description="check all of a scheduled backup before older ones are pruned"
     )
 
+    def omits_uri(self) -> bool:
+        """Return whether there is no `uri` because none was given, not even null."""
+        return "uri" not in self.model_fields_set
+
     @field_validator("uri")
     @classmethod
     def _absolute(cls, uri: str | None, info: ValidationInfo) -> str | None:

@@ -192,7 +192,15 @@ class Config(Section):
         )
 
     def replacing(self, kept: Config) -> Config:
-        """Return this configuration as the successor of `kept`: an omitted schedule stays off if it was off."""
+        """Return this configuration as the successor of `kept`: an omitted schedule stays off if it was off.
+
+        Raises ConfigError if it would end the backups by an omission: no alarm tells of backups that aren't configured.
+        """
+        if self.backup.omits_uri() and kept.backup.uri is not None:
+            raise ConfigError(
+                "the cluster takes scheduled backups, but the configuration has no backup.uri: write it (while the "
+                "cluster runs, `timetier config show` prints it), or write `backup: {uri: null}` to end the backups"
+            )
         if not self.sink.omits_schedule() or kept.sink.schedule() is not None:
             return self
         return self.model_copy(update={"sink": self.sink.model_copy(update={"every": None})})
@@ -200,9 +208,11 @@ class Config(Section):
     def to_json(self, *, as_given: bool = False) -> str:
         """Return the configuration as one JSON object, durations in seconds and paths absolute.
 
-        `as_given`: a schedule that was omitted stays so, for `replacing`.
+        `as_given`: a schedule or a `backup.uri` that was omitted stays so, for `replacing`.
         """
-        return self.model_dump_json(exclude={"sink": {"every"}} if as_given and self.sink.omits_schedule() else None)
+        omitted = {"sink": {"every"}} if self.sink.omits_schedule() else {}
+        omitted |= {"backup": {"uri"}} if self.backup.omits_uri() else {}
+        return self.model_dump_json(exclude=omitted if as_given else None)
 
     def for_nodes(self) -> str:
         """Return `to_json` without the sections that no node reads: their change restarts none."""

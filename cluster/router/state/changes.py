@@ -54,7 +54,10 @@ class Changes(msgspec.Struct, frozen=True):
 
 
 def successor(config: Config, kept: Config) -> Config:
-    """Return `config` as the successor of `kept`, with the credentials that `timetier config show` has left out."""
+    """Return `config` as the successor of `kept`, with the credentials that `timetier config show` has left out.
+
+    Raises ConfigError; see `Config.replacing`.
+    """
     config = without_needless_permissions(config.replacing(kept), kept)
     if kept.backup.uri is None or config.backup.uri != RedactedUri(kept.backup.uri).shown:
         return config
