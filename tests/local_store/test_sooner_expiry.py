@@ -54,11 +54,12 @@ def test_a_program_is_refused_until_the_command_that_the_error_names_has_run(fol
     timetier.local(folder, config=config).close()
 
 
-def test_data_is_not_read_in_another_unit_under_a_retention(folder):
+@pytest.mark.parametrize("more", [{}, {"retention": "10y"}])
+def test_data_is_not_read_in_another_unit(folder, more):
+    before = kept(folder)
     with pytest.raises(timetier.ConfigError, match="counts timestamps in us"):
-        timetier.local(
-            folder, config=BASE | {"tables": {"ledger": {}, "unlisted": {"timestamp_unit": "ns", "retention": "10y"}}}
-        )
+        timetier.local(folder, config=BASE | {"tables": {"ledger": {}, "unlisted": {"timestamp_unit": "ns", **more}}})
+    assert kept(folder) == before
 
 
 def test_a_policy_that_was_set_is_guarded_when_an_edit_ends_it(folder):
@@ -73,9 +74,11 @@ def test_tables_without_data_and_longer_limits_pass(folder):
         "ledger": {"cold_after": "1d"},
         "empty": {"keep_last": 1},
         "new": {"timestamp_unit": "s", "retention": "90d"},
+        "exact": {"timestamp_unit": "ns"},
     }
     with timetier.local(folder, config=BASE | {"tables": tables, "default_table": {"retention": "11y"}}) as store:
         assert (store.table("empty").policy.keep_last, store.table("new").policy.retention) == (1, 90 * 86_400)
+        assert store.table("exact").policy.per_second == 10**9
 
 
 def test_a_start_keeps_only_the_sections_whose_successors_are_stricter():

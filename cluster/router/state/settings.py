@@ -87,7 +87,7 @@ class Settings:
         self._apply_config(config, machines, self._tables_under(config, is_undo=False), changes, written)
 
     def start_with(self, config: Config, machines: Iterable[NodePlace]) -> None:
-        """Like `configure`, but keep each policy whose successor deletes sooner.
+        """Like `configure`, but keep each policy whose successor deletes sooner or has another unit.
 
         Only running nodes can tell whether that concerns any data: see `expiry_guard.py`.
         """

@@ -162,10 +162,12 @@ def policy_changes(old: Policies, new: Policies, more: Collection[str] = ()) -> 
 
 
 def without_stricter_policies(old: Policies, config: Config) -> Config:
-    """Return `config` with the old section in place of each that would delete items sooner."""
+    """Return `config` with the old section in place of each that would delete items sooner, or has another unit."""
     while True:  # the old `default_table` may be stricter for a table that has lost its section
-        changes = policy_changes(old, (config, surviving_overrides(old[1], config)))
-        if not (names := {name for name, change in changes.items() if stricter_limits(*change)}):
+        new = config, surviving_overrides(old[1], config)
+        names = {name for name, change in policy_changes(old, new).items() if stricter_limits(*change)}
+        names.update(tables_with_other_unit(old, new))
+        if not names:
             return config
         tables = {name: one for name, one in config.tables.items() if name not in names}
         tables |= {name: one for name, one in old[0].tables.items() if name in names}
@@ -184,8 +186,8 @@ def check_units(old: Policies, new: Policies, written: Collection[str] | None) -
         before, after = effective(*old, name), effective(*new, name)
         assert before is not None
         assert after is not None
-        # Without `written`, assume that a new section describes a new table. A section with a retention and the default
-        # unit is the exception: if its author has only forgotten the unit, existing items might expire.
+        # Without `written`, a new section may describe a new table: a start leaves it out until the nodes can tell. One
+        # with a retention and the default unit is refused at once, since its author may have forgotten the unit.
         is_new = bool(name) and name not in old[0].tables and name not in old[1]
         is_suspect = after.retention is not None and after.timestamp_unit == TableConfig().timestamp_unit
         if (is_new and not is_suspect) if written is None else name not in written:
