@@ -10,8 +10,10 @@ from collections.abc import Sequence
 
 from ..errors import InvalidRequest
 from ..support.formatting import count, instant, size
+from .erasure_files import read_origins, record_files
 from .format import Manifest
-from .lineage import by_cluster, has_data, has_replaced, lacks_writes_of, origin_among
+from .leases import cluster_tag
+from .lineage import by_cluster, has_data, has_ended, has_replaced, lacks_writes_of, origin_among
 from .target import Target
 
 
@@ -26,7 +28,7 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
     if cluster_id in clusters:
         return clusters[cluster_id][0]
     last, *others = clusters.values()
-    if all(has_replaced(target, last, other) for other in others):
+    if all(has_replaced(target, last, other) for other in others) and not (others and _may_be_drill(target, last)):
         return last[0]
     listed = "; ".join(
         f"{_described(backups[0])}, with {size(backups[0].storage_bytes + backups[0].cold_bytes)}"
@@ -35,6 +37,16 @@ def plain_choice(target: Target, complete: Sequence[Manifest], cluster_id: str) 
     raise InvalidRequest(
         f"{target.uri} has backups of {count(len(clusters), 'cluster')}, and the last does not plainly continue the "
         f"others: choose one with --name. The latest of each: {listed}. `timetier backup list` shows all"
+    )
+
+
+def _may_be_drill(target: Target, backups: list[Manifest]) -> bool:
+    """Return whether a cluster that these backups descend from has shown that it goes on (`erasure_folders.py`)."""
+    files = record_files(target)
+    return any(
+        not has_ended(origin, file.written_us, backups)
+        for origin in read_origins(target, cluster_tag(backups[0].cluster_id))
+        for file in files.get(cluster_tag(origin.cluster_id), ())
     )
 
 

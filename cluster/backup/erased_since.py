@@ -35,7 +35,7 @@ from .contents import is_of_users
 from .erasure_files import Origin, Records, add_later, read_erased, read_origins, read_records, record_files
 from .format import Manifest, read_timelines
 from .leases import cluster_tag
-from .lineage import SILENT_S, by_cluster, has_replaced
+from .lineage import by_cluster, has_ended, has_replaced
 from .reader import complete_backups
 from .target import Target
 
@@ -170,9 +170,7 @@ class ErasedSince:
         return has_records and has_replaced(self._target, backups, self._backups.get(self._tag, [self._manifest]))
 
     def _has_ended(self, origin: Origin, backups: list[Manifest]) -> bool:
-        """Return whether a cluster has written nothing since it was restored, or for long before these backups."""
-        last_us = self._last_us(cluster_tag(origin.cluster_id))
-        return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
+        return has_ended(origin, self._last_us(cluster_tag(origin.cluster_id)), backups)
 
     def _last_us(self, tag: str) -> int:
         """Return when a cluster has last written to the folder."""

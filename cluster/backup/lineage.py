@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from ..catalog.erasure_records import record_id
 from ..errors import Corrupt
 from ..keys import main_table
-from .erasure_files import read_erased
+from .erasure_files import Origin, read_erased
 from .format import BackupPart, Manifest, PartTables, read_timelines
 from .target import Target
 
@@ -77,6 +77,14 @@ def has_replaced(target: Target, backups: list[Manifest], others: list[Manifest]
         and origin_among(target, backups[0], others) is not None
         and any(origin_among(target, backup, others, needs_proof=True) for backup in reversed(backups))
     )
+
+
+def has_ended(origin: Origin, last_us: int, backups: Sequence[Manifest]) -> bool:
+    """Return whether a cluster has written nothing since it was restored, or for long before a descendant's backups.
+
+    `last_us`: when it last wrote to the folder.
+    """
+    return last_us < origin.restored_us or any(last_us + SILENT_S * 1e6 < backup.began_us for backup in backups)
 
 
 def lacks_writes_of(target: Target, manifest: Manifest, earlier: Manifest) -> bool:

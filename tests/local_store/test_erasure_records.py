@@ -8,6 +8,7 @@ import os
 import shutil
 import threading
 import time
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,7 @@ import pytest
 import timetier
 from servers.object_store import SECRET, object_store
 from support.commands_in_this_process import opened, run, terminal, values  # noqa: F401  (a fixture)
+from support.waiting import until
 from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.format import MANIFEST, decode_manifest, encode_manifest
 from timetier.cluster.backup.leases import cluster_tag
@@ -187,6 +189,12 @@ def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_product
         files = erasure_files.record_files(Target.of("b")).get(tag, [])
         return [file for file in files if file.written_us > restored_us]
 
+    def look(target: Target, cluster_id: str) -> bool:
+        looks[cluster_tag(cluster_id)] += 1
+        return erasure_files.seems_replaced(target, cluster_id)
+
+    looks: Counter[str] = Counter()
+    monkeypatch.setattr(erasure_folders, "seems_replaced", look)
     monkeypatch.setattr(erasure_keeper, "RETRY_S", 0.1)
     monkeypatch.setattr(erasure_keeper, "LOOK_AGAIN_S", 0.0)
     with filled("production") as production, opened("drill") as drill:
@@ -199,13 +207,25 @@ def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_product
         restored_us = time.time_ns() // 1_000
         run("backup b --name of-the-drill", "drill")
         drill.erase_owner("erin")
-        ends_s = time.monotonic() + 60
-        while not signs_of_life():
-            assert time.monotonic() < ends_s
-            time.sleep(0.02)
-        time.sleep(0.3)  # it looks again meanwhile
+        until(signs_of_life)
+        before = looks[tag]
+        until(lambda: looks[tag] >= before + 2)  # the first of these has ended
         assert len(signs_of_life()) == 1
+        assert "choose one with --name" in restored("b", status=1)[1], "the drill's backup is the latest"
         assert restored("b --name first")[0] == ["bob", "erin"]
+
+
+def test_a_drill_with_backups_beside_those_of_a_stopped_production_costs_no_owner_for_good() -> None:
+    """Nothing tells this drill from a successor. So a restore names whom it keeps out, and can bring them back."""
+    with filled("production"):
+        run("backup b --name first", "production")
+    with opened("drill") as drill:
+        run("restore b", "drill")
+        run("backup b --name of-the-drill", "drill")
+        drill.erase_owner("erin")
+    owners, said = restored("b --name first")
+    assert owners == ["bob"] and "'erin'" in said
+    assert restored("b --name first --include-erased")[0] == ["bob", "erin"]
 
 
 def test_a_successor_whose_predecessor_ran_on_for_a_while_has_its_erased_owners_named() -> None:
