@@ -60,7 +60,7 @@ class Batch(Generic[V]):
     def append(self, value: V, *, timestamp: Time | None = None) -> Self:
         """Write one item as `Table.append` does: after those that the batch has written so far, too.
 
-        It also goes after items that the batch deletes, unless by `clear`.
+        It is also placed after the items that the batch deletes, unless the batch deletes them by `clear`.
         """
         return self._add(Operation("append", timestamp, value))
 
