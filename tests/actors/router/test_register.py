@@ -106,8 +106,8 @@ def test_no_change_that_counted_is_ever_lost(seeds: range) -> None:
 
 MISTAKES = {
     "an emptied keeper counts": ("sum(kept.copy is not None for kept in answers.values())", "len(answers)"),
-    "a minority is read": ("holders > keepers // 2", "holders >= keepers // 2"),
-    "a minority is written": ("len(holders(answers)) > len(keepers) // 2", "len(holders(answers)) > 0"),
+    "a minority is read": ("is_majority(holders, keepers)", "holders >= keepers // 2"),
+    "a minority is written": ("is_majority(len(holders(answers)), len(keepers))", "len(holders(answers)) > 0"),
     "the longest history wins": ("key=lambda copy: copy.ballot", "key=lambda copy: len(copy.value)"),
     "a promise is taken back": (" and request.ballot > kept.promised", ""),
     "a late write is taken": (" and request.copy.ballot == kept.promised", ""),
