@@ -4,46 +4,64 @@ They mean the item with the empty id. If their instant has only other items, suc
 most likely meant one of those, and would take it for deleted. So the call is refused. Only a strong read can tell, as
 the items may be cold or expired. Whoever talks to the nodes makes it before the write: a direct client, or the gateway.
 
+Most timelines have no ids at all. So a call with many keys first counts the items with an id around them, in bulk.
+
 A refusal holds at the version that was read. The write needs no condition: what it spares was written during the call.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import chain, groupby
+from operator import itemgetter
 
 from msgspec.structs import replace
 
 from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
-from ..keys import MAX_TIMESTAMP, split_item_key, timestamp_floor
-from ..messages import APPEND, DELETE, ERASE, WIPE
+from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, split_item_key, timestamp_floor
+from ..messages import APPEND, DELETE, ERASE, WIPE, WITH_IDS, SpanPart
 from ..timelines.deleted_spans import span_of
 from ..transport.batch import describe_timeline
 from ..transport.keyed_writes import IdempotencyKey, Outcomes
 from ..transport.pages import Page
-from ..transport.spans import TimelineSpan
+from ..transport.read_requests import SEND_AGAIN
+from ..transport.spans import PartRequest, TimelineSpan
 from ..transport.write_requests import WriteRequest
 
 ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]
+ReadParts = Callable[[list[PartRequest]], Awaitable[list[SpanPart | TimeTierError]]]
 WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey | None], Awaitable[Outcomes]]
 Errors = dict[int, TimeTierError]
 """By the index of a request."""
+_Asked = tuple[int, bytes]  # the index of a request, and one of its keys
 
 _READS_AT_ONCE = 64
+_COUNTS_AT_ONCE = 1_000
+_FEW_KEYS = 3  # of a call or a timeline: reading them one by one costs no more
 _WAITED_S = 0.5
 _INSTANT_BYTES = 8
 
 
 async def check_bare_deletions(
-    read: ReadSpan, write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    read: ReadSpan,
+    count: ReadParts | None,
+    write: WriteAll,
+    requests: Sequence[WriteRequest],
+    key: IdempotencyKey | None,
 ) -> Errors:
     """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied.
 
     Return the errors of the requests that could not be checked. These must not be applied: see `write_checked`.
+    `count`: None until the gate `COUNTED_IDS` is open.
     """
     if key is not None and key.refusal is not None:
         return {}
-    missing, unread = await _read_all(read, requests)
+    asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
+    if count is not None and len(asked) >= _FEW_KEYS:
+        asked = await _near_ids(count, requests, asked)
+    missing, unread = await _read_all(read, requests, asked)
     refusals: Sequence[int | TimeTierError] = list(missing.values())
     if missing and key is not None:
         # An earlier attempt may have deleted the item. These copies only ask for its answer.
@@ -71,9 +89,46 @@ async def write_checked(
     return [outcomes[index] for index in range(len(requests))]
 
 
-async def _read_all(read: ReadSpan, requests: Sequence[WriteRequest]) -> tuple[Errors, Errors]:
+async def _near_ids(count: ReadParts, requests: Sequence[WriteRequest], asked: list[_Asked]) -> list[_Asked]:
+    """Return the keys whose instant may have items with an id.
+
+    One count covers all keys of a timeline, unless many other items lie between them. Then each key gets its own.
+    """
+    groups = [list(keys) for _, keys in groupby(asked, itemgetter(0))]
+    left = deque(part for keys in groups for part in ([keys] if len(keys) >= _FEW_KEYS else _one_by_one(keys)))
+    near: list[_Asked] = []
+    while left:
+        groups = [left.popleft() for _ in range(min(len(left), _COUNTS_AT_ONCE))]
+        parts = await count([_count_of(requests[keys[0][0]].timeline, keys) for keys in groups])
+        has_failed = any(isinstance(part, TimeTierError) and part is not SEND_AGAIN for part in parts)
+        for keys, part in zip(groups, parts, strict=True):
+            if not isinstance(part, SpanPart) or part.count or part.end:
+                if len(keys) > 1:
+                    left += _one_by_one(keys)
+                else:
+                    near += keys
+        if has_failed:  # further counts could each wait for a time-out
+            break
+    return sorted(chain(near, *left))
+
+
+def _one_by_one(keys: list[_Asked]) -> list[list[_Asked]]:
+    return [[one] for one in keys]
+
+
+def _count_of(timeline: bytes, keys: list[_Asked]) -> PartRequest:
+    """Return the request for the number of items with an id from the instant of the first key to that of the last."""
+    span = TimelineSpan(timeline, keys[0][1] + b"\0", _end_of_instant(keys[-1][1]))
+    return PartRequest(span, min(2 * len(keys) - 1, MAX_BATCH_ITEMS), WITH_IDS)
+
+
+def _end_of_instant(key: bytes) -> bytes:
+    timestamp, _ = split_item_key(key)
+    return timestamp_floor(timestamp + 1) if timestamp < MAX_TIMESTAMP else b""
+
+
+async def _read_all(read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked]) -> tuple[Errors, Errors]:
     """Return the refusals of requests with a deletion that would miss, and the errors of those that can't be read."""
-    asked = [(index, key) for index, request in enumerate(requests) for key in _doubtful_keys(request)]
     missing: Errors = {}
     unread: Errors = {}
     now, has_waited = asyncio.get_running_loop().time, False
@@ -119,11 +174,10 @@ def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:
 
 async def _misses(read: ReadSpan, request: WriteRequest, key: bytes) -> bool:
     """Return whether the instant of a key has items, but not that one."""
-    timestamp, _ = split_item_key(key)
-    end = timestamp_floor(timestamp + 1) if timestamp < MAX_TIMESTAMP else b""
+    end = _end_of_instant(key)
     if not (await read(TimelineSpan(request.timeline, key + b"\0", end, True), 1)).items:
         return False  # nearly always, and no value was sent
-    page = await read(TimelineSpan(request.timeline, timestamp_floor(timestamp), end, True), 1)
+    page = await read(TimelineSpan(request.timeline, key[:_INSTANT_BYTES], end, True), 1)
     # A conflict tells more, since it may be the call's own earlier attempt.
     return bool(page.items and page.items[0].id) and request.if_version in (-1, page.version)
 

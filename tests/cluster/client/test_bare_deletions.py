@@ -9,7 +9,8 @@ import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import serve_gateway
 from timetier import Batch, InvalidRequest, OnceKey, VersionConflict
-from timetier.cluster.keys import MAX_TIMESTAMP
+from timetier.cluster.client import bare_deletions
+from timetier.cluster.keys import MAX_TIMESTAMP, item_key
 
 pytestmark = pytest.mark.medium
 
@@ -98,6 +99,27 @@ def test_one_of_many_timelines_refuses_the_whole_call(table, owner):
         with pytest.raises(InvalidRequest, match=f"{owners[-1]}.*{MISSES}"):
             table.delete_many([(one, 5) for one in owners], idempotency_key=key)
     assert all(page.items for page in table.timelines(owners))
+
+
+def test_keys_far_from_any_id_are_not_read_one_by_one(table, owner, monkeypatch):
+    read, misses = [], bare_deletions._misses
+    monkeypatch.setattr(bare_deletions, "_misses", lambda *what: (read.append(what[2]), misses(*what))[1])
+    dense = [(f"{owner}/{number}", at) for number in range(5) for at in range(number + 1)]
+    table.put_many([(*key, b"x") for key in dense] + [(owner, at, b"x") for at in range(100)])
+    table.put_many([timetier.Put(owner, at, b"x", id="post") for at in (7, 90)])
+    table.delete_many([*dense, *[(owner, at) for at in (0, 6, 8, 50, 90, 99)]])
+    assert read == [item_key(90)]
+    assert len(places(table, owner)) == 96 and not places(table, dense[-1][0])
+
+
+@pytest.mark.parametrize("times", [range(10), [0, 5, 9], [5, 6, 7], [3, 4, 5]])
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_one_of_many_keys_of_a_timeline_refuses_the_whole_call(gateway, table, owner, times, is_cold):
+    table.put_many([timetier.Put(owner, at, b"x", id="post" if at == 5 else "") for at in range(10)])
+    assert not is_cold or gateway.tiers.sink(before=10).rows
+    with pytest.raises(InvalidRequest, match=f"{MISSES} at timestamp=5"):
+        table.delete_many([(owner, at) for at in times])
+    assert len(places(table, owner)) == 10
 
 
 def test_the_items_may_be_cold(gateway, table, owner):
