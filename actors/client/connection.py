@@ -223,16 +223,17 @@ class RayStore(ClusterStore):
                 "a Ray dataset can't use Ray in this process, because it was forked from one that uses Ray: start "
                 "it by `spawn`, or use dataset() or cold_dataset()"
             )
-        ray_dataset = await in_thread(_import_ray_dataset)
+        await in_thread(_import_ray_dataset)
+        from .ray_dataset import ray_dataset, size_for_planning
+
+        size = await self._drive(size_for_planning(self.view, data, parallelism))
         keep_ray()  # the dataset outlives this store
-        return await asyncio.to_thread(ray_dataset, data, self.place, parallelism)
+        return await asyncio.to_thread(ray_dataset, data, self.place, parallelism, size)
 
 
-def _import_ray_dataset() -> Callable[..., Any]:
+def _import_ray_dataset() -> None:
     """Few programs need it, and it takes long: it imports Ray, by which a process that has a stand-in joins that."""
-    from .ray_dataset import ray_dataset
-
-    return ray_dataset
+    from . import ray_dataset  # noqa: F401
 
 
 async def connect_async(

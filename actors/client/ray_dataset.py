@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
 
@@ -17,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.dataset as ds
 
+from ...cluster.catalog.table_listing import table_size
 from ...cluster.client.sync_store import Store
 from ...cluster.client.table import access_to
 from ...cluster.datasets.cold_scan import ColdScan, selected_blocks
@@ -26,7 +28,9 @@ from ...cluster.datasets.repeatable_reads import RepeatableRead
 from ...cluster.datasets.table_data import LiveData, WholeTable
 from ...cluster.datasets.table_dataset import candidates, selection_of, uses_column
 from ...cluster.datasets.whole_table import Selection, TableScan
-from ...cluster.errors import ConfigError, InvalidRequest
+from ...cluster.errors import ConfigError, InvalidRequest, Unavailable
+from ...cluster.scripting.effects import Script
+from ...cluster.scripting.view import View
 from .journal_actor import JournalActor
 
 StoreFactory = Callable[[], Store]
@@ -38,12 +42,26 @@ Projection = dict[str, str] | None
 ReadCold = Callable[[LiveData, StoreFactory, Projection], Iterator[pa.Table]]
 
 _DECODED = 4  # approximate ratio of decoded to encoded size, from which Ray plans its memory
+_ROW_BYTES = 40  # of the numbers and offsets of a row in Arrow
 
 
-def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: int) -> Any:
+def size_for_planning(view: View, data: LiveData | WholeTable, parallelism: int) -> Script[int | None]:
+    """Return about how many bytes a whole table has, if Ray is to choose the number of tasks, and it can be told.
+
+    Without that it starts 200 of them, and each costs as much as reading some MB.
+    """
+    if isinstance(data, WholeTable) and parallelism == -1:
+        with suppress(Unavailable):  # only an execution needs all groups
+            size = yield from table_size(view, data.table)
+            return sum(size.nbytes) + _ROW_BYTES * sum(size.items)
+    return None
+
+
+def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: int, size: int | None) -> Any:
     """Return a dataset of live rows, read by `parallelism` tasks (-1: Ray chooses the number).
 
-    `place`: of the cluster that has the blocks. Raises InvalidRequest, and ConfigError if Ray Data is not installed.
+    `place`: of the cluster that has the blocks. `size`: see `size_for_planning`. Raises InvalidRequest, and ConfigError
+    if Ray Data is not installed.
     """
     if isinstance(parallelism, bool) or not isinstance(parallelism, int) or not (parallelism > 0 or parallelism == -1):
         raise InvalidRequest(f"parallelism={parallelism!r}: pass the number of read tasks, or -1")
@@ -54,7 +72,7 @@ def ray_dataset(data: LiveData | WholeTable, place: StoreFactory, parallelism: i
     tasks = max(parallelism, 0) or None
     if isinstance(data, LiveData):
         return ray.data.read_datasource(_datasource(data, place), override_num_blocks=tasks)
-    return ray.data.read_datasource(_table_source(data, place), override_num_blocks=tasks)
+    return ray.data.read_datasource(_table_source(data, place, size), override_num_blocks=tasks)
 
 
 class _ProjectingSource:
@@ -85,7 +103,7 @@ class _ProjectingSource:
         return narrowed
 
 
-def _table_source(data: WholeTable, place: StoreFactory) -> Any:
+def _table_source(data: WholeTable, place: StoreFactory, size: int | None) -> Any:
     from ray.data import Datasource, ReadTask
     from ray.data.block import BlockMetadata
 
@@ -95,8 +113,8 @@ def _table_source(data: WholeTable, place: StoreFactory) -> Any:
         def get_name(self) -> str:
             return f"TimeTier {data.table}"
 
-        def estimate_inmemory_data_size(self) -> None:
-            return None
+        def estimate_inmemory_data_size(self) -> int | None:
+            return size
 
         def get_read_tasks(self, parallelism: int, *_: Any, **options: Any) -> list[Any]:
             # Ray also asks for tasks that it only counts. It passes a context for those that it runs.

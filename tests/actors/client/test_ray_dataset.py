@@ -25,6 +25,7 @@ from support.open_formats import in_order, readers, rows_of_file, sample_of
 from support.page_examples import examples, fill, run_examples
 from support.waiting import until
 from timetier import Put, Store, connect
+from timetier.actors.client import ray_dataset
 from timetier.actors.client.journal_actor import JournalActor
 from timetier.actors.control.launch import start_cluster, stop_cluster
 from timetier.actors.router.sink_jobs import SinkOptions
@@ -100,6 +101,17 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
     table.delete_timeline(table.owners(limit=1).owners[0].owner)
     expected = in_order(table.dataset().to_table())
     assert in_order(pa.Table.from_pylist(dataset.take_all())).equals(expected) and len(expected) < 1_000
+
+
+@pytest.mark.full
+def test_a_small_table_is_read_by_few_tasks(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    table, tasks, bound = store.table("small"), list[range](), ray_dataset._bound
+    table.write((f"owner-{number}", datetime.now(UTC), b"v") for number in range(50))
+    monkeypatch.setattr(ray_dataset, "_bound", lambda read, part: (tasks.append(part), bound(read, part))[1])
+    dataset = table.ray_dataset()
+    tasks.clear()
+    assert len(dataset.take_all()) == 50
+    assert len(set(tasks)) <= 2 * ray.cluster_resources()["CPU"] + 1  # Ray asks for one more, to learn the columns
 
 
 def test_filters_skip_items_and_may_call_functions(store: Store) -> None:
