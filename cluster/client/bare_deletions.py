@@ -59,9 +59,10 @@ async def check_bare_deletions(
     if key is not None and key.refusal is not None:
         return {}
     asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
+    has_waited = False
     if count is not None and len(asked) >= _FEW_KEYS:
-        asked = await _near_ids(count, requests, asked)
-    missing, unread = await _read_all(read, requests, asked)
+        asked, has_waited = await _near_ids(count, requests, asked)
+    missing, unread = await _read_all(read, requests, asked, has_waited)
     refusals: Sequence[int | TimeTierError] = list(missing.values())
     if missing and key is not None:
         # An earlier attempt may have deleted the item. These copies only ask for its answer.
@@ -89,27 +90,29 @@ async def write_checked(
     return [outcomes[index] for index in range(len(requests))]
 
 
-async def _near_ids(count: ReadParts, requests: Sequence[WriteRequest], asked: list[_Asked]) -> list[_Asked]:
-    """Return the keys whose instant may have items with an id.
+async def _near_ids(
+    count: ReadParts, requests: Sequence[WriteRequest], asked: list[_Asked]
+) -> tuple[list[_Asked], bool]:
+    """Return the keys whose instant may have items with an id, and whether a count has waited in vain.
 
     One count covers all keys of a timeline, unless many other items lie between them. Then each key gets its own.
     """
     groups = [list(keys) for _, keys in groupby(asked, itemgetter(0))]
     left = deque(part for keys in groups for part in ([keys] if len(keys) >= _FEW_KEYS else _one_by_one(keys)))
     near: list[_Asked] = []
-    while left:
-        groups = [left.popleft() for _ in range(min(len(left), _COUNTS_AT_ONCE))]
+    now, has_waited = asyncio.get_running_loop().time, False
+    while left and not has_waited:
+        groups, began = [left.popleft() for _ in range(min(len(left), _COUNTS_AT_ONCE))], now()
         parts = await count([_count_of(requests[keys[0][0]].timeline, keys) for keys in groups])
         has_failed = any(isinstance(part, TimeTierError) and part is not SEND_AGAIN for part in parts)
+        has_waited = has_failed and now() - began > _WAITED_S
         for keys, part in zip(groups, parts, strict=True):
             if not isinstance(part, SpanPart) or part.count or part.end:
                 if len(keys) > 1:
                     left += _one_by_one(keys)
                 else:
                     near += keys
-        if has_failed:  # further counts could each wait for a time-out
-            break
-    return sorted(chain(near, *left))
+    return sorted(chain(near, *left)), has_waited
 
 
 def _one_by_one(keys: list[_Asked]) -> list[list[_Asked]]:
@@ -127,11 +130,13 @@ def _end_of_instant(key: bytes) -> bytes:
     return timestamp_floor(timestamp + 1) if timestamp < MAX_TIMESTAMP else b""
 
 
-async def _read_all(read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked]) -> tuple[Errors, Errors]:
+async def _read_all(
+    read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked], has_waited: bool
+) -> tuple[Errors, Errors]:
     """Return the refusals of requests with a deletion that would miss, and the errors of those that can't be read."""
     missing: Errors = {}
     unread: Errors = {}
-    now, has_waited = asyncio.get_running_loop().time, False
+    now = asyncio.get_running_loop().time
     for start in range(0, len(asked), _READS_AT_ONCE):
         part, began = [one for one in asked[start : start + _READS_AT_ONCE] if one[0] not in unread], now()
         found = await asyncio.gather(*[_misses(read, requests[at], key) for at, key in part], return_exceptions=True)
