@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import platform
 import sysconfig
@@ -110,6 +111,8 @@ class _Run:
 
     def _measure(self, sides: Sequence[Side]) -> None:
         """The sides take turns, so that all find as much data and as many tables."""
+        gc.collect()
+        gc.freeze()  # else a few figures would have a pass over the run's data and Ray's modules, and most would not
         for case in self._cases:
             for side in (side for side in sides if side.name in case.interfaces):
                 progress(f"{side.name}: {case.name}")
