@@ -34,14 +34,18 @@ _ROW_BYTES = 300  # that a row takes in the reader's memory, besides its key and
 
 
 class _Request:
-    """A message and its rows so far. `jobs`: how many have not ended. `work`, `room`: bytes left of the limits."""
+    """A message and its rows so far. `jobs`: how many have not ended. `work`, `room`: bytes left of the limits.
 
-    __slots__ = ("found", "is_over", "jobs", "message", "reply", "room", "timer", "work")
+    `repeats`: by the index of a block that is read from a disk, the later indices with the same block.
+    """
+
+    __slots__ = ("found", "is_over", "jobs", "message", "repeats", "reply", "room", "timer", "work")
 
     def __init__(self, message: AskNewestRows, reply: Reply) -> None:
         self.message = message
         self.reply = reply
         self.found: list[RowColumns | None] = [None] * len(message.blocks)
+        self.repeats: dict[int, list[int]] = {}
         self.jobs = 0
         self.work, self.room = _MAX_DECOMPRESSED_BYTES, _MAX_RESPONSE_BYTES
         self.timer: asyncio.TimerHandle | None = None
@@ -96,12 +100,15 @@ class NewestRowsReader:
     def _take_from_memory(self, request: _Request) -> dict[int, list[int]]:
         """Take the rows that need no disk. Return the indices of the other blocks, by disk."""
         on_disks: dict[int, list[int]] = {}
+        firsts: dict[tuple[str, int], int] = {}  # those, by place
         to_read = _MAX_READ_BYTES
         for index, read in enumerate(request.message.blocks):
             if request.is_full:
                 break
             if (block := self._blocks.get(read.file, read.offset)) is not None:
                 self._take(request, index, block)
+            elif (first := firsts.get((read.file, read.offset))) is not None:
+                request.repeats.setdefault(first, []).append(index)
             elif read.length <= MAX_CACHED_BYTES and (disk := self._files.disk_of(read.file)) is not None:
                 # Not after a miss: the kernel begins to read what it lacks, and many such reads make the loop wait.
                 is_idle = disk not in on_disks and not self._lanes.of(disk).waiting
@@ -109,6 +116,7 @@ class NewestRowsReader:
                     self._open(request, index, data)
                 elif (to_read := to_read - read.length) >= 0:
                     on_disks.setdefault(disk, []).append(index)
+                    firsts[read.file, read.offset] = index
         return on_disks
 
     def _is_slow(self, disk: int) -> bool:
@@ -163,6 +171,9 @@ class NewestRowsReader:
         self._counters.add("block_read_bytes", read.length)
         self._blocks.put(read.file, read.offset, block)
         self._take(request, index, block)
+        for other in request.repeats.get(index, ()):
+            if not request.is_full:
+                self._take(request, other, block)
 
     def _take(self, request: _Request, index: int, block: OpenBlock) -> None:
         message, decompressed = request.message, block.decompressed

@@ -16,6 +16,7 @@ from clusters.storage_cluster import POLICY, StorageCluster, topology
 from support.client_settings import client_settings
 from support.read_answers import keys_of, travelled
 from support.waiting import wait_for
+from timetier.cluster.cache.reader import strong_reader
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Carrier, Then
 from timetier.cluster.carriers.layer import CarrierLayer
@@ -389,7 +390,9 @@ def test_a_prefetched_block_never_hides_what_happened_before_the_version_was_con
 
 
 @pytest.mark.long
-def test_equal_blocks_that_are_asked_for_at_once_are_read_once(tmp_path: Path) -> None:
+def test_equal_blocks_that_are_asked_for_at_once_are_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strong_reader, "MIN_LOOK_UPS", 1_000)  # block by block, as on a disk that is known to be slow
+
     async def body(tiers: Tiers) -> None:
         owners = neighbours(tiers)
         assert len(owners) >= 4

@@ -68,6 +68,20 @@ def test_blocks_on_quick_disks_are_read_by_one_job_for_each_disk(tmp_path: Path)
     run(tmp_path, body, block_cache_bytes=0)
 
 
+@pytest.mark.usefixtures("nothing_cached")
+def test_a_block_that_a_message_names_many_times_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(group: ColdGroup) -> None:
+        await group.write("a.arrow", 0)
+        reads, rows = reads_of(group, "a.arrow")
+        reader, jobs = group.nodes[0]._newest_rows, []
+        start = reader._start_jobs
+        monkeypatch.setattr(reader, "_start_jobs", lambda *what: (jobs.append(what[2]), start(*what))[1])
+        assert await until_answered(group, reads[:2] * 4) == rows[:2] * 4
+        assert jobs[-1] == [0, 1]
+
+    run(tmp_path, body, block_cache_bytes=0)
+
+
 @pytest.mark.parametrize("is_cached", [True, False])
 def test_a_damaged_or_missing_block_is_left_out_and_reported_to_who_asks_for_it_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cached: bool
