@@ -1,4 +1,4 @@
-"""TimeTier compared with Redis, etcd and PostgreSQL. `run.py` measures, `rounds.py` sums up, `report.py` shows.
+"""TimeTier compared with MongoDB, Redis, etcd and PostgreSQL.
 
-`large/` has the workloads on a million owners.
+`run.py` measures, `rounds.py` sums up, `report.py` shows. `large/` has the workloads on a million owners.
 """

@@ -53,8 +53,9 @@ def _head(report: Report) -> str:
     machine, options = report["machine"], report["options"]
     idle = ", ".join(f"{TITLES[name]} {cores:.3f} cores" for name, cores in report["idle_cores"].items())
     return (
-        f"{machine['cores']} cores, {machine['cpu']}, {machine['file_system']}; {options['items']:,} items of 200 "
-        f"bytes; {options['repeats']} slices of {options['seconds']:g} s of each workload and system; "
+        f"{machine['cores']} cores, {machine['cpu']}, {machine['file_system']}; {machine['python']}\n"
+        f"{options['items']:,} items of 200 bytes; "
+        f"{options['repeats']} slices of {options['seconds']:g} s of each workload and system; "
         f"{report['cores_kept_awake']} cores kept awake; load before: {machine['load_before']:.1f}"
         + (f"; idle: {idle}" if idle else "")
     )

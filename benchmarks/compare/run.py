@@ -1,4 +1,4 @@
-"""Compares TimeTier with Redis, etcd and, for feeds, PostgreSQL, in one run on one machine.
+"""Compares TimeTier with MongoDB, Redis, etcd and, for feeds, PostgreSQL, in one run on one machine.
 
 Starts each system on loopback, loads the same items into all of them, and checks them by reading them back. Then it
 runs each workload for a short time (a slice) on one system after the other, in several rounds. At the end a new
@@ -27,13 +27,13 @@ from ..harness.machine import describe_machine
 from ..harness.processes import Spinners, StartError, WorkerError, ignoring_signals
 from ..systems.feeds import AUTHORS, COMPARED, FEEDS, measured_on
 from ..systems.running import RunningSystem
-from ..systems.servers import Etcd, Postgres, Redis, System, TimeTier, versions
+from ..systems.servers import Etcd, Mongo, Postgres, Redis, System, TimeTier, versions
 from .large.run import LargeComparison, Plan
 from .large.shape import FEWEST_OWNERS, LARGE
 from .report import draw, text
 from .rounds import Timings, figures_of, within_rounds
 
-SYSTEMS = ("timetier", "redis", "etcd", "postgres")
+SYSTEMS = ("timetier", "redis", "etcd", "postgres", "mongodb", "mongodb-default")
 _WRITERS = 1_000  # a call of 1,000 writes has as many owners
 _STEP_US = 1_000_000
 _POST_US = 1_000  # between two posts of different authors
@@ -184,6 +184,8 @@ class Comparison:
             "redis": lambda: Redis(unix=self._options.redis_unix),
             "etcd": Etcd,
             "postgres": Postgres,
+            "mongodb": Mongo,
+            "mongodb-default": lambda: Mongo("mongodb-default"),
         }
         for name in self._options.systems:
             system = made[name]()
@@ -258,7 +260,7 @@ class Comparison:
     def _try_apis(self) -> None:
         """Choose the faster client for each workload with several callers.
 
-        Redis and etcd have one for threads and one for asyncio.
+        Redis, etcd and MongoDB have one for threads and one for asyncio; MongoDB's also run in several processes.
         """
         self._report["faces"] = {}
         for name, running in self._running.items():

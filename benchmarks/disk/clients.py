@@ -30,7 +30,7 @@ class TimeTierTimelines(TimeTierSubject):
 
 @dataclass
 class DiskClient:
-    """A `Client` whose APIs have only the single calls of a `Subject`. The first of them does not block."""
+    """A `Client` whose APIs have only the single calls of a `Subject`."""
 
     apis: Mapping[str, Any]
     end: Callable[[], Awaitable[None]]
@@ -61,6 +61,11 @@ async def open_client(system: str, where: dict[str, Any], seed: int) -> DiskClie
         if not one_caller:
             redis.load_dump()
         return DiskClient({name: RedisTimelines(redis.apis[name]) for name in ("asyncio", "threads")}, redis.close)
+    if system.startswith("mongodb"):
+        from ..systems.mongo_client import MongoClient
+
+        mongo = MongoClient(**where, clustered=True)
+        return DiskClient(mongo.apis, mongo.close)
     return await _open_postgres(where, (1,) if one_caller else POOLS)
 
 

@@ -20,7 +20,7 @@ from ..harness.command import Report
 from ..systems import servers
 from .shape import DISKS, WORKLOADS
 
-SYSTEMS = ("timetier", "earlier", "postgres", "redis")
+SYSTEMS = ("timetier", "earlier", "postgres", "redis", "mongodb", "mongodb-default")
 TITLES = {**servers.TITLES, "earlier": "earlier TimeTier"}
 WARM_SHARE = 0.9  # of the warm rate
 
@@ -94,6 +94,7 @@ def text(report: Report) -> str:
 def _about(report: Report) -> str:
     caches, cloud = report["caches"]["total_mb"], report["disks"]["cloud"]
     lines = [
+        report["machine"]["python"],
         f"{report['plan']['owners']:,} owners, {report['items']:,} items, {report['data_mb']:,} MiB; "
         f"caches of {caches:,} MiB, {caches / max(1, report['data_mb']):.0%} of that, but Redis holds everything",
         f"the cloud disk adds {cloud['read_us'] / 1e3:g} ms to a read, and {cloud['flush_us'] / 1e3:g} ms to a flush",

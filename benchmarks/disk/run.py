@@ -2,9 +2,9 @@
 
     python -m benchmarks.disk --template FOLDER [--owners N] [--json] [--quick]
 
-TimeTier, PostgreSQL and Redis start on copies of prepared files, each on a disk whose speed can be set. Each is timed
-from its cold start until it is warm. For each mix, the fastest way of calling each system on each disk is chosen. In
-each round, every system then runs a slice on every disk, in random order, while a second client reads cached pages.
+TimeTier and the other stores start on copies of prepared files, each on a disk whose speed can be set. Each is
+timed from its cold start until it is warm. For each mix, the fastest way of calling each system on each disk is chosen.
+In each round, every system then runs a slice on every disk, in random order, while a second client reads cached pages.
 Last, TimeTier's cache node is restarted. README.md has the details.
 """
 
@@ -29,7 +29,7 @@ from ..harness.machine import describe_machine
 from ..harness.processes import Spinners, StartError, ignoring_signals, memory_bytes
 from ..harness.slow_disk import SlowDisk
 from ..systems.running import RunningSystem, WorkerProcess
-from ..systems.servers import Postgres, Redis, System, versions
+from ..systems.servers import Mongo, Postgres, Redis, System, versions
 from . import template
 from .cluster import ClusterOnRay, PreparedCluster
 from .report import SYSTEMS, WARM_SHARE, latencies_within, summary, text, warm_seconds
@@ -145,7 +145,8 @@ class DiskRun:
         progress(f"warming {name}")
         plan, call = self._plan, self._contenders[name].call
         _drop_from_page_cache(self._folder / name)
-        steps = plan.warm if name in _OURS else min(plan.warm, max(_PEER_STEPS, _PEER_CALLS // plan.owners))
+        calls = 0 if name.startswith("mongodb") else _PEER_CALLS  # its cache is full as soon, and a step takes long
+        steps = plan.warm if name in _OURS else min(plan.warm, max(_PEER_STEPS, calls // plan.owners))
         return [call("run_calls", workload=plan.workloads[0], calls=plan.owners) for _ in range(steps)]
 
     def _restart_cache(self, warm_s: float) -> list[float]:
@@ -166,6 +167,8 @@ class DiskRun:
             return None if name == "timetier" or self._plan.earlier else "pass --earlier"
         if name == "postgres":
             return Postgres().why_missing()
+        if name.startswith("mongodb"):
+            return Mongo().why_missing()
         needed = self._data.size_bytes * _REDIS_BYTES_A_BYTE
         if needed > 0.7 * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
             return f"it would need about {needed / 1e9:.0f} GB of memory"
@@ -182,6 +185,8 @@ class DiskRun:
             return PreparedCluster(kept, config_for(data), disk, earlier)
         if name == "redis":
             return Redis(unix=True, dump=template.redis_dump(self._kept, data), disk=disk)
+        if name.startswith("mongodb"):  # only the primary answers reads, so each member gets all of the memory
+            return Mongo(name, cache_mb=self._caches.total_mb, data=template.mongo(self._kept, data), disk=disk)
         settings = {**_POSTGRES, "shared_buffers": f"{self._caches.total_mb}MB"}
         files = template.postgres(self._kept, data, self._folder.parent)
         return Postgres(settings=settings, unix=True, data=files, disk=disk)

@@ -28,7 +28,7 @@ from ..harness.prefill import fill
 from ..harness.processes import StartError
 from ..harness.retries import RetryingStore
 from ..harness.sink_runs import run_sink, until_evicted, until_it_answers
-from ..systems.servers import POSTGRES_DATA, REDIS_DUMP, Postgres, writing_redis_dump
+from ..systems.servers import MONGO_DATA, POSTGRES_DATA, REDIS_DUMP, Mongo, Postgres, writing_redis_dump
 from .shape import SUNK_DAYS, TABLE, History, config_for
 
 # Without replicas, a table that is filled by the transaction that creates it needs no log.
@@ -56,6 +56,11 @@ def prefilled_cluster(folder: Path, data: History) -> Path:
 def postgres(folder: Path, data: History, scratch: Path | None) -> Path:
     """Return the data folder of a server. `scratch`: where its user may write, or None. Raises StartError."""
     return _kept(folder, "postgres", data, lambda path, _: _write_postgres(path, data, scratch)) / POSTGRES_DATA
+
+
+def mongo(folder: Path, data: History) -> Path:
+    """Return the data folder of a member. Raises StartError."""
+    return _kept(folder, "mongodb", data, _write_mongo) / MONGO_DATA
 
 
 def redis_dump(folder: Path, data: History) -> Path:
@@ -208,6 +213,22 @@ def _write_postgres(folder: Path, data: History, scratch: Path | None) -> None:
             server.stop()
         shutil.rmtree(folder / POSTGRES_DATA, ignore_errors=True)
         shutil.move(home / POSTGRES_DATA, folder)
+
+
+def _write_mongo(folder: Path, data: History) -> None:
+    """Write timeline after timeline in the order of the keys, which leaves the trees as dense as they can be."""
+    from ..systems.mongo_client import load_timelines
+
+    server, numbers = Mongo(members=1), sorted(range(data.owners), key=data.names.__getitem__)
+    items = (data.write(data.names[number], at) for number in numbers for at in data.times(number)[::-1])
+    with temporary_folder("disk") as home:
+        try:
+            server.start(home)
+            load_timelines(server.client["socket"], items)
+        finally:
+            server.stop()
+        shutil.rmtree(folder / MONGO_DATA, ignore_errors=True)
+        shutil.move(home / MONGO_DATA, folder)
 
 
 def _write_dump(folder: Path, data: History) -> None:

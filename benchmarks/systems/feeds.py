@@ -1,6 +1,6 @@
 """Feeds as workloads of the comparison: the newest 20 items of 200 authors together, and the 20 after them.
 
-Only TimeTier, Redis and PostgreSQL have figures for them. The other workloads are those of `timetier bench`.
+etcd has no figures for them. The other workloads are those of `timetier bench`.
 """
 
 from __future__ import annotations

@@ -24,29 +24,41 @@ from typing import Any, Protocol
 from timetier.actors.runtime.local_ray import LocalRay, start_local_ray, stop_local_ray
 from timetier.actors.runtime.processes import process_family
 
-from ..harness.plots import BLUE, GREY, ORANGE, PURPLE
+from ..harness.plots import BLUE, GREEN, GREY, ORANGE, PURPLE, RED
 from ..harness.processes import ServerProcesses, StartError, free_ports, wait_until
 from ..harness.slow_disk import SlowDisk
 
 TITLES = {"timetier": "TimeTier", "redis": "Redis", "etcd": "etcd", "postgres": "PostgreSQL"}
+TITLES |= {"mongodb": "MongoDB, linearizable", "mongodb-default": "MongoDB, default"}
 LINES: dict[str, dict[str, Any]] = {  # in plots; they differ by more than colour
     "timetier": {"color": BLUE, "linestyle": "-"},
     "redis": {"color": ORANGE, "linestyle": "--"},
     "etcd": {"color": GREY, "linestyle": ":"},
     "postgres": {"color": PURPLE, "linestyle": "-."},
+    "mongodb": {"color": GREEN, "linestyle": (0, (6, 1))},
+    "mongodb-default": {"color": RED, "linestyle": (0, (3, 1, 1, 1, 1, 1))},
 }
 REPLICAS = 3
 REDIS_DUMP = "dump.rdb"
 # Short sorted sets stay packed, which takes a fraction of the memory and of the time to load them.
 REDIS_FOR_DUMPS = ("--zset-max-listpack-value", "256", "--zset-max-listpack-entries", "256")
 POSTGRES_DATA = "data"
+MONGO_DATA = "mongod-0"
 _PACKAGES = (
     *("timetier", "ray", "numpy", "rocksdict"),
-    *("redis", "hiredis", "python3-etcd3", "grpcio", "protobuf", "asyncpg"),
+    *("redis", "hiredis", "python3-etcd3", "grpcio", "protobuf", "asyncpg", "pymongo"),
 )
 _ADMIN = "bench"  # user of the database
 _OTHER_USER = "nobody"  # PostgreSQL refuses to run as root
 _DEBIAN = Path("/usr/lib/postgresql")  # its programs by version, which are not on the PATH
+_MONGO_OPTIONS = (
+    *("--bind_ip", "127.0.0.1", "--replSet", "bench", "--oplogSize", "256"),
+    *("--quiet", "--slowms", "1000000"),  # else it logs the calls that queue up
+    *("--wiredTigerCollectionBlockCompressor", "none", "--wiredTigerJournalCompressor", "none"),  # values are noise
+    # Its own recording of statistics. Free monitoring, which sent them to its makers, is gone since version 7.
+    *("--setParameter", "diagnosticDataCollectionEnabled=false"),
+    *("--setParameter", "minSnapshotHistoryWindowInSeconds=0"),  # old versions would take room in the cache
+)
 _START_S = 600.0  # of a Ray, on a slow machine
 
 
@@ -303,6 +315,74 @@ class Postgres(_OtherSystem):
         self.client = {"host": host, "port": port, "user": _ADMIN, "database": "postgres"}
 
 
+class Mongo(_OtherSystem):
+    """A replica set whose first member is the primary. Its client asks for writes that a majority has journalled."""
+
+    def __init__(
+        self,
+        name: str = "mongodb",
+        *,
+        members: int = REPLICAS,
+        cache_mb: int = 1_024,
+        data: Path | None = None,
+        disk: SlowDisk | None = None,
+    ) -> None:
+        """Prepare it. `name`: `mongodb` reads linearizably, `mongodb-default` does not. `cache_mb`: of each member.
+
+        `data`: the folder `MONGO_DATA` of a set that was stopped; each starts on a copy. `disk`: for all members.
+        """
+        super().__init__()
+        self.name, self.title = name, TITLES[name]
+        self._members, self._cache_mb, self._data, self._prefix = members, cache_mb, data, disk.prefix if disk else []
+
+    def why_missing(self) -> str | None:
+        return _why_missing("mongod", "mongodb", {"pymongo": "pymongo"}, "micromamba install -c conda-forge")
+
+    def start(self, folder: Path) -> None:
+        import pymongo
+
+        self._processes = ServerProcesses(folder)
+        ports = free_ports(self._members)
+        for number, port in enumerate(ports):
+            home = folder / f"mongod-{number}"
+            if self._data is None:
+                home.mkdir()
+            else:
+                shutil.copytree(self._data, home)
+            command = ["mongod", "--port", str(port), "--dbpath", str(home), "--unixSocketPrefix", str(folder)]
+            # Its option for the cache takes no less than 256 MB.
+            command += ["--wiredTigerEngineConfigString", f"cache_size={self._cache_mb}M", *_MONGO_OPTIONS]
+            self._processes.start(home.name, [*self._prefix, *command])
+        members = [{"_id": at, "host": f"127.0.0.1:{port}", "priority": int(not at)} for at, port in enumerate(ports)]
+        config = {"_id": "bench", "version": 1, "members": members}
+        with contextlib.ExitStack() as stack:
+            clients: list[Any] = [
+                stack.enter_context(pymongo.MongoClient(host, directConnection=True, serverSelectionTimeoutMS=200))
+                for host in (f"127.0.0.1:{port}" for port in ports)
+            ]
+            wait_until(lambda: all(client.admin.command("ping") for client in clients), self._processes)
+            primary = clients[0].admin
+            # A copy has the members and ports of the set that wrote it.
+            change = {"replSetReconfig": config, "force": True} if self._data else {"replSetInitiate": config}
+            wait_until(lambda: bool(primary.command(change)), self._processes)
+
+            def is_up() -> bool:
+                if not all(client.admin.command("hello").get("secondary") for client in clients[1:]):
+                    return False
+                if not (is_primary := bool(primary.command("hello")["isWritablePrimary"])):
+                    primary.command("replSetStepUp")  # else it waits ten seconds for an election
+                return is_primary
+
+            wait_until(is_up, self._processes)
+        self.client = {"socket": str(folder / f"mongodb-{ports[0]}.sock"), "linearizable": self.name == "mongodb"}
+
+    def stop(self) -> None:
+        if (
+            self._processes is not None
+        ):  # members of a set wait 15 s for each other; a lone one has to leave clean files
+            self._processes.stop(signal.SIGKILL if self._members > 1 else signal.SIGTERM)
+
+
 def versions() -> dict[str, str]:
     """Return the versions of Python, packages and servers, without those that are not installed."""
     found = {"python": sys.version.split()[0]}
@@ -314,6 +394,7 @@ def versions() -> dict[str, str]:
     servers = {
         "redis-server": "redis-server",
         "etcd": "etcd",
+        "mongod": "mongod",
         "postgres": str((postgres_programs() or Path()) / "postgres"),
     }
     for program, path in servers.items():
@@ -364,11 +445,13 @@ def _leads(port: int) -> bool:
     return bool(status.get("leader") == status["header"]["member_id"])
 
 
-def _why_missing(program: str, package: str, modules: Mapping[str, str]) -> str | None:
+def _why_missing(
+    program: str, package: str, modules: Mapping[str, str], install: str = "apt-get install"
+) -> str | None:
     """Return how to install what is missing, or None. `modules`: imported module to package name."""
     needed = []
     if shutil.which(program) is None:
-        needed.append(f"`apt-get install {package}` ({program} is not on the PATH)")
+        needed.append(f"`{install} {package}` ({program} is not on the PATH)")
     absent = [name for module, name in modules.items() if importlib.util.find_spec(module) is None]
     if absent:
         needed.append(f"`pip install {' '.join(absent)}` (or `pip install -e '.[bench]'`)")

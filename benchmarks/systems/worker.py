@@ -30,6 +30,7 @@ from timetier.jobs.commands.sink import follow_sink
 from ..cold.reads import ColdReads
 from ..harness.processes import cpu_by_part
 from ..harness.retries import RetryingStore
+from .client_processes import time_calls_anywhere
 from .feeds import COMPARED, FEEDS, Authors, ComparedBench, FeedSubject, Row, check_feeds
 
 NAMESPACE = "timetier-compare"
@@ -195,6 +196,7 @@ class CompareWorker(Worker):
             feeds=feeds,
             seed=spec["seed"],
             cpu=self._cpu,
+            timer=time_calls_anywhere,
         )
 
     async def do_check(self) -> int:
@@ -223,6 +225,7 @@ class CompareWorker(Worker):
         for name in self._apis(workload):
             self._api_of[workload] = name
             try:
+                await self._bench.slice(tried, 0.0)  # opens its connections
                 rates[name] = (await self._bench.slice(tried, _TRIAL_S)).items_per_s
             except Exception as error:
                 failed.append(error)
@@ -270,6 +273,10 @@ async def _open(system: str, where: dict[str, Any], seed: int) -> Client:
         from .etcd_client import EtcdClient
 
         return EtcdClient(where)
+    if system.startswith("mongodb"):
+        from .mongo_client import MongoClient
+
+        return MongoClient(**where)
     from .postgres_client import PostgresClient
 
     return await PostgresClient.open(where)

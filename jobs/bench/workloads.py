@@ -141,17 +141,19 @@ class Bench:
         mix: Dataset,
         seed: int = 0,
         cpu: CpuClock = client_cpu,
+        timer: Callable[..., Awaitable[Timing]] | None = None,
     ) -> None:
         """`subject_of`: returns the interface to the store that is fastest for a workload.
 
         `reads` is only read, `writes` only written to, `mix` both. All three data sets must be loaded.
+        `timer`: replaces `time_calls`.
         """
         self._subject_of = subject_of
         self._reads, self._writes = reads, writes
         self._rng = np.random.default_rng(seed)
         self._mix = Mix(mix, self._rng)
         self._next_time = max(data.base + data.per_owner * data.step for data in (writes, mix))
-        self._cpu = cpu
+        self._cpu, self._timer = cpu, timer or time_calls
 
     async def slice(self, workload: Workload, seconds: float) -> Timing:
         """Run a workload for `seconds`, after a few untimed calls. Raises the errors of the calls."""
@@ -164,7 +166,7 @@ class Bench:
         warm = list(itertools.islice(calls, 2 + workload.callers))
         await _run(subject, iter(warm), workload.callers, 3600.0)
         try:
-            return await time_calls(subject, calls, workload, seconds, self._cpu)
+            return await self._timer(subject, calls, workload, seconds, self._cpu)
         finally:
             self._mix.did(steps[: calls.taken])
 

@@ -32,14 +32,14 @@ pytestmark = pytest.mark.long
 
 
 def without_peers(folder: Path) -> dict[str, str]:
-    """An environment with every program there is, but the servers of Redis and etcd, and without asyncpg."""
+    """An environment with every program there is, but the servers of Redis, etcd and MongoDB, and without asyncpg."""
     programs, modules = folder / "programs", folder / "modules"
     for one in (programs, modules):
         one.mkdir()
     (modules / "sitecustomize.py").write_text("import sys; sys.modules['asyncpg'] = None")
     for place in os.environ["PATH"].split(os.pathsep):
         for program in Path(place).iterdir() if Path(place).is_dir() else ():
-            if program.name not in ("redis-server", "etcd") and not (programs / program.name).is_symlink():
+            if program.name not in ("redis-server", "etcd", "mongod") and not (programs / program.name).is_symlink():
                 (programs / program.name).symlink_to(program)
     return {**os.environ, "PATH": str(programs), "PYTHONPATH": str(modules)}
 
@@ -59,6 +59,7 @@ def test_without_the_peers_the_comparison_says_which_columns_are_missing_and_goe
     assert "apt-get install redis-server" in report["missing"]["redis"]
     assert "apt-get install etcd-server" in report["missing"]["etcd"]
     assert "pip install asyncpg" in report["missing"]["postgres"]
+    assert "conda-forge mongodb" in report["missing"]["mongodb"]
     assert "redis-server" in report["stderr"]
     assert list(report["figures"]) == list(COMPARED)
     assert all(set(found) == {"timetier"} for found in report["figures"].values())
@@ -167,7 +168,7 @@ def made_report(rates: dict[str, float]) -> dict[str, Any]:
             for name in COMPARED
         },
         "options": {"repeats": 3, "seconds": 1.0, "items": 200_000},
-        "machine": {"cores": 2, "cpu": "fast", "file_system": "ext4", "load_before": 0.1},
+        "machine": {"cores": 2, "cpu": "fast", "python": "Python 3", "file_system": "ext4", "load_before": 0.1},
         "cores_kept_awake": 2,
         "idle_cores": dict.fromkeys(rates, 0.01),
         "cold": {
@@ -199,6 +200,7 @@ def test_a_saved_report_shows_rates_ratios_and_what_is_missing_or_has_failed(tmp
     shown = printed(tmp_path, made_report({"timetier": 3_000.0, "redis": 1_000.0}))
     assert "3.00x   0.33x   1.00x" in shown
     assert "3,000 (1,500 - 6,000)" in shown
+    assert "ext4; Python 3" in shown
     assert "etcd is missing: `apt-get install etcd-server`" in shown
     assert "failed: redis, slice: it failed" in shown
 
