@@ -16,6 +16,7 @@ from typing import Any
 from timetier.jobs.bench.workloads import Call, CountedCalls, CpuClock, Timing, Workload, client_cpu, time_calls
 
 _CALLS_AHEAD_PER_S = 40_000  # a slice ends when its calls are used up
+_MOST_PROCESSES = 4  # some workloads have no more callers
 _READY_S = 120.0
 
 OpenApis = Callable[[], Mapping[str, Any]]
@@ -23,10 +24,10 @@ OpenApis = Callable[[], Mapping[str, Any]]
 
 
 class ClientProcesses:
-    """A process for each core, each with a client of its own. They start with their first slice."""
+    """A process for each core, up to four, each with a client of its own. They start with their first slice."""
 
     def __init__(self, open_apis: OpenApis) -> None:
-        self.count = max(2, len(os.sched_getaffinity(0)))
+        self.count = min(_MOST_PROCESSES, max(2, len(os.sched_getaffinity(0))))
         context = multiprocessing.get_context("spawn")
         self._ready = context.Barrier(self.count + 1, timeout=_READY_S)
         self._pool = ProcessPoolExecutor(self.count, context, _Child.start, (open_apis, self._ready))
@@ -35,7 +36,7 @@ class ClientProcesses:
         """Run a slice in all processes at once. Its percentiles are those of the slowest process."""
         count = self.count
         named = [(method.__name__, arguments) for method, arguments in calls]
-        each = workload._replace(callers=max(1, workload.callers // count))
+        each = workload._replace(callers=workload.callers // count)
         running = [self._pool.submit(_Child.run, api, named[at::count], each, seconds) for at in range(count)]
         self._ready.wait()
         before = cpu()

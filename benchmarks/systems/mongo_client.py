@@ -24,9 +24,10 @@ _ITEMS = "items"  # by `_id`, which has owner and time
 _TIMELINES = "timelines"  # the same items once more, and those of feeds, with indexes
 _CLUSTERED = "clustered"  # like `items`, in one tree: for data larger than memory. It is slow for many keys a call.
 _COVERING = {"o": 1, "t": -1, "v": 1}  # owner, timestamp, value
-_NARROW = {"o": 1, "t": -1}  # merging 200 cursors is quicker without the values
+_BY_TIME = {"t": -1, "o": 1}
 _DURABLE = {"w": "majority", "j": True}
 _CONNECTIONS = 64
+_FEW_CONNECTIONS = 4  # of each process: then the server's threads compete less
 _AT_ONCE = 2_000  # items that one call loads
 _ONE_BATCH = 1_000_000
 _AFTER_ALL = (1 << 63) - 1
@@ -110,7 +111,10 @@ class MongoClustered(MongoItems):
 
 
 class MongoFeeds(_Api):
-    """A feed is one query, in which the server merges a scan of the index for each author."""
+    """A feed is one query, which goes back through the items of all authors until it has a page.
+
+    That is twice as fast as merging a scan for each author, as long as a reader follows a twentieth of them.
+    """
 
     collection = _TIMELINES
 
@@ -139,7 +143,7 @@ def _page(owner: str, limit: int) -> Document:
 
 def _whole_timelines(owners: list[str]) -> Document:
     """No query limits each of several scans cheaply. These timelines are little longer than a page: read them whole."""
-    return _covered({"o": {"$in": owners}}, "o") | {"sort": _NARROW}
+    return _covered({"o": {"$in": owners}}, "o") | {"sort": {"o": 1, "t": -1}}
 
 
 def _covered(where: Document, *fields: str) -> Document:
@@ -149,7 +153,7 @@ def _covered(where: Document, *fields: str) -> Document:
 
 def _feed(owners: list[str], before: int | None) -> Document:
     where = {"o": {"$in": owners}} | ({} if before is None else {"t": {"$lt": before}})
-    return _covered(where) | {"sort": {"t": -1}, "limit": PAGE, "hint": _NARROW}
+    return _covered(where) | {"sort": {"t": -1}, "limit": PAGE, "hint": _BY_TIME}
 
 
 def _range(owner: str, limit: int, before: int) -> Document:
@@ -173,15 +177,19 @@ async def _later(answer: Any, convert: Callable[[Document], Any]) -> Any:
 # ---------------------------------------------------------------- clients
 
 
-def _connect(socket: str, kind: Any = pymongo.MongoClient) -> Any:
+def _connect(socket: str, kind: Any = pymongo.MongoClient, connections: int = _CONNECTIONS) -> Any:
     if not pymongo.has_c():
         raise RuntimeError("PyMongo lacks its C extension, so it would not do its best")
-    return kind(f"mongodb://{quote(socket, safe='')}", directConnection=True, maxPoolSize=_CONNECTIONS)
+    return kind(f"mongodb://{quote(socket, safe='')}", directConnection=True, maxPoolSize=connections)
 
 
 def _open_apis(api: type[_Api], socket: str, linearizable: bool) -> dict[str, Any]:
     kinds = {"threads": pymongo.MongoClient, "asyncio": pymongo.AsyncMongoClient}
-    return {name: api(_connect(socket, kind), linearizable=linearizable) for name, kind in kinds.items()}
+    return {
+        name + pool: api(_connect(socket, kind, connections), linearizable=linearizable)
+        for pool, connections in (("", _CONNECTIONS), (" on a small pool", _FEW_CONNECTIONS))
+        for name, kind in kinds.items()
+    }
 
 
 class MongoClient:
@@ -204,11 +212,11 @@ class MongoClient:
         timelines = self.feeds["threads"]
         for batch in items.loads(_AT_ONCE) if items is not None else ():
             timelines.put_many([timelines.write(*item) for item in batch])
-        self._database[_TIMELINES].create_indexes([pymongo.IndexModel(index) for index in (_COVERING, _NARROW)])
+        self._database[_TIMELINES].create_indexes([pymongo.IndexModel(index) for index in (_COVERING, _BY_TIME)])
         owners = [str(number) for number in range(AUTHORS)]
         self._check_plan(_page("0", PAGE), "PROJECTION_COVERED")
         self._check_plan(_whole_timelines(owners), "PROJECTION_COVERED")
-        self._check_plan(_feed(owners, 1), "SORT_MERGE")
+        self._check_plan(_feed(owners, 1), "IXSCAN")
 
     async def close(self) -> None:
         for processes in self._processes:
@@ -216,11 +224,11 @@ class MongoClient:
         self._client.close()
 
     def _ways(self, api: type[_Api]) -> dict[str, Any]:
-        """Return an API for threads and for asyncio, each in this process and in several."""
+        """Return each API in several processes, and those with a connection for each caller in this one too."""
         open_apis = functools.partial(_open_apis, api, self._socket, self._linearizable)
         here, processes = open_apis(), ClientProcesses(open_apis)
         self._processes.append(processes)
-        return here | {
+        return {name: here[name] for name in ("threads", "asyncio")} | {
             f"{name} in {processes.count} processes": InProcesses(processes, name, here["threads"]) for name in here
         }
 

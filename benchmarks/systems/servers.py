@@ -58,6 +58,7 @@ _MONGO_OPTIONS = (
     # Its own recording of statistics. Free monitoring, which sent them to its makers, is gone since version 7.
     *("--setParameter", "diagnosticDataCollectionEnabled=false"),
     *("--setParameter", "minSnapshotHistoryWindowInSeconds=0"),  # old versions would take room in the cache
+    *("--setParameter", "shutdownTimeoutMillisForSignaledShutdown=100"),
 )
 _START_S = 600.0  # of a Ray, on a slow machine
 
@@ -377,9 +378,7 @@ class Mongo(_OtherSystem):
         self.client = {"socket": str(folder / f"mongodb-{ports[0]}.sock"), "linearizable": self.name == "mongodb"}
 
     def stop(self) -> None:
-        if (
-            self._processes is not None
-        ):  # members of a set wait 15 s for each other; a lone one has to leave clean files
+        if self._processes is not None:  # the files of a lone member are kept
             self._processes.stop(signal.SIGKILL if self._members > 1 else signal.SIGTERM)
 
 

@@ -37,7 +37,6 @@ NAMESPACE = "timetier-compare"
 PREFILLED_NAMESPACE = "timetier-compare-large"
 TABLE = "bench"
 _TRIAL_S = 0.3
-_FEWER_CALLERS = 8
 _CHECKED = 2_000
 _OWNERS_A_CALL = 50
 _LOAD_ITEMS = 2_000
@@ -220,8 +219,6 @@ class CompareWorker(Worker):
         rates: dict[str, float] = {}
         failed: list[Exception] = []
         tried = COMPARED[workload]
-        if workload in FEEDS:  # each call takes long, and a few callers keep a client busy
-            tried = tried._replace(callers=_FEWER_CALLERS)
         for name in self._apis(workload):
             self._api_of[workload] = name
             try:
