@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from fakes.client_model import FixedSource, make_topology
@@ -153,11 +154,9 @@ def test_a_log_that_does_not_reach_back_is_followed_by_the_timeline_and_what_is_
     run(main())
 
 
-def test_a_timeline_that_is_read_anew_is_complete_once_the_log_has_reached_the_last_page(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@mock.patch.object(watch, "PAGE_ITEMS", 4)
+def test_a_timeline_that_is_read_anew_is_complete_once_the_log_has_reached_the_last_page() -> None:
     """A page lacks what was replaced after the first one, and the log may report that late."""
-    monkeypatch.setattr(watch, "PAGE_ITEMS", 4)
 
     async def main() -> None:
         async with opened() as (table, model):
@@ -167,14 +166,13 @@ def test_a_timeline_that_is_read_anew_is_complete_once_the_log_has_reached_the_l
             model.floors[key] = 15
             changes = table.watch("alice", after=3)
             found = await take(changes, 3)
-            monkeypatch.setattr(model, "_news", lambda delivered: [])
-            await table.put("alice", 0, b"new")
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(5.0):
-                    while True:
-                        found.append(await anext(changes))
+            with mock.patch.object(model, "_news", lambda delivered: []):
+                await table.put("alice", 0, b"new")
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(5.0):
+                        while True:
+                            found.append(await anext(changes))
             assert changes.versions == {"alice": 3}, "no version is complete yet"
-            monkeypatch.undo()
             model._wake()
             while changes.versions["alice"] != 21:
                 found.append(await anext(changes))
