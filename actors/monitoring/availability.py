@@ -15,7 +15,7 @@ No call needs a cache node, since storage nodes serve reads too. No call needs a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, cast
 
 from ...cluster.config.defaults import SINK_FILE_MB
@@ -92,8 +92,8 @@ def _url_of(group: int, nodes: Iterable[NodeStatus], topology: Topology | None) 
     return next((node["object_store"]["url"] for node in nodes if "object_store" in node), "")
 
 
-def _owning_groups(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
-    """Return the storage groups that own buckets, or are about to take over a sealed batch of moving buckets."""
+def _owning_groups(topology: Topology, nodes: Collection[NodeStatus]) -> set[int]:
+    """Return the storage groups that own buckets, or take part in a handover without which calls fail."""
     growth = topology.growth
     if growth is None:
         return set(range(topology.storage_groups))
@@ -103,6 +103,9 @@ def _owning_groups(topology: Topology, nodes: Iterable[NodeStatus]) -> set[int]:
     if growth.sealed or any(node.get("growth", {}).get("is_sealed") for node in nodes):
         batch = moving_buckets(routing.static_map, growth.low, growth.high)[growth.span]
         owners.update(routing.static_map.owners(growth.goal)[batch].tolist())
+    late = Counter(group_of(node["node"]) for node in nodes if node.get("growth", {}).get("buckets_missing"))
+    if growth.back and max(late.values(), default=0) >= majority_of(topology.storage_replicas):
+        owners.update(range(growth.high))  # an emptied group has yet to be copied
     return owners
 
 

@@ -307,6 +307,14 @@ def test_nodes_of_a_new_group_that_ray_has_yet_to_create_are_no_alarm() -> None:
     assert ([alarm["actor"] for alarm in hung["alarms"]], hung["outages"]) == (new, [])
 
 
+def test_an_emptied_group_is_needed_until_a_majority_has_copied_its_buckets() -> None:
+    away, emptied = {f"storage-1-{n}": AWAY for n in range(3)}, Rebalancing(9, 1, 2, back=True)
+    late = {"growth": {"buckets_missing": 8, "reason": ""}}
+    assert assessed(away | {"storage-0-0": late}, growth=emptied)["outages"] == []
+    (outage,) = assessed(away | {"storage-0-0": late, "storage-0-1": late}, growth=emptied)["outages"]
+    assert outage["actors"] == ["storage group 1"]
+
+
 def test_a_deleted_environment_is_named_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     script = tmp_path / "old/lib/python3.11/site-packages/ray/_private/workers/default_worker.py"
     script.parent.mkdir(parents=True)

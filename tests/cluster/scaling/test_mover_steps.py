@@ -102,6 +102,15 @@ def test_a_batch_is_not_sealed_while_much_is_missing() -> None:
         script.send([Arrived(7, 5_000, False, 0) for _ in calls])
 
 
+def test_no_bucket_is_sealed_for_its_way_back_before_a_majority_has_copied_it() -> None:
+    script = Mover(make_view()).advance(Rebalancing(7, 1, 2, moved=8, batch=8, back=True, turns=((1, 0), (6, 8))))
+    step, late = next(script), ("storage-1-1", "storage-1-2")
+    for _ in range(50):
+        assert isinstance(step, Sleep) or step[0].message == AskArrived()
+        step = script.send(0.0 if isinstance(step, Sleep) else [Arrived(7, 0, False, one.node in late) for one in step])
+    assert {one.node for one in (script.send(0.0) if isinstance(step, Sleep) else step)} == set(late)
+
+
 def test_a_move_ends_only_when_no_replica_lacks_anything() -> None:
     view = make_view()
     moving = len(moving_buckets(view.routing.static_map, 1, 2))
