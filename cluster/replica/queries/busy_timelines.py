@@ -31,7 +31,7 @@ from ..state.timeline import Timeline
 
 _TIMELINES_AT_ONCE = 128  # one seek may pass over the evicted rows of them all
 _ROWS_PER_TIMELINE = 16  # whose write times are checked in the time that it takes to look at a timeline
-_PARTS_PER_SLICE = 4  # to check a row's write time costs a fraction of what `slice_rows` is meant for
+_PARTS_PER_SLICE = 8  # to check a row's write time costs a fraction of what `slice_rows` is meant for
 _WRITTEN_BYTES = 8  # begin a row
 _ABOVE_ALL = timestamp_floor(MAX_TIMESTAMP + 1)  # item keys
 
