@@ -256,6 +256,7 @@ BUGS = [
         "retried request applied twice",
         "request ids are checked at each proposal",
         [Edit("Timeline.entry_of", "self.ids.get(request_id, 0)", "0")],
+        schedule="test_a_retried_request_is_applied_once_by_whichever_replica",
     ),
     Bug(
         "request ids lost in a state transfer",

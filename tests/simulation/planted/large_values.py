@@ -13,6 +13,7 @@ BUGS = [
         "guard moves past a fence",
         "a guarded request is refused after a fence",
         [Edit("EntryValues._move_guard", "if any(map(is_fence, request_ids)):", "if False:")],
+        schedule="test_a_guard_is_outdated_by_a_fence_or_a_short_log_and_by_nothing_else",
     ),
     _bug(
         "sealed upload is not fenced",

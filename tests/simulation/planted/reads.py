@@ -67,6 +67,7 @@ BUGS = [
         "read from one replica",
         "a version is proven by a majority",
         [Edit("Votes.verdict", "majority = majority_of(self._replicas)", "majority = 1")],
+        schedule="test_a_proven_version_is_never_below_what_was_chosen_and_never_above_what_can_be",
     ),
     Bug(
         "open entry not looked at",

@@ -248,7 +248,7 @@ BUGS = [
                 "self._cold_view[bucket] if named >= 0 else",
             )
         ],
-        plans="cold moves",
+        schedule="test_blocks_move_to_a_new_group_and_back",
     ),
     Bug(
         "links moved before their blocks",

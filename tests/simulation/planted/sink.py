@@ -331,7 +331,7 @@ BUGS = [
         "restored link lacks blocks",
         "a restore to other cold groups copies all blocks of a window",
         [Edit("LinkRewriter._rewrite_link", "in link.blocks:", "in link.blocks[:1]:")],
-        plans="merges",
+        schedule="test_a_backup_by_reference_is_restored_with_the_cold_folders",
     ),
     Bug(
         "outdated directory of links",
