@@ -108,7 +108,8 @@ def test_no_bucket_is_sealed_for_its_way_back_before_a_majority_has_copied_it() 
     for _ in range(50):
         assert isinstance(step, Sleep) or step[0].message == AskArrived()
         step = script.send(0.0 if isinstance(step, Sleep) else [Arrived(7, 0, False, one.node in late) for one in step])
-    assert {one.node for one in (script.send(0.0) if isinstance(step, Sleep) else step)} == set(late)
+    calls = script.send(0.0) if isinstance(step, Sleep) else step
+    assert isinstance(calls, list) and {one.node for one in calls} == set(late)
 
 
 def test_a_move_ends_only_when_no_replica_lacks_anything() -> None:

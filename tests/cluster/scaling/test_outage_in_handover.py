@@ -188,7 +188,7 @@ def test_a_new_group_that_lacks_buckets_still_tells_its_other_changes(tmp_path):
 
         async def changed():
             nonlocal cursor
-            owners = set()
+            owners = set[str]()
             for _ in range(20):
                 page = await table.changes(cursor)
                 owners, cursor = owners | {one.owner for one in page.changed}, page.cursor
@@ -239,7 +239,8 @@ def test_a_move_is_rolled_back_while_a_new_group_lacks_buckets(tmp_path):
         async with down_at_seal(cluster, 1, batch=8):
             await cluster.table.put(pairs[0, 2][0], 1, b"meanwhile")
             await publish(await cluster.run(change(view, turned_back)))
-        assert (await move_buckets(Mover(view), cluster.client, publish)).done
+        last = await move_buckets(Mover(view), cluster.client, publish)
+        assert last is not None and last.done
         assert [await cluster.table.count(owner) for owners in pairs.values() for owner in owners] == [1] * 8
         assert (await cluster.table.get(pairs[0, 2][0], 1)).value == b"meanwhile"
 
