@@ -29,6 +29,12 @@ def test_feeds_are_paired_with_another_checkout(part: str) -> None:
 
 
 @pytest.mark.soak
+def test_each_reader_scans_with_each_filter() -> None:
+    readers = quick_report("scans")["cpu_ms"]["cold"]
+    assert len(readers) == 5 and all(len(cpu_ms) == 4 and cpu_ms["all"] > 0 for cpu_ms in readers.values())
+
+
+@pytest.mark.soak
 def test_each_call_is_paired_with_another_checkout() -> None:
     (workloads,) = quick_report("pairs")["ratios"].values()
     assert len(workloads) == 10
