@@ -55,7 +55,7 @@ from ..state.sink_bounds import table_prefix
 from ..state.timeline import Timeline
 from .slices import Slices
 from .timeline_blocks import TimelineBlocks
-from .visible_rows import PASSED_ROWS, NewestRows, VisibleRows, bytes_of
+from .visible_rows import PASSED_ROWS, VisibleRows
 
 
 def flags_of_rows(rows: VisibleRows, timeline: Timeline) -> int:
@@ -101,7 +101,6 @@ BYTES_PER_ANSWER = 16 << 20  # of rows whose items are counted
 ITEMS_COUNTED = 1_000  # per timeline
 ROWS_COUNTED = 2_000  # per timeline, with deleted and superseded ones
 BYTES_COUNTED = 1 << 20  # per timeline
-_SHORT_ROWS = 128  # of a timeline whose items are counted by a scan that it shares with its neighbours
 _META_ROWS_AT_ONCE = 32
 _SEEKS_AT_ONCE = 50
 _SEEK_ROWS = 8  # cost of a seek, in rows scanned
@@ -127,7 +126,6 @@ class OwnerLists:
         self._links = links
         self._rows = VisibleRows(core)
         self._last_records: dict[bytes, bytes | None] = {}  # of the timelines that are being described
-        self._expects_short = True  # the last timeline that was counted is
 
     def slices(self, message: AskOwners) -> Slices[tuple[OwnersList, int]]:
         """Return the answer, and the engine batch that must be durable first. Raises InvalidRequest, Unavailable."""
@@ -220,8 +218,6 @@ class OwnerLists:
                 self._read_last_records(timelines)
                 if are_neighbours:  # a scan gains nothing for a timeline that probably has many rows
                     self._rows.expect([timeline.key for timeline in timelines if timeline.chosen <= PASSED_ROWS])
-            elif are_neighbours and self._expects_short:
-                self._rows.expect([timeline.key for timeline in timelines])
             for timeline in timelines:
                 if answer.is_full:
                     break
@@ -266,8 +262,7 @@ class OwnerLists:
             flags |= IS_UNSURE
         if not timeline.chosen:
             return _Facts(flags, summary.horizon)
-        count = self._count_if_short(timeline, summary.horizon) or self._count(timeline, summary.horizon)
-        self._expects_short = count.rows < _SHORT_ROWS and count.size < self._core.settings.slice_bytes
+        count = self._count(timeline, summary.horizon)
         flags |= HAS_MORE * count.has_more
         if summary.first != MAX_TIMESTAMP:
             sunk = TimelineBlocks(self._links.of_table(bucket, table), timeline).newest_timestamp()
@@ -291,17 +286,6 @@ class OwnerLists:
         )
         flags |= IS_OPEN * (timeline.accepted != NO_BALLOT)
         return _Facts(flags, summary.horizon, _Count(rows=_SEEK_ROWS if written else 1), written)
-
-    def _count_if_short(self, timeline: Timeline, horizon: int) -> _Count | None:
-        """Do the same as `_count` from the oldest row on, which costs half as much. None for a long timeline."""
-        if not self._expects_short:
-            return None
-        stored, has_more = self._rows.oldest(timeline.key, min(_SHORT_ROWS, ITEMS_COUNTED))
-        if has_more:
-            return None
-        newest, floor = NewestRows(rows_prefix(timeline.key), timeline, timeline.chosen), timestamp_floor(horizon)
-        names = [name for name, row in newest.of(stored) + newest.last() if row[_KIND_AT] == PUT and name >= floor]
-        return _Count(len(names), names[-1][:-VERSION_BYTES] if names else b"", len(stored), bytes_of(stored))
 
     def _count(self, timeline: Timeline, horizon: int) -> _Count:
         """Count the visible items in the storage tier, newest first, up to a limit."""

@@ -221,13 +221,9 @@ class VisibleRows:
 
     def first(self, key: bytes) -> Row | None:
         """Return the first stored row of a timeline's items, visible or not."""
-        rows, _ = self.oldest(key, 1)
-        return rows[0] if rows else None
-
-    def oldest(self, key: bytes, most: int) -> tuple[list[Row], bool]:
-        """Return the first stored rows of a timeline's items, and whether more may follow."""
         prefix = ITEM + key
-        return self._read(ITEM, key, prefix, prefix_end(prefix), most)
+        rows, _ = self._read(ITEM, key, prefix, prefix_end(prefix), 1)
+        return rows[0] if rows else None
 
     def records(self, key: bytes, entries: range) -> list[tuple[int, Record]]:
         """Return those of some entries that the log has, each with its record."""

@@ -14,7 +14,6 @@ from timetier.cluster.keys import bucket_of, bucket_prefix, timeline_key
 from timetier.cluster.messages import (
     DELETE,
     HAS_MORE,
-    PUT,
     WIPE,
     AskOwners,
     OwnersList,
@@ -86,19 +85,6 @@ def test_every_owner_is_listed_once_whatever_the_prefix_and_the_limits(
                 }
                 assert found == wanted
                 assert list(found) == sorted(found)
-
-
-@pytest.mark.parametrize("short_rows", [1, 6, 128])
-def test_short_and_long_timelines_are_counted_alike(monkeypatch: pytest.MonkeyPatch, short_rows: int) -> None:
-    monkeypatch.setattr(owners, "_SHORT_ROWS", short_rows)
-    group, dice = ReplicaGroup(1, replicas=1), random.Random(2)
-    times = {timeline_key(b"t", b"%d" % number, BUCKETS): set[int]() for number in range(30)}
-    for number in range(200):
-        key, at, is_put = dice.choice(list(times)), dice.randrange(1, 6), dice.random() < 0.7
-        group.call(0, write_message(key, rid(number), [(at, b"", b"")], kinds=bytes((PUT if is_put else DELETE,))))
-        times[key] = times[key] | {at} if is_put else times[key] - {at}
-    expected = {key: (len(its), max(its)) for key, its in times.items() if its}
-    assert {key: facts for key, facts in told(group, b"t").items() if facts[0]} == expected
 
 
 def test_deleted_items_don_t_count_and_many_are_counted_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
