@@ -14,7 +14,7 @@ from itertools import islice
 from random import Random
 from typing import Any, NamedTuple
 
-from ..harness.processes import cpu_seconds, family_cpu_seconds
+from ..harness.processes import cpu_seconds, start_family_clock
 from .data import HOT, SUNK, TYPED, VALUE_BYTES, WRITTEN, Data, Row, times, value_of
 
 BLOCKING, ASYNC, HTTP, LOCAL, POSTGRES = INTERFACES = "blocking", "async", "http", "local", "postgres"
@@ -83,9 +83,9 @@ class Caller:
     def clock(self, *, calls: int = 1, items: int = 1, of_family: bool = False) -> Iterator[None]:
         """Count the CPU of a block. `of_family`: of all descendants of this process, since the block starts some."""
         pids = [os.getpid(), *self.side.pids]
-        read = family_cpu_seconds if of_family else lambda: cpu_seconds(pids)
         time.sleep(_SETTLE_S)
-        before = read()
+        read = start_family_clock() if of_family else lambda: cpu_seconds(pids)
+        before = 0.0 if of_family else read()
         yield
         time.sleep(_SETTLE_S)
         self.cpu_s += read() - before

@@ -407,7 +407,7 @@ case("Store.begin", NO_INPUT, OURS - {ASYNC})(lambda c, _: c.time(lambda: c.stor
 # ---------------------------------------------------------------- stores
 
 
-@case("Store.drop_table", FEW_OWNERS)
+@case("Store.drop_table", Input("owners", {1: 1, 20: 1}))
 async def _drop_table(c: Caller, size: int) -> None:
     table = await _new_table(c, size)
     with c.clock(items=size):

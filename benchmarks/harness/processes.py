@@ -162,14 +162,31 @@ def adopt_orphans() -> None:
     ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def family_cpu_seconds() -> float:
-    """Return the CPU time of this process and its descendants. Those that were waited for count in whole ticks."""
-    total, this = 0.0, psutil.Process()
+def start_family_clock() -> Callable[[], float]:
+    """Return a function for the CPU time from now on of this process and its descendants.
+
+    One that ends meanwhile counts only if its parent waits for it, and then in whole ticks.
+    """
+    own, waited_for = _family_times()
+
+    def seconds() -> float:
+        later_own, later_waited_for = _family_times()
+        of_ended = sum(used for pid, used in own.items() if pid not in later_own)
+        of_living = sum(used - own.get(pid, 0.0) for pid, used in later_own.items())
+        return of_living + max(0.0, later_waited_for - waited_for - of_ended)
+
+    return seconds
+
+
+def _family_times() -> tuple[dict[int, float], float]:
+    """Return the CPU time of this process and of each descendant, and that of all which they have waited for."""
+    own, waited_for, this = {}, 0.0, psutil.Process()
     for process in [this, *this.children(recursive=True)]:
-        with contextlib.suppress(psutil.NoSuchProcess):  # it counts for its parent
+        with contextlib.suppress(psutil.NoSuchProcess):
             times = process.cpu_times()
-            total += cpu_seconds([process.pid]) + times.children_user + times.children_system
-    return total
+            own[process.pid] = cpu_seconds([process.pid]) or times.user + times.system
+            waited_for += times.children_user + times.children_system
+    return own, waited_for
 
 
 def machine_cpu_seconds() -> float:

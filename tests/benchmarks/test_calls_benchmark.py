@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ from support.benchmark_run import quick_report
 from timetier.benchmarks.calls.caller import HTTP, INTERFACES, LOCAL, POSTGRES
 from timetier.benchmarks.calls.cases import CASES
 from timetier.benchmarks.calls.data import Data
+from timetier.benchmarks.harness.processes import start_family_clock
 
 from ..chaos.calls import public_calls
 
@@ -22,6 +25,12 @@ def test_each_public_call_has_a_case() -> None:
 def test_the_data_follow_from_the_seed() -> None:
     first, again, other = (Data(seed, owners=3, each=4, long=5).rows(is_typed=False) for seed in (1, 1, 2))
     assert first == again != other and len(first) == 17
+
+
+def test_the_cpu_of_a_process_that_starts_and_ends_is_counted() -> None:
+    seconds = start_family_clock()
+    subprocess.run([sys.executable, "-c", "import time\nwhile time.process_time() < 0.2: pass"], check=True)
+    assert seconds() >= 0.15
 
 
 @pytest.mark.soak
