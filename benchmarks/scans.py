@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import click
 import numpy as np
@@ -36,6 +36,7 @@ import pyarrow.compute as pc
 from timetier import Store, connect
 from timetier.actors.runtime.local_ray import find_local_ray
 from timetier.actors.temporary import running_cluster
+from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
 from timetier.cluster.router.sink_options import SinkOptions
 from timetier.jobs.commands.common import table_of
@@ -100,7 +101,7 @@ class _Cluster:
 
         options = SinkOptions(before=time.time_ns() // 1_000, by_event_time=True, table=TABLE)
         asyncio.run(follow_sink(NAMESPACE, options, lambda done, total: None))
-        self.store.run(until_evicted(self.store.table(TABLE).asynchronous.store))
+        self.store.run(until_evicted(cast(AsyncStore, self.store.table(TABLE).asynchronous.store)))
 
     def reader(self, name: str, scan: Scan) -> Callable[[], int]:
         """Return a function that scans, and counts the rows. Cold datasets are planned here, once for many scans."""

@@ -21,10 +21,12 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import cast
 
 import click
 import timetier
 from timetier.actors.temporary import temporary_cluster
+from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.sink.settings import SinkSettings
 from timetier.jobs.commands.common import table_of
 
@@ -50,7 +52,7 @@ def _fill(store: timetier.Store, data: Data) -> list[int]:
     for name in (HOT, SUNK):
         store.table(name).write(data.rows(is_typed=False))
     store.table(TYPED, values="json").write(data.rows(is_typed=True))
-    direct, left, runs = store.table(SUNK).asynchronous.store, len(data.keys), 0
+    direct, left, runs = cast(AsyncStore, store.table(SUNK).asynchronous.store), len(data.keys), 0
     while left > 0:  # a replica may not know yet that an entry was chosen
         runs += 1
         before = 1 + max(at for _, at in data.keys)

@@ -40,7 +40,7 @@ class _Head(NamedTuple):
     """A timeline whose newest hot row has the item `key`. `least`: no lower row is wanted, or known to be the next."""
 
     key: bytes
-    index: int
+    at: int  # in the request
     least: bytes
     end_of_blocks: bytes
     timeline: Timeline
@@ -83,8 +83,8 @@ class PiecesAnswer:
         core.counters.add("pieces", len(served))
         facts = pack_i64(self._chosen), pack_i64(self._horizons), core.summaries.horizon_hash
         places, counts = pack_u32(list(self._counts)), pack_u32(list(self._counts.values()))
-        items = rows.keys, rows.values, pack_i64(rows.versions), pack_i64(rows.written)
-        return Pieces(*facts, self._lows, places, counts, *items)
+        versions, written = pack_i64(rows.versions), pack_i64(rows.written)
+        return Pieces(*facts, self._lows, places, counts, rows.keys, rows.values, versions, written)
 
     def _head(self, index: int, now: float) -> _Head | None:
         """Set the low of a timeline without any items. Return its head if it may have some to add."""
@@ -133,7 +133,7 @@ class PiecesAnswer:
     def _scan(self, head: _Head, least: bytes) -> None:
         """Add the newest items of a timeline from `least` on, where it has no blocks."""
         rows, request, start = self._rows, self._request, len(self._rows.keys)
-        timeline, span = head.timeline, (request.bounds[head.index], least)
+        timeline, span = head.timeline, (request.bounds[head.at], least)
         self._core.subject = timeline.key
         reached = add_newest(self._core, rows, timeline, head.blocks.may_hold, span, request.limit) or least
         assert max(rows.versions[start:], default=0) <= timeline.chosen, "A reader sees an item's newest chosen row"
@@ -143,5 +143,5 @@ class PiecesAnswer:
             for column in (rows.kinds, rows.keys, rows.values, rows.versions, rows.written):
                 column.pop()
         if len(rows.keys) > start:
-            self._counts[head.index] = len(rows.keys) - start
-        self._go_on_below(head.index, timeline, reached, head.end_of_blocks)
+            self._counts[head.at] = len(rows.keys) - start
+        self._go_on_below(head.at, timeline, reached, head.end_of_blocks)

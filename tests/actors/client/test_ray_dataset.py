@@ -107,7 +107,7 @@ def test_ray_data_reads_all_tiers_anew_each_time(store: Store, tmp_path: Path, r
 def test_a_small_table_is_read_by_few_tasks(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     table, tasks, bound = store.table("small"), list[range](), ray_dataset._bound
     table.write((f"owner-{number}", datetime.now(UTC), b"v") for number in range(50))
-    monkeypatch.setattr(ray_dataset, "_bound", lambda read, part: (tasks.append(part), bound(read, part))[1])
+    monkeypatch.setattr(ray_dataset, "_bound", lambda read, part: (tasks.append(part), bound(read, part))[1])  # type: ignore[func-returns-value]
     dataset = table.ray_dataset()
     tasks.clear()
     assert len(dataset.take_all()) == 50

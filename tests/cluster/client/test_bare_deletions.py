@@ -103,7 +103,7 @@ def test_one_of_many_timelines_refuses_the_whole_call(table, owner):
 
 def test_keys_far_from_any_id_are_not_read_one_by_one(table, owner, monkeypatch):
     read, misses = [], bare_deletions._misses
-    monkeypatch.setattr(bare_deletions, "_misses", lambda *what: (read.append(what[2]), misses(*what))[1])
+    monkeypatch.setattr(bare_deletions, "_misses", lambda *what: (read.append(what[2]), misses(*what))[1])  # type: ignore[func-returns-value]
     dense = [(f"{owner}/{number}", at) for number in range(5) for at in range(number + 1)]
     table.put_many([(*key, b"x") for key in dense] + [(owner, at, b"x") for at in range(100)])
     table.put_many([timetier.Put(owner, at, b"x", id="post") for at in (7, 90)])

@@ -75,7 +75,7 @@ def test_a_block_that_a_message_names_many_times_is_read_once(tmp_path: Path, mo
         reads, rows = reads_of(group, "a.arrow")
         reader, jobs = group.nodes[0]._newest_rows, []
         start = reader._start_jobs
-        monkeypatch.setattr(reader, "_start_jobs", lambda *what: (jobs.append(what[2]), start(*what))[1])
+        monkeypatch.setattr(reader, "_start_jobs", lambda *what: (jobs.append(what[2]), start(*what))[1])  # type: ignore[func-returns-value]
         assert await until_answered(group, reads[:2] * 4) == rows[:2] * 4
         assert jobs[-1] == [0, 1]
 

@@ -200,7 +200,7 @@ def test_each_export_takes_up_where_the_one_before_has_left_off(shell: Shell) ->
     write(0, "new", -5)
     table.delete("c", 1)
     assert shell.keys("--written-since", since) == [("a", 1), ("b", 1), ("new", -5)]
-    assert re.search(r"later writes: --written-since (\S+)", shell.errors)[1] >= since
+    assert re.findall(r"later writes: --written-since (\S+)", shell.errors)[0] >= since
     assert shell.keys("--written-since", since, "--owner", "a", "--owner", "d") == [("a", 1)]
     assert shell.keys("--written-since", since, "--before", "0") == [("new", -5)]
     assert shell.keys("--written-since", str(replaced)) == [("b", 1), ("new", -5)]
