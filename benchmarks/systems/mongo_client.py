@@ -29,6 +29,7 @@ _DURABLE = {"w": "majority", "j": True}
 _CONNECTIONS = 64
 _FEW_CONNECTIONS = 4  # of each process: then the server's threads compete less
 _AT_ONCE = 2_000  # items that one call loads
+_DAY_MS = 86_400_000
 _ONE_BATCH = 1_000_000
 _AFTER_ALL = (1 << 63) - 1
 
@@ -180,7 +181,15 @@ async def _later(answer: Any, convert: Callable[[Document], Any]) -> Any:
 def _connect(socket: str, kind: Any = pymongo.MongoClient, connections: int = _CONNECTIONS) -> Any:
     if not pymongo.has_c():
         raise RuntimeError("PyMongo lacks its C extension, so it would not do its best")
-    return kind(f"mongodb://{quote(socket, safe='')}", directConnection=True, maxPoolSize=connections)
+    return kind(
+        f"mongodb://{quote(socket, safe='')}",
+        directConnection=True,
+        maxPoolSize=connections,
+        maxConnecting=connections,  # else the pool would still grow during the slices
+        # An event loop may stand still between slices. Then a heartbeat would time out, and close all connections.
+        serverMonitoringMode="poll",
+        heartbeatFrequencyMS=_DAY_MS,
+    )
 
 
 def _open_apis(api: type[_Api], socket: str, linearizable: bool) -> dict[str, Any]:
