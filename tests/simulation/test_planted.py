@@ -145,7 +145,7 @@ def test_a_run_with_too_many_steps_finds_nothing(monkeypatch: pytest.MonkeyPatch
 
 def test_a_seed_that_fails_without_the_bug_finds_nothing_and_ends_the_search() -> None:
     with BY_NAME[EASY].planted():
-        finding = find(BY_NAME["read from one replica"], [0, 1])
+        finding = find(replace(BY_NAME["read from one replica"], schedule=""), [0, 1])
     assert (finding.record, finding.runs) == (None, 1)
     assert "fails without a bug" in finding.how
 
