@@ -127,9 +127,9 @@ class _Cluster:
 
     def cpu_ms(self, read: Callable[[], int], rows: int) -> float:
         """Return the CPU of this process, the Ray, and all that they start. Raises WorkerError for other `rows`."""
-        ray = find_local_ray(self.folder)
-        assert ray is not None
-        roots = psutil.Process(), psutil.Process(ray.pid)
+        head = find_local_ray(self.folder)
+        assert head is not None
+        roots = psutil.Process(), psutil.Process(head.pid)
 
         def used() -> dict[int, float]:
             found = [*roots, *(child for root in roots for child in root.children(recursive=True))]
