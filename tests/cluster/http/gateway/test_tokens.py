@@ -29,6 +29,7 @@ from timetier.cluster.http.gateway.tokens import create_token, read_tokens, revo
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.replica.queries import owners as owner_lists
 from timetier.cluster.scripting import view
+from timetier.cluster.timelines.internal import Internal
 from timetier.cluster.timelines.request_stamps import stamp_at
 
 pytestmark = pytest.mark.long
@@ -126,6 +127,7 @@ def test_tokens_move_with_their_bucket_and_are_no_table(tmp_path: Path, monkeypa
             candidates = (b"tokens%d" % number for number in range(100))
             owner = next(one for one in candidates if bucket_of(cluster.key("_timetier", one)) in cluster.moving())
             monkeypatch.setattr(tokens, "_OWNER", owner)
+            monkeypatch.setattr(Internal.TOKENS, "owner", owner)
             token = await create_token(store, rights())
             await cluster.move(2)
             store.view.update(cluster.topology)
