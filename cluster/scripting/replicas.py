@@ -177,7 +177,12 @@ def _failure(nodes: Sequence[str], lacking: str, errors: Sequence[Unavailable]) 
         return refusal
     tier, group = group_of(nodes[0])
     kind = NotServed if any(isinstance(error, NotServed) for error in errors) else Unavailable
-    reasons = "; ".join(error.message for error in errors) or "its replicas have failed recently"
+    nodes_by_reason: dict[str, list[str]] = {}
+    for error in errors:
+        node, colon, reason = error.message.partition(": ")
+        nodes_by_reason.setdefault(colon + reason, []).append(node)
+    reasons = "; ".join(", ".join(failed) + reason for reason, failed in nodes_by_reason.items())
+    reasons = reasons or "its replicas have failed recently"
     return kind(f"{tier} group {group} has no {lacking} that answers ({reasons})")
 
 

@@ -64,7 +64,7 @@ def test_rounds_are_bounded_and_the_error_names_the_group_and_its_reasons(ask):
     query = Query(AskTables(0), Tables, Patience(attempts=3, pause_s=0.2))
     error, effects = play(ask(new_view(), NODES, query), dict.fromkeys(NODES, AWAY))
     assert [effect for effect in effects if isinstance(effect, float)] == [0.2, 0.4]
-    assert "storage group 0 has no" in error.message and f"{A}: away; {B}: away" in error.message
+    assert "storage group 0 has no" in error.message and f"{A}, {B}, {C}: away" in error.message
 
 
 def test_a_rejection_is_not_repeated():
