@@ -99,3 +99,8 @@ def test_a_large_load_maps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_memory, "MAPPED_BYTES", 4096)
     zeros = key_memory._zeros((4096,), np.uint8)
     assert isinstance(zeros, np.memmap) and not zeros.any()
+
+
+@pytest.mark.usefixtures("commands")
+def test_the_processors_are_counted() -> None:
+    assert system_calls.usable_cpus() == os.cpu_count()
