@@ -73,10 +73,10 @@ class ManyGroups(InProcessCluster):
 
     def connect(self) -> AsyncStore:
         """Return another client, which knows of no outage."""
-        number = next(self._numbers)
-        self._stores.append(
-            AsyncStore(self.network.carrier(f"user-{number}"), self.topology, self, random=Random(number))
-        )
+        name = f"user-{next(self._numbers)}"
+        # Request ids come from the seed and the second, and a backup brings those of its own cluster along.
+        random = Random(f"{self.topology.cluster_id} {name}")
+        self._stores.append(AsyncStore(self.network.carrier(name), self.topology, self, random=random))
         return self._stores[-1]
 
     async def fetch(self, known_epoch: int, timeout_s: float) -> None:

@@ -107,11 +107,12 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert_no_failure(keyed)
         assert new.run("status")["alarms"] == []
 
-        # The command is killed among the storage nodes, which go in any order, and the next one goes on.
+        # The command is killed among the storage nodes, which go in any order, and the next one goes on. It is waiting
+        # for a new process then: a moment earlier, it would leave that replica stopped.
         with new.begin("upgrade") as command:
-            lines = [wait_for_line(command, "restarting storage-") for _ in range(2)]
-        first, second = (re.findall(r"storage-0-\d", line)[0] for line in lines)
-        (last,) = {"storage-0-0", "storage-0-1", "storage-0-2"} - {first, second}
+            first = re.findall(r"storage-0-\d", wait_for_line(command, "restarting storage-"))[0]
+            until(lambda: first in new.runs(), f"{first} runs the new release")
+        last = max({"storage-0-0", "storage-0-1", "storage-0-2"} - {first})
         assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
         wipe(new, first)  # by rows or by files, as both releases can; the old one will open this folder
         rest = set(new.run("upgrade")["restarted"])
