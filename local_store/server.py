@@ -55,10 +55,18 @@ class LocalServer:
 
     `socket`: of its Router, for `LocalClient.connect`. `is_over`: set when it is to be stopped for another process.
     `leaves_run`: it has stopped while a run of the sink was due. `is_unattended`: it only makes that run.
-    `confirm`: see `expiry_guard.py`; None refuses.
+    `confirm`: see `expiry_guard.py`; None refuses. `on_gateway`: is called before its gateway starts.
     """
 
-    def __init__(self, folder: OwnFolder, *, is_unattended: bool = False, confirm: Confirm | None = None) -> None:
+    def __init__(
+        self,
+        folder: OwnFolder,
+        *,
+        is_unattended: bool = False,
+        confirm: Confirm | None = None,
+        on_gateway: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_gateway = on_gateway
         self._confirm = confirm or partial(refuse, options=f" --data-dir {shlex.quote(str(folder.path))}")
         self.socket = ""
         self.leaves_run = False
@@ -223,6 +231,7 @@ class LocalServer:
     async def _start_gateway(self, port: int) -> GatewayAccess:
         from .gateway import start_gateway  # most local stores have none, and should start sooner
 
+        self._on_gateway()
         async with contextlib.AsyncExitStack() as stack:
             store = await stack.enter_async_context(await self._connect())
             self._gateway = await start_gateway(store, self._own, port, stack)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import socket
@@ -17,6 +18,7 @@ from ..cluster.errors import TimeTierError
 from ..cluster.identity.folder_identity import Refused
 from ..cluster.messages import failure
 from ..cluster.support.event_loop import new_event_loop
+from ..cluster.support.garbage_collector import raise_thresholds, restore_thresholds
 from ..cluster.support.helper_frames import frame, read_frame
 from ..cluster.support.helper_process import serve_channels
 from ..cluster.support.own_folder import FolderLost, OwnFolder, is_at
@@ -80,6 +82,7 @@ async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication)
         logs.writers.remove(writer)
         channel.close()
         writer.close()
+    gc.collect()  # the store's caches: under the raised thresholds they would outlast many further stores
     if left is not None:
         leave_output()
         try:
@@ -103,7 +106,7 @@ async def _run_store(
 ) -> UnattendedRun | None:
     """Return the run of the sink that is left. `locked`: the folder that the application has locked."""
     folder = OwnFolder(Path(os.fsdecode(start.folder)))
-    server = LocalServer(folder)
+    server = LocalServer(folder, on_gateway=restore_thresholds)
     try:
         with explained_errors(folder.path):
             with folder.open().entered() as anchor:
@@ -127,6 +130,7 @@ async def _run_store(
 
 
 async def main() -> None:
+    raise_thresholds()
     logs = _ToApplication()
     logging.getLogger().addHandler(logs)
     await serve_channels(lambda channel, locks: _serve(channel, locks, logs), idle_s=_IDLE_S)

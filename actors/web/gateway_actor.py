@@ -148,8 +148,7 @@ class _Runner:
         self._facts["config"] = gateway_fingerprint(store.config)
         gateway = Gateway(store, store.config.gateway)
         gateway.api.health.in_own_zone = self._in_own_zone if self._zone else None
-        # Keep the garbage collector's default thresholds: a failed request may leave a body of many MB in a cycle.
-        freeze_start()
+        freeze_start()  # and no more: see `restore_thresholds`
         port = await self._listen(gateway, store.config.gateway)
         self._gateway = gateway
         try:

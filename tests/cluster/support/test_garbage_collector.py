@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from clusters.sync_tiers import open_tiers
-from timetier.cluster.support.garbage_collector import YOUNG_OBJECTS, collect_rarely
+from timetier.cluster.support.garbage_collector import YOUNG_OBJECTS, collect_rarely, restore_thresholds
 
 
 class Knot:
@@ -36,6 +36,14 @@ def test_cycles_are_freed_within_so_many_new_objects() -> None:
     assert knot() is not None, "the collector ran too soon"
     more = [[] for _ in range(YOUNG_OBJECTS)]  # type: ignore[var-annotated]
     assert knot() is None, f"the collector did not run within {len(some) + len(more)} objects"
+
+
+def test_a_gateway_has_cycles_freed_sooner() -> None:
+    collect_rarely()
+    restore_thresholds()
+    knot = weakref.ref(Knot())
+    some = [[] for _ in range(YOUNG_OBJECTS // 2)]  # type: ignore[var-annotated]
+    assert knot() is None, f"the collector did not run within {len(some)} objects"
 
 
 @pytest.mark.long
