@@ -183,7 +183,7 @@ def _failure(nodes: Sequence[str], lacking: str, errors: Sequence[Unavailable]) 
         nodes_by_reason.setdefault(colon + reason, []).append(node)
     reasons = "; ".join(", ".join(failed) + reason for reason, failed in nodes_by_reason.items())
     reasons = reasons or "its replicas have failed recently"
-    return kind(f"{tier} group {group} has no {lacking} that answers ({reasons})")
+    return kind(f"{tier} group {group} has no {lacking} that can answer ({reasons})")
 
 
 def settle(entries: Mapping[bytes, int], within_s: float, patience: Patience) -> Ask[dict[bytes, int]]:

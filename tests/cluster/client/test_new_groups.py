@@ -52,7 +52,7 @@ def test_the_sink_and_surveys_need_a_new_group_only_once_buckets_move(tmp_path: 
         report = await cluster.sink(before=NOW_US + 1)
         assert (report.errors, report.rows) == ([], 1)
         grow(1)
-        with pytest.raises(Unavailable, match="storage group 1 has no node that answers"):
+        with pytest.raises(Unavailable, match="storage group 1 has no node that can answer"):
             await cluster.run(tables_in_use(view, SINK))
 
     play(tmp_path, steps, buckets=128, retention=NOW_US // 2)
