@@ -84,8 +84,9 @@ def _translated(value: Any, package: str) -> Any:
         return value._inner
     if kind in (list, tuple):
         return kind(_translated(one, package) for one in value)
-    if kind.__name__ == "TrackedChanges":
-        return _translated(value[:], package)
+    if kind.__name__ == "TrackedChanges":  # the work's own list, since it notes where a loop was left
+        value[:] = _translated(value[:], package)
+        return value
     if kind is dict:
         return {key: _translated(one, package) for key, one in value.items()}
     if inspect.iscoroutine(value):
