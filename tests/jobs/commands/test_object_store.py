@@ -67,6 +67,11 @@ class Shell:
         alarms = self.json("status", status=-1)["alarms"]
         return "\n".join(one["alarm"] for one in alarms if one["actor"] == f"object store {self.url}")
 
+    def all_reach_the_store(self) -> bool:
+        """Return whether all cold nodes say so. One that is too slow to report raises no alarm of the store."""
+        cold = [node for node in self.json("status", status=-1)["nodes"] if node["node"].startswith("cold-")]
+        return all(node.get("object_store", {}).get("state") == "ok" for node in cold)
+
     def pages(self) -> dict[str, str]:
         """Return all pages of the dashboard."""
         place, found = self.json("dashboard"), {}
@@ -186,6 +191,7 @@ def test_trouble_of_the_store_concerns_only_old_items(
     shell.proxy.fail(fault)
     assert_only_old_items_fail(shell, store.table(TABLE), owner, words)
     shell.proxy.heal()
+    until(shell.all_reach_the_store, "each cold node reaches the store", state=shell.alarms)
     until(lambda: not shell.alarms(), "the alarm clears", state=shell.alarms)
     assert_whole(store.table(TABLE), owner)
 

@@ -50,8 +50,9 @@ class Reading:
         routing = Routing(shape or topology())
         self.order = routing.cold_order(REF.bucket, REF.window_start, REF.cold_group)
         self.asked: list[str] = []
+        self.probes = []  # closing one would end the silence
         self._answers = answers
-        reader = BlockReader(
+        self.reader = reader = BlockReader(
             routing,
             BlockCache[DecodedBlock](1 << 20),
             self.suspicion,
@@ -61,6 +62,12 @@ class Reading:
             back_off_s=0.05,
         )
         self._script = reader.read([REF], b"owner-000", deadline_s, ahead=ahead)
+
+    def probe(self) -> None:
+        """Have each node of a silent group probed once."""
+        for probe in self.reader.probes():
+            self.probes.append(probe)
+            probe.send([self._answer(call) for call in next(probe)])
 
     def run(self) -> list[tuple[LinkRef, DecodedBlock]]:
         """What the read brings, or raises."""
@@ -149,6 +156,17 @@ def test_a_failing_object_store_is_named_and_its_nodes_are_not_suspected() -> No
     with pytest.raises(Unavailable, match="can't be read: the object store is throttling"):
         reading.run()
     assert all(reading.suspicion.is_clean(node) for node in reading.order) and len(reading.asked) < 30
+
+
+def test_a_refusal_names_the_present_trouble_of_the_object_store() -> None:
+    trouble = ["is throttling"]
+    reading = Reading(lambda replica, turn: Failure("Unavailable", trouble[-1], {"reason": STORE_REASON}))
+    with pytest.raises(Unavailable, match="is throttling"):
+        reading.run()
+    trouble.append("does not accept the credentials")
+    reading.probe()
+    with pytest.raises(Unavailable, match="does not accept the credentials"):
+        next(reading.reader.read([REF], b"owner-000", reading.now + 5.0))
 
 
 def test_blocks_are_read_ahead_on_disks_and_in_an_object_store() -> None:
