@@ -35,7 +35,7 @@ from timetier.jobs.commands.common import table_of
 
 from ..harness.command import Output, Report, output_options, progress, temporary_folder
 from ..harness.earlier import earlier_option, with_earlier_release
-from ..harness.processes import ROOT, WorkerError
+from ..harness.processes import ROOT, Spinners, WorkerError
 from ..lifetime.first_reads_data import Event, Source, read_source
 from ..lifetime.years_model import value
 from .side import FEED, LIMIT, PAGE, PUT, Call
@@ -204,6 +204,8 @@ def _measure_data(plan: Plan, name: str, kept: Path | None) -> list[dict[str, li
         for side in sides:
             _answer(side)
         progress(name)
+        stack.callback((spinners := Spinners()).stop)
+        spinners.start()
         part = _steady_feeds if plan.part == "steady" else _first_feeds
         return list(part(_Pair(sides, source), plan))[1:]
 
