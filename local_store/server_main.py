@@ -82,7 +82,8 @@ async def _serve(channel: socket.socket, locks: list[int], logs: _ToApplication)
         logs.writers.remove(writer)
         channel.close()
         writer.close()
-    gc.collect()  # the store's caches: under the raised thresholds they would outlast many further stores
+    # Under the raised thresholds, its caches would outlast many further stores. A full scan would pause open ones.
+    gc.collect(1 if logs.writers else 2)
     if left is not None:
         leave_output()
         try:
