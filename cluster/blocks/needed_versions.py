@@ -1,4 +1,4 @@
-"""The greatest version that any link of a table needs of an owner, in one look-up instead of one for each link."""
+"""The greatest version that a table's links need of an owner, and its last window: one look-up for all links."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import numpy.typing as npt
 
+from ..keys import MAX_TIMESTAMP
 from .link import Link
 
 DIRECT_LOOKUPS = 64  # until the links are merged, which costs as much as some hundred look-ups in each of them
 
-_Columns = tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]  # sorted hashes of owners, and their versions
-_NONE: _Columns = np.zeros(0, np.uint64), np.zeros(0, np.int64)
+# Sorted hashes of owners, their versions, and the starts of their last windows.
+_Columns = tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64], npt.NDArray[np.int64]]
+_NONE: _Columns = np.zeros(0, np.uint64), np.zeros(0, np.int64), np.zeros(0, np.int64)
 
 
 class NeededVersions:
@@ -43,20 +45,34 @@ class NeededVersions:
         self._lookups += 1
         if self._unmerged and self._lookups > DIRECT_LOOKUPS:
             self._merged = _with_link(self._merged, self._unmerged.pop())  # one at a time: a large one takes a while
-        owners, versions = self._merged
-        at = bisect_left(owners.data, owner_hash)
-        found = int(versions[at]) if at < len(owners) and owners.data[at] == owner_hash else 0
-        return max([found, *[link.needed_version(owner_hash) for link in self._unmerged]])
+        owners, versions, _ = self._merged
+        found = _look_up(owners, versions, owner_hash) or 0
+        return max([found, *[link.needed_version(owner_hash) for link in self._unmerged]]) if self._unmerged else found
+
+    def last_start(self, owner_hash: int) -> int | None:
+        """Return an instant after which no window begins that lists an owner. None: no link lists it."""
+        owners, _, starts = self._merged
+        return MAX_TIMESTAMP if self._unmerged else _look_up(owners, starts, owner_hash)
+
+
+def _look_up(owners: npt.NDArray[np.uint64], column: npt.NDArray[np.int64], owner_hash: int) -> int | None:
+    hashes = owners.data
+    at = bisect_left(hashes, owner_hash)
+    return column.item(at) if at < len(hashes) and hashes[at] == owner_hash else None
 
 
 def _with_link(merged: _Columns, link: Link) -> _Columns:
     parts = [(link.owners, link.versions), *[(part.owners, part.versions) for part in link.carried]]
-    columns = [merged, *[(np.frombuffer(owners, "<u8"), np.frombuffer(versions, "<i8")) for owners, versions in parts]]
+    columns = [
+        merged[:2],
+        *[(np.frombuffer(owners, "<u8"), np.frombuffer(versions, "<i8")) for owners, versions in parts],
+    ]
     columns += [(np.array([owner], np.uint64), np.array([version], np.int64)) for owner, version in link.later]
     owners, versions = np.concatenate([one[0] for one in columns]), np.concatenate([one[1] for one in columns])
     if not len(owners):
         return merged
+    starts = np.concatenate([merged[2], np.full(len(owners) - len(merged[0]), link.window_start, np.int64)])
     order = np.argsort(owners, kind="stable")  # which merges sorted runs in linear time
-    owners, versions = owners[order], versions[order]
+    owners = owners[order]
     firsts = np.flatnonzero(np.concatenate([[True], owners[1:] != owners[:-1]]))
-    return owners[firsts], np.maximum.reduceat(versions, firsts)
+    return owners[firsts], np.maximum.reduceat(versions[order], firsts), np.maximum.reduceat(starts[order], firsts)

@@ -32,17 +32,14 @@ def visible_end(deleted_spans: DeletedSpans, version: int, low: bytes, high: byt
 
 def visible_blocks(
     link: Link, owner: bytes, low: bytes, high: bytes, *, wiped: int, deleted_spans: DeletedSpans
-) -> tuple[list[Block], int]:
-    """Return the blocks that may hold visible items of an owner in [low, high) (b"" = no bound).
-
-    Return also a version that none of the owner's rows in them exceeds.
-    """
+) -> list[Block]:
+    """Return the blocks that may hold visible items of an owner in [low, high) (b"" = no bound)."""
     blocks = [block for block in link.blocks_of(owner) if block.high > low and (not high or block.low < high)]
-    if not blocks:
-        return [], 0
+    if not blocks or not (wiped or deleted_spans):
+        return blocks
     version = link.needed_version(timeline_hash(link.table, owner))
     if 0 < version <= wiped:
-        return [], version
+        return []
     if version and deleted_spans:
         spans = [(max(block.low, low), min(block.high, high or block.high)) for block in blocks]
         blocks = [
@@ -50,4 +47,4 @@ def visible_blocks(
             for block, span in zip(blocks, spans, strict=True)
             if visible_end(deleted_spans, version, *span) > span[0]
         ]
-    return blocks, version
+    return blocks

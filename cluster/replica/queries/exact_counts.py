@@ -105,7 +105,7 @@ class ExactCounts:
         if not link.holds_deleted(owner_hash, timeline.wiped, timeline.deleted_spans):
             return []
         self._is_vague = True
-        left = set(visible_blocks(link, owner, b"", b"", wiped=timeline.wiped, deleted_spans=timeline.deleted_spans)[0])
+        left = set(visible_blocks(link, owner, b"", b"", wiped=timeline.wiped, deleted_spans=timeline.deleted_spans))
         return [block for block in blocks if block.first_owner == block.last_owner and block not in left]
 
     def see(self, timeline: bytes, key: bytes, *, is_visible: bool) -> None:

@@ -68,7 +68,7 @@ def flags_of_rows(rows: VisibleRows, timeline: Timeline) -> int:
 
 def is_in_blocks(links: Sequence[Link], owner: bytes, wiped: int) -> bool:
     """Return whether blocks may have rows of an owner above version `wiped`, expired ones included."""
-    return any(visible_blocks(link, owner, b"", b"", wiped=wiped, deleted_spans=())[0] for link in reversed(links))
+    return any(visible_blocks(link, owner, b"", b"", wiped=wiped, deleted_spans=()) for link in reversed(links))
 
 
 def last_write_us(engine: Engine, timeline: Timeline, last_record: bytes | None) -> int:

@@ -25,7 +25,7 @@ import msgspec
 
 from ...blocks.link import Block, Carried, Link
 from ...errors import Unavailable
-from ...keys import owner_in, split_timeline, timeline_hash, timestamp_floor
+from ...keys import MAX_TIMESTAMP, owner_in, split_timeline, timeline_hash, timestamp_floor
 from .replica_state import ReplicaState
 from .row_kinds import DIRECTORY
 from .sink_bounds import table_prefix_of
@@ -129,6 +129,9 @@ class DirectoryLinks:
 
     def may_reach(self, timestamp: int) -> bool:
         return timestamp <= self._head.newest_sunk
+
+    def last_start(self, owner_hash: int) -> int | None:
+        return MAX_TIMESTAMP  # `overlapping` has only the owner's own windows anyway
 
     @cached_property
     def _entries(self) -> list[tuple[int, int, int, int]]:

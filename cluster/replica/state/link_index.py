@@ -78,6 +78,9 @@ class OwnerLinks(Protocol):
     def may_reach(self, timestamp: int) -> bool:
         """Return False if it is known without a look-up that no block has an item of this time or later."""
 
+    def last_start(self, owner_hash: int) -> int | None:
+        """See `NeededVersions.last_start`."""
+
 
 @dataclass(slots=True)
 class TableLinks:
@@ -111,6 +114,9 @@ class TableLinks:
 
     def may_reach(self, timestamp: int) -> bool:
         return bool(self.links) and timestamp < self.links[-1].window_end
+
+    def last_start(self, owner_hash: int) -> int | None:
+        return self.needed.last_start(owner_hash)
 
     def newest_sunk(self) -> int:
         """Return a timestamp that no item in a block exceeds."""
@@ -280,7 +286,7 @@ class LinkIndex:
             if table.links or table.horizon != MIN_TIMESTAMP:
                 found.tables[name] = table
                 sizes = [link.nbytes for link in table.links]
-                found.nbytes += sum(sizes) + max(sizes, default=_BUCKET_BYTES)  # `needed` is about one more link
+                found.nbytes += sum(sizes) + max(sizes, default=_BUCKET_BYTES) * 3 // 2  # the last is for `needed`
         return found
 
     def _all_rows(self, system: Timeline) -> Iterator[_Row]:

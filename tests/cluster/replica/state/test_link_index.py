@@ -90,7 +90,7 @@ def test_links_in_memory_are_bounded_in_bytes_but_one_bucket_always_fits() -> No
         link = link_with(0, dict.fromkeys(range(owners), 1), bucket=bucket)
         write(group, {link.key: encode_link(link)}, system_timeline(bucket))
         assert index.of_table(bucket, b"t").links == [link]
-        assert 16 * owners < index.nbytes <= (100_000 if owners == 1_000 else 400_000)
+        assert 16 * owners < index.nbytes <= (100_000 if owners == 1_000 else 410_000)
         before = parsed(group)
         assert index.of_table(bucket, b"t").links == [link]
         assert parsed(group) == before
@@ -114,6 +114,8 @@ def test_needed_versions_are_the_greatest_of_all_links_before_and_after_merging(
         needed = needed.followed_by(links, links[-1:])
         for owner in [*owners, 5] * (window % 5):
             assert needed.of(owner) == max(one.needed_version(owner) for one in links)
+            listing = [one.window_start for one in links if one.lists(owner)]
+            assert not listing or needed.last_start(owner) >= max(listing)
 
 
 def test_many_owners_are_not_looked_up_in_each_link(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,6 +123,14 @@ def test_many_owners_are_not_looked_up_in_each_link(monkeypatch: pytest.MonkeyPa
     assert {needed.of(owner) for owner in range(DIRECT_LOOKUPS + 120)} == {119}
     monkeypatch.delattr(Link, "needed_version")
     assert {needed.of(owner) for owner in range(1_000)} == {119}
+
+
+def test_the_windows_after_the_last_of_an_owner_are_skipped() -> None:
+    links = [link_with(window, dict.fromkeys(range(window, 10), 1)) for window in range(10)]
+    needed = NeededVersions(links)
+    for _ in range(DIRECT_LOOKUPS + len(links)):
+        needed.of(0)
+    assert [needed.last_start(owner) for owner in range(11)] == [*(link.window_start for link in links), None]
 
 
 def test_the_blocks_of_an_owner_are_those_whose_range_has_it() -> None:
