@@ -21,7 +21,7 @@ from timetier.cluster.messages import BlockBytes, Failure, LinkRef, Message
 from timetier.cluster.object_stores.store import STORE_REASON
 from timetier.cluster.placement.routing import Routing
 from timetier.cluster.placement.topology import Topology
-from timetier.cluster.scripting.effects import Call, CallFailed, Sleep
+from timetier.cluster.scripting.effects import Call, CallFailed, Script, Sleep
 from timetier.cluster.scripting.health.suspicion import Suspicion
 from timetier.cluster.support.counters import Counters
 
@@ -50,7 +50,7 @@ class Reading:
         routing = Routing(shape or topology())
         self.order = routing.cold_order(REF.bucket, REF.window_start, REF.cold_group)
         self.asked: list[str] = []
-        self.probes = []  # closing one would end the silence
+        self.probes: list[Script[None]] = []  # closing one would end the silence
         self._answers = answers
         self.reader = reader = BlockReader(
             routing,
@@ -67,7 +67,9 @@ class Reading:
         """Have each node of a silent group probed once."""
         for probe in self.reader.probes():
             self.probes.append(probe)
-            probe.send([self._answer(call) for call in next(probe)])
+            calls = next(probe)
+            assert isinstance(calls, list)
+            probe.send([self._answer(call) for call in calls])
 
     def run(self) -> list[tuple[LinkRef, DecodedBlock]]:
         """What the read brings, or raises."""

@@ -115,7 +115,8 @@ def test_needed_versions_are_the_greatest_of_all_links_before_and_after_merging(
         for owner in [*owners, 5] * (window % 5):
             assert needed.of(owner) == max(one.needed_version(owner) for one in links)
             listing = [one.window_start for one in links if one.lists(owner)]
-            assert not listing or needed.last_start(owner) >= max(listing)
+            last = needed.last_start(owner)
+            assert not listing if last is None else all(start <= last for start in listing)
 
 
 def test_many_owners_are_not_looked_up_in_each_link(monkeypatch: pytest.MonkeyPatch) -> None:
