@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import subprocess
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from clusters.sync_tiers import open_tiers
-from timetier.cluster.support.garbage_collector import YOUNG_OBJECTS, collect_rarely, restore_thresholds
+from timetier.cluster.support.garbage_collector import YOUNG_OBJECTS, collect_rarely
 
 
 class Knot:
@@ -38,12 +40,16 @@ def test_cycles_are_freed_within_so_many_new_objects() -> None:
     assert knot() is None, f"the collector did not run within {len(some) + len(more)} objects"
 
 
-def test_a_gateway_has_cycles_freed_sooner() -> None:
-    collect_rarely()
-    restore_thresholds()
-    knot = weakref.ref(Knot())
-    some = [[] for _ in range(YOUNG_OBJECTS // 2)]  # type: ignore[var-annotated]
-    assert knot() is None, f"the collector did not run within {len(some)} objects"
+def test_a_gateway_gets_the_usual_thresholds_back() -> None:
+    code = f"""
+import gc, {collect_rarely.__module__} as collector
+usual = gc.get_threshold()
+collector.raise_thresholds()
+assert gc.get_threshold() > usual
+collector.restore_thresholds()
+assert gc.get_threshold() == usual
+"""
+    subprocess.run([sys.executable, "-Ic", code], check=True)  # the tests' processes have thresholds of their own
 
 
 @pytest.mark.long
