@@ -21,6 +21,7 @@ from timetier.cluster.cold import service as service_module
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.messages import (
+    AskMarkers,
     BlockBytes,
     BlockRead,
     Failure,
@@ -310,6 +311,15 @@ def test_a_message_for_another_tier_is_refused(tmp_path: Path) -> None:
         answer = await group.call(0, FileRemove(["../../etc"]))
         assert isinstance(answer, Failure)
         assert answer.kind == "InvalidRequest"
+
+    run(tmp_path, body)
+
+
+def test_a_caller_that_takes_the_group_for_an_earlier_one_in_an_object_store_may_try_again(tmp_path: Path) -> None:
+    async def body(group: Group) -> None:
+        answer = await group.call(0, AskMarkers())
+        assert isinstance(answer, Failure)
+        assert (answer.kind, "topology is stale" in answer.message) == ("Unavailable", True)
 
     run(tmp_path, body)
 
