@@ -13,9 +13,9 @@ from .link import Link
 
 DIRECT_LOOKUPS = 64  # until the links are merged, which costs as much as some hundred look-ups in each of them
 
-# Sorted hashes of owners, their versions, and the starts of their last windows.
-_Columns = tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64], npt.NDArray[np.int64]]
-_NONE: _Columns = np.zeros(0, np.uint64), np.zeros(0, np.int64), np.zeros(0, np.int64)
+# Sorted hashes of owners, their versions, and the starts of their last windows, rounded up to half the bytes.
+_Columns = tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64], npt.NDArray[np.float32]]
+_NONE: _Columns = np.zeros(0, np.uint64), np.zeros(0, np.int64), np.zeros(0, np.float32)
 
 
 class NeededVersions:
@@ -52,13 +52,13 @@ class NeededVersions:
     def last_start(self, owner_hash: int) -> int | None:
         """Return an instant after which no window begins that lists an owner. None: no link lists it."""
         owners, _, starts = self._merged
-        return MAX_TIMESTAMP if self._unmerged else _look_up(owners, starts, owner_hash)
+        return MAX_TIMESTAMP if self._unmerged or self._merged is _NONE else _look_up(owners, starts, owner_hash)
 
 
-def _look_up(owners: npt.NDArray[np.uint64], column: npt.NDArray[np.int64], owner_hash: int) -> int | None:
+def _look_up(owners: npt.NDArray[np.uint64], column: npt.NDArray[np.number], owner_hash: int) -> int | None:
     hashes = owners.data
     at = bisect_left(hashes, owner_hash)
-    return column.item(at) if at < len(hashes) and hashes[at] == owner_hash else None
+    return int(column.item(at)) if at < len(hashes) and hashes[at] == owner_hash else None
 
 
 def _with_link(merged: _Columns, link: Link) -> _Columns:
@@ -71,7 +71,8 @@ def _with_link(merged: _Columns, link: Link) -> _Columns:
     owners, versions = np.concatenate([one[0] for one in columns]), np.concatenate([one[1] for one in columns])
     if not len(owners):
         return merged
-    starts = np.concatenate([merged[2], np.full(len(owners) - len(merged[0]), link.window_start, np.int64)])
+    start = np.nextafter(np.float32(link.window_start), np.float32(np.inf))
+    starts = np.concatenate([merged[2], np.full(len(owners) - len(merged[0]), start, np.float32)])
     order = np.argsort(owners, kind="stable")  # which merges sorted runs in linear time
     owners = owners[order]
     firsts = np.flatnonzero(np.concatenate([[True], owners[1:] != owners[:-1]]))

@@ -286,7 +286,7 @@ class LinkIndex:
             if table.links or table.horizon != MIN_TIMESTAMP:
                 found.tables[name] = table
                 sizes = [link.nbytes for link in table.links]
-                found.nbytes += sum(sizes) + max(sizes, default=_BUCKET_BYTES) * 3 // 2  # the last is for `needed`
+                found.nbytes += sum(sizes) + max(sizes, default=_BUCKET_BYTES) * 5 // 4  # the last is for `needed`
         return found
 
     def _all_rows(self, system: Timeline) -> Iterator[_Row]:

@@ -90,7 +90,7 @@ def test_links_in_memory_are_bounded_in_bytes_but_one_bucket_always_fits() -> No
         link = link_with(0, dict.fromkeys(range(owners), 1), bucket=bucket)
         write(group, {link.key: encode_link(link)}, system_timeline(bucket))
         assert index.of_table(bucket, b"t").links == [link]
-        assert 16 * owners < index.nbytes <= (100_000 if owners == 1_000 else 410_000)
+        assert 16 * owners < index.nbytes <= (100_000 if owners == 1_000 else 400_000)
         before = parsed(group)
         assert index.of_table(bucket, b"t").links == [link]
         assert parsed(group) == before
@@ -132,6 +132,16 @@ def test_the_windows_after_the_last_of_an_owner_are_skipped() -> None:
     for _ in range(DIRECT_LOOKUPS + len(links)):
         needed.of(0)
     assert [needed.last_start(owner) for owner in range(11)] == [*(link.window_start for link in links), None]
+    assert NeededVersions().last_start(0) is not None, "it may stand beside links that it was never given"
+
+
+@pytest.mark.parametrize("start", [-(2**63), -(2**53) - 1, -1, 0, 2**24 + 1, 1_700_000_000_000_001, 2**63 - 2])
+def test_the_last_start_is_never_rounded_down(start: int) -> None:
+    needed = NeededVersions([msgspec.structs.replace(link_with(0, {7: 1}), window_start=start)])
+    for _ in range(DIRECT_LOOKUPS + 1):
+        needed.of(7)
+    last = needed.last_start(7)
+    assert last is not None and start <= last <= start + 1 + abs(start) // 2**22
 
 
 def test_the_blocks_of_an_owner_are_those_whose_range_has_it() -> None:
