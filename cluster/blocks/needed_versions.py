@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -55,7 +56,7 @@ class NeededVersions:
         return MAX_TIMESTAMP if self._unmerged or self._merged is _NONE else _look_up(owners, starts, owner_hash)
 
 
-def _look_up(owners: npt.NDArray[np.uint64], column: npt.NDArray[np.number], owner_hash: int) -> int | None:
+def _look_up(owners: npt.NDArray[np.uint64], column: npt.NDArray[Any], owner_hash: int) -> int | None:
     hashes = owners.data
     at = bisect_left(hashes, owner_hash)
     return int(column.item(at)) if at < len(hashes) and hashes[at] == owner_hash else None
