@@ -258,7 +258,8 @@ class Session:
             assert 0 <= found - self.model.parts(table, owner) <= popped, f"{owner!r} has {found} parts"
 
     def backup(self) -> None:
-        """Take a backup."""
+        """Take a backup, once the replicas know what is chosen: else a restore may give that write another version."""
+        self.wait()
         self._backups += 1
         self.loop.run(take_backup(self.client.view, self.client.carrier, self._target(), f"b{self._backups}"))
         self.saved = self.model.copy()

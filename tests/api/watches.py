@@ -100,12 +100,13 @@ class Watches(BadValues, Horizons):
     def _note_lowering(self, table: str, owners: list[bytes], horizon: int) -> None:
         """Copies keep what has expired, so the check forgets it."""
         old, watcher = self.model.horizons[table], self.watcher
+        before = {(owner, self.model.timeline(table, owner).version) for owner in owners}
         super()._note_lowering(table, owners, horizon)
         copies = [*self.left_off[2].values()] if self.left_off is not None and self.left_off[0] == table else []
         if watcher is not None and watcher.table == table:
             copies += watcher.copies.values()
             watcher.horizon, watcher.later = min(watcher.horizon, horizon), []
-            watcher.silent |= {(owner, self.model.timeline(table, owner).version) for owner in owners}
+            watcher.silent |= {(owner, self.model.timeline(table, owner).version) for owner in owners} - before
         for copy in copies:
             copy.items = {key: value for key, value in copy.items.items() if key[0] >= old}
 
