@@ -91,11 +91,13 @@ class Model:
         self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
         self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
         self.policies: dict[str, TablePolicy] = {}
+        self.sunk_by_event_time: frozenset[str] = frozenset()  # tables
 
     def copy(self) -> Model:
         """Return what a backup has."""
         copied = Model()
         copied.horizons.update(self.horizons)
+        copied.sunk_by_event_time = self.sunk_by_event_time
         for name, timeline in self.timelines.items():
             copied.timelines[name] = Timeline(**{**vars(timeline), "states": dict(timeline.states)})
         return copied
@@ -193,6 +195,8 @@ class Model:
         policy = self.policy(table)
         self.horizons[table] = max(self.horizons[table], self.horizon_by_policy(table))
         day = self.day - 1 if before is None else math.inf
+        if before is not None:
+            self.sunk_by_event_time |= {table}
         end = min(GREATEST, self.midnight(table) - policy.cold_after if before is None else before)
         for (name, owner), timeline in list(self.timelines.items()):
             if name != table:
@@ -205,6 +209,8 @@ class Model:
             old = {key for key, row in items.items() if LEAST < key[0] < end and row.day < day}
             timeline.unswept += len(old - timeline.cold)
             timeline.maybe_cold |= old
+            if table in self.sunk_by_event_time:  # a merge keeps the latest cut-off for write times of its windows
+                timeline.maybe_cold |= {key for key in items if LEAST < key[0] < end}
             if is_sure:
                 timeline.cold |= old
 
