@@ -198,7 +198,7 @@ def test_a_store_that_fits_memory_writes_no_file_and_a_proof_brings_new_items(tm
         await world.warm()
         before = world.totals["batch_items"]
         await world.table.put(OWNERS[0], NOW_US + 3, b"new")
-        await world.table.delete(OWNERS[0], NOW_US + 2)
+        await world.table.delete(OWNERS[0], NOW_US + 2, id=b"")  # without an id, the call would read first
         await world.tiers.agree()
         cores = [node._life.replica.core for node in world.tiers.storage.services.values()]
         key = timeline_key(b"t", OWNERS[0].encode(), world.tiers.store.buckets)
