@@ -1,6 +1,6 @@
-"""Pairs this checkout with others: an earlier release, or a copy that lacks an optimization.
+"""Pairs this checkout with others: an earlier release, a copy that lacks an optimization, or itself on another Python.
 
-    python -m benchmarks.pairs --other CHECKOUT [--other CHECKOUT]... [--workload NAME]... [--json] [--quick]
+    python -m benchmarks.pairs [--other CHECKOUT]... [--python PYTHON]... [--workload NAME]... [--json] [--quick]
 
 Each runs three replicas, a cache node and a client, without Ray. They take turns in short slices of cached reads and of
 writes, in random order. A ratio is this checkout's figure to the other's: the median of those within a round,
@@ -32,6 +32,13 @@ _NOW = "this checkout"
 _Side = subprocess.Popen[str]
 
 
+class _Build(NamedTuple):
+    """The code that a side runs, and its interpreter."""
+
+    checkout: Path = ROOT
+    python: str = sys.executable
+
+
 class _Slice(NamedTuple):
     """Calls a second, the CPU of all processes for one, and the `seconds` of each."""
 
@@ -41,10 +48,10 @@ class _Slice(NamedTuple):
 
 
 @contextlib.contextmanager
-def _side(checkout: Path, owners: int) -> Iterator[_Side]:
+def _side(build: _Build, owners: int) -> Iterator[_Side]:
     """Start a cluster with its client. It ends when its standard input is closed."""
-    with temporary_folder("pair") as folder, with_earlier_release(checkout, Path(__file__).parent) as code:
-        command = [sys.executable, "-m", "benchmarks.pairs.side", str(folder), str(owners)]
+    with temporary_folder("pair") as folder, with_earlier_release(build.checkout, Path(__file__).parent) as code:
+        command = [build.python, "-m", "benchmarks.pairs.side", str(folder), str(owners)]
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen(command, cwd=code, env={**os.environ, "PYTHONPATH": str(code)}, **pipes) as side:
             _answer(side)
@@ -79,13 +86,13 @@ def _ratios(ours: list[_Slice], theirs: list[_Slice]) -> dict[str, float]:
     }
 
 
-def measure(others: tuple[Path, ...], workloads: tuple[str, ...], owners: int, seconds: float, rounds: int) -> Report:
-    """Return the ratios by checkout and workload."""
-    checkouts = {_NOW: ROOT} | {str(other): other for other in others}
-    ratios: Report = {str(other): {} for other in others}
+def measure(others: dict[str, _Build], workloads: tuple[str, ...], owners: int, seconds: float, rounds: int) -> Report:
+    """Return the ratios by the other side's name and by workload."""
+    builds = {_NOW: _Build()} | others
+    ratios: Report = {other: {} for other in others}
     random = Random(0)
     with contextlib.ExitStack() as stack:
-        sides = {name: stack.enter_context(_side(checkout, owners)) for name, checkout in checkouts.items()}
+        sides = {name: stack.enter_context(_side(build, owners)) for name, build in builds.items()}
         for workload in workloads:
             progress(workload)
             _, *done = [  # the first round only warms up
@@ -112,10 +119,17 @@ def text(report: Report) -> str:
 @click.option("--quick", is_flag=True, help="A smoke test with few owners and one round; the figures mean nothing.")
 @click.option(
     "--other",
-    "others",
+    "checkouts",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
     multiple=True,
     help="A checkout with its modules compiled; repeat it [default: this one, which shows the noise].",
+)
+@click.option(
+    "--python",
+    "pythons",
+    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+    multiple=True,
+    help="Another build of this minor version of Python, with the dependencies installed; repeat it.",
 )
 @click.option(
     "--workload", "workloads", type=click.Choice(WORKLOADS), multiple=True, default=list(WORKLOADS), help="Repeat it."
@@ -124,7 +138,17 @@ def text(report: Report) -> str:
 @click.option("--seconds", type=click.FloatRange(0.01), default=0.05, show_default=True, help="Of a slice.")
 @click.option("--rounds", type=click.IntRange(1), default=35, show_default=True)
 @output_options()
-def main(output: Output, quick: bool, others: tuple[Path, ...], workloads: tuple[str, ...], **sizes: Any) -> None:
+def main(
+    output: Output,
+    quick: bool,
+    checkouts: tuple[Path, ...],
+    pythons: tuple[Path, ...],
+    workloads: tuple[str, ...],
+    **sizes: Any,
+) -> None:
     if quick:
         sizes = {"owners": 1_000, "seconds": 0.05, "rounds": 1}
-    output.run("pairs", lambda: measure(others or (ROOT,), workloads, **sizes), text)
+    others = {str(checkout): _Build(checkout) for checkout in checkouts}
+    # Not resolved: the Python of a virtual environment is a link to one that lacks its packages.
+    others |= {str(python): _Build(python=str(python.absolute())) for python in pythons}
+    output.run("pairs", lambda: measure(others or {str(ROOT): _Build()}, workloads, **sizes), text)

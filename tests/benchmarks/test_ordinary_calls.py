@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
+from pathlib import Path
+
 import pytest
 from support.benchmark_run import quick_report
 
@@ -39,3 +43,13 @@ def test_each_call_is_paired_with_another_checkout() -> None:
     (workloads,) = quick_report("pairs")["ratios"].values()
     assert len(workloads) == 10
     assert all(ratio > 0 for figures in workloads.values() for ratio in figures.values())
+
+
+@pytest.mark.soak
+def test_a_call_is_paired_with_another_python(tmp_path: Path) -> None:
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\ntouch "$0.used"\nexec {shlex.quote(sys.executable)} "$@"\n')
+    python.chmod(0o700)
+    ratios = quick_report("pairs", "--python", str(python), "--workload", "get1")["ratios"]
+    assert list(ratios) == [str(python)] and ratios[str(python)]["get1"]["cpu"] > 0
+    assert python.with_suffix(".used").exists()
