@@ -4,8 +4,9 @@ Requests go to the gateways in turn, and the retry of a write to the next after 
 a paused gateway stays in its socket, and may be carried out long after its retry. The stream of a watch is passed on
 as it comes, and breaks now and then.
 
-Only requests with an idempotency key are repeated, unknown to the client: at once, as a proxy does that has lost an
-answer, or up to `_LONGEST_DELAY_S` later. Others are held back that long, so that they arrive after their own retry.
+Only requests with an idempotency key are repeated: at once, as a proxy does that has lost an answer, or up to
+`_LONGEST_DELAY_S` later. The answer says so, as the manual requires of a proxy. Others are held back that long, so that
+they arrive after their own retry.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from random import Random
 
 import aiohttp
 from aiohttp import web
+from timetier.cluster.http.schema.idempotency_header import RESENT_HEADER
 from yarl import URL
 
 from .settings import SECTIONS, TABLE
@@ -97,7 +99,8 @@ class Balancer:
             outcome = "lost" if self._random.random() < LOST_SHARE else "answered"
         self.counts[outcome] += 1
         if outcome == "answered":
-            return web.Response(status=answer.status, headers=_end_to_end(answer.headers), body=body)
+            headers = _end_to_end(answer.headers) | ({RESENT_HEADER: "true"} if mishap else {})
+            return web.Response(status=answer.status, headers=headers, body=body)
         if key:
             self._tried[key] = turn, attempts + 1
         return web.Response(status=504 if outcome == "silent" else 502, text=outcome)

@@ -1,6 +1,6 @@
 // What a failed request means: its cause, and whether a write may have been applied.
 
-import { CODES, TimeTierError } from "./errors.js";
+import { CODES, isTransient, TimeTierError } from "./errors.js";
 import { errorOf, type Problem } from "./wire.js";
 
 const NO_CONNECTION = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$/;
@@ -32,11 +32,13 @@ export function failureOfFetch(cause: unknown, url: string): TimeTierError {
   return error;
 }
 
-export function refusalOf({ status, headers }: Response, body: string): TimeTierError {
+export function refusalOf({ status, headers }: Response, body: string, isWrite: boolean): TimeTierError {
   const error = errorOf(problemIn(body) ?? problemOfProxy(status));
   const seconds = Number(headers.get("Retry-After"));
   if (seconds > 0) error.retryAfterMs ??= 1000 * seconds;
-  if (status === 429 && !headers.has("Request-Resent")) unapplied.add(error); // a proxy sets that header
+  const isResent = headers.has("Request-Resent"); // by a proxy, whose other copy may yet be applied
+  if (status === 429 && !isResent) unapplied.add(error);
+  if (isWrite && isResent && !isTransient(error)) return new TimeTierError("unavailable", error.message);
   return error;
 }
 

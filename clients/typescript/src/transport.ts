@@ -172,7 +172,7 @@ export class Transport {
         throw failureOfFetch(cause, this.url);
       });
       response = await wait(sent, allowance(body?.length ?? 0));
-      if (!response.ok) throw refusalOf(response, await wait(response.text()));
+      if (!response.ok) throw refusalOf(response, await wait(response.text()), "Idempotency-Key" in headers);
     } catch (error) {
       connection.abort();
       throw error;

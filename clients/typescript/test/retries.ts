@@ -30,6 +30,17 @@ test("a refusal after a lost answer does not claim that nothing was written", as
   await assert.rejects(table.append("doubt", "a"), { code: "outcome_unknown" });
 });
 
+test("the refusal of a write that a proxy has resent stands only if it holds for each copy", async (context) => {
+  const resent = respond(400, { code: "invalid_request", message: "no" }, { "Request-Resent": "true" });
+  const { table, faults } = await proxy(context, [resent]);
+  await assert.rejects(table.put("resent", 1n, "a", { ifVersion: 1 }), { code: "outcome_unknown" });
+  await table.put("resent", 1n, "a");
+  faults.push(resent);
+  await assert.rejects(table.put("resent", 1n, "b", { ifVersion: 0 }), { code: "version_conflict", version: 1 });
+  faults.push(resent);
+  await assert.rejects(table.count("resent"), { code: "invalid_request" });
+});
+
 test("after a lost answer only a version that the timeline has passed is a conflict", async (context) => {
   const { table, faults } = await proxy(context, [loseAnswer]);
   await assert.rejects(table.put("not yet", 1n, "a", { ifVersion: 1 }), { code: "outcome_unknown" });

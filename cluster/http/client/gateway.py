@@ -1,8 +1,8 @@
 """Sends requests to a gateway, with authentication, connection pooling and retries.
 
 A response is *lost* if the request was sent but no gateway answered: the connection broke, or a proxy answered instead.
-Even a write that one gateway refused may have been applied by another, because proxies resend requests.
-Only status 429 is taken at its word, unless a proxy says that it has resent the request.
+Even a write that one gateway found unavailable may have been applied by another, because proxies resend requests.
+Status 429 and refusals are taken at their word, unless a proxy says that it has resent the request.
 
 All attempts of a write therefore carry the same `Idempotency-Key`. After an attempt whose outcome is unknown, no error
 says that nothing was applied, unless that holds for all attempts (`keyed_writes.after_doubt`).
@@ -85,6 +85,10 @@ class _ResponseLost(Unavailable):
 
 class _NotSent(Unavailable):
     """No connection could be made, so nothing was sent. `call` converts this to a public error."""
+
+
+def _is_resent(response: h11.Response) -> bool:
+    return RESENT_HEADER.lower().encode() in dict(response.headers)
 
 
 def _bearer(token: str) -> dict[str, str]:
@@ -270,7 +274,10 @@ class GatewayClient:
                 raise IncompleteItem(
                     f"{self.address.url} responds without the headers of an item: a proxy may remove them"
                 )
-        raise self._error(response, received.getvalue(), length_of_body(body))
+        refusal = self._error(response, received.getvalue(), length_of_body(body))
+        if KEY_HEADER in headers and _is_resent(response) and not isinstance(refusal, Unavailable | OutcomeUnknown):
+            raise Unavailable(refusal.message, retry_after_s=0.0)  # the other copy may yet be applied
+        raise refusal
 
     @asynccontextmanager
     async def stream(self, path: str, body: bytes) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -347,7 +354,7 @@ class GatewayClient:
     def _error(self, response: h11.Response, body: bytes, sent_bytes: int) -> TimeTierError:
         """Convert a response to an error. A proxy's body is never quoted, because it may echo the token."""
         status = response.status_code
-        is_limited = status == 429 and RESENT_HEADER.lower().encode() not in dict(response.headers)
+        is_limited = status == 429 and not _is_resent(response)
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             problem = msgspec.json.decode(body, type=Problem)
             if problem.code == "internal":

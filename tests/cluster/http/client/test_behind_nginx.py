@@ -17,7 +17,7 @@ import timetier
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from servers.nginx import default_nginx, nginx
 from support.waiting import TIMEOUT_S, until
-from timetier import Batch, Forbidden, OutcomeUnknown, Table, TooLarge, Unavailable, WriteManyError
+from timetier import Batch, Forbidden, OutcomeUnknown, Table, TooLarge, Unavailable, VersionConflict, WriteManyError
 from timetier.cluster.http.client import gateway as remote_gateway
 from timetier.cluster.support.open_files import allowed_connections
 
@@ -228,10 +228,9 @@ def test_no_log_of_the_block_has_a_link_or_a_token(gateway: ServedGateway, tmp_p
     assert f"127.0.0.1:{ending.port} 502" in logs
 
 
-def test_a_429_does_not_deny_a_write_that_nginx_has_resent(gateway: ServedGateway, tmp_path: Path) -> None:
-    with timetier.connect(gateway.url, token=gateway.new_token(verbs=("delete", "issue"))) as store:
-        token = store.issue_token("ann", verbs=["delete"], owners=["resent"], requests_per_s=0.01).token
-    assert gateway.request("GET", "/v1/token", token=token).status == 200
+@contextmanager
+def resending(gateway: ServedGateway, folder: Path, token: str) -> Iterator[Table]:
+    """Yield a table whose first call goes to a gateway that takes the request and dies, so that nginx resends it."""
 
     def take_a_request_and_die() -> None:
         with dying, dying.accept()[0] as connection:
@@ -240,10 +239,36 @@ def test_a_429_does_not_deny_a_write_that_nginx_has_resent(gateway: ServedGatewa
     with socket.create_server(("127.0.0.1", 0)) as dying:
         threading.Thread(target=take_a_request_and_die, daemon=True).start()
         ports = [gateway.port, dying.getsockname()[1]]  # in turn: connecting takes the first
-        with nginx(tmp_path, ports, tls=False) as port, table_at(port, token) as table:
-            for error in (OutcomeUnknown, Unavailable):
-                with pytest.raises(error):
-                    table.delete_timeline("resent")
+        with nginx(folder, ports, tls=False) as port, table_at(port, token) as table:
+            yield table
+
+
+def test_a_429_does_not_deny_a_write_that_nginx_has_resent(gateway: ServedGateway, tmp_path: Path) -> None:
+    with timetier.connect(gateway.url, token=gateway.new_token(verbs=("delete", "issue"))) as store:
+        token = store.issue_token("ann", verbs=["delete"], owners=["resent"], requests_per_s=0.01).token
+    assert gateway.request("GET", "/v1/token", token=token).status == 200
+    with resending(gateway, tmp_path, token) as table:
+        for error in (OutcomeUnknown, Unavailable):
+            with pytest.raises(error):
+                table.delete_timeline("resent")
+
+
+@pytest.mark.parametrize(
+    ("verb", "if_version", "errors"),
+    [
+        ("read", None, (OutcomeUnknown, Forbidden)),  # as if the token had lost its right between the two gateways
+        ("write", 2, (OutcomeUnknown, VersionConflict)),  # the first copy may yet meet that version
+        ("write", 0, (VersionConflict, VersionConflict)),  # no copy can meet it any more
+    ],
+)
+def test_a_refusal_of_a_resent_write_stands_only_if_it_holds_for_each_copy(gateway, tmp_path, verb, if_version, errors):
+    (owner,) = new_owners(1)
+    with table_at(gateway.port, gateway.token) as direct:
+        direct.put(owner, NOW, b"first")
+    with resending(gateway, tmp_path, gateway.new_token(verbs=(verb,))) as table:
+        for error in errors:
+            with pytest.raises(error):
+                table.put(owner, NOW, b"second", if_version=if_version)
 
 
 def test_the_settings_of_the_manual_have_room_for_more_streams_than_the_defaults(
