@@ -178,6 +178,7 @@ def test_every_page_is_readable_on_any_screen(page: Page, width: int, scheme: An
     for name, heading in HEADINGS.items():
         page.get_by_role("navigation").get_by_role("link", name=name).click()
         expect(page.get_by_role("heading", name=heading, exact=True)).to_be_visible()
+        page.wait_for_load_state()  # the heading may be there before the style sheet
         assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{name} scrolls sideways"
         assert page.evaluate(FAINT_TEXTS) == [], f"{name} has texts that are hard to read"
 
