@@ -1,5 +1,5 @@
 # Ray and TimeTier, for configs/kuberay.yaml and for `timetier dev`. Build it in a checkout:
-#     docker build --tag timetier:0.9.0 .
+#     docker build --tag timetier:0.10.0 .
 FROM rayproject/ray:2.61.0-py311
 # The compiler is for the innermost loops.
 RUN sudo apt-get update && sudo apt-get install -y --no-install-recommends gcc libc6-dev

@@ -23,7 +23,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: sink
-              image: timetier:0.9.0   # <- the image of the RayCluster
+              image: timetier:0.10.0   # <- the image of the RayCluster
               command:
                 - ray
                 - job

@@ -3,7 +3,7 @@
 # lost. docs/guide/machines.md tells how such a cluster is operated.
 #
 # 1. Build the image with Ray and TimeTier by the Dockerfile, in a checkout of TimeTier, and push it to your registry:
-#        docker build --tag timetier:0.9.0 .
+#        docker build --tag timetier:0.10.0 .
 # 2. Create the nodes' certificate as docs/reference/security.md shows, and store it:
 #        kubectl create secret generic timetier-tls --from-file=node.pem --from-file=node.key --from-file=ca.pem
 # 3. Set the values marked with <-, here and in kuberay-sink.yaml, which moves old items to the cold tier. Then:
@@ -34,7 +34,7 @@ spec:
           fsGroupChangePolicy: OnRootMismatch   # else each start of a Pod walks through all cold files
         containers:
           - name: ray-head
-            image: &image timetier:0.9.0   # <- the image of step 1
+            image: &image timetier:0.10.0   # <- the image of step 1
             # KubeRay runs this before `ray start`. Once Ray and all zones are there, it starts what does not run yet.
             command: ["(until timetier up --config /etc/timetier/timetier.yaml; do sleep 20; done &)"]
             env:

@@ -17,7 +17,7 @@ from on_ray.worker_starts import with_forked_workers
 
 ROOT = Path(__file__).parents[3]
 COMMAND_S = 900
-PREVIOUS_COMMIT, PREVIOUS_VERSION = "4b054fe9", "0.8.0"
+PREVIOUS_COMMIT, PREVIOUS_VERSION = "1a19a72c", "0.9.0"
 
 
 @dataclass
