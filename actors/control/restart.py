@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import ray
 
-from ...cluster.config.changes import changed_keys, check_while_running, fingerprint
+from ...cluster.config.changes import changed_keys, check_while_running, fingerprints
 from ...cluster.config.model import Config
 from ...cluster.config.placement import NodePlace
 from ...cluster.errors import ConfigError, InvalidRequest, TimeTierError, Unavailable
@@ -343,7 +343,7 @@ class RollingRestart:
         began = dict.fromkeys(names, self._end_processes(names))
         waiting = dict.fromkeys(names, "has not been asked yet")
         failures: dict[str, str] = {}
-        wanted = fingerprint(self._config)
+        wanted = fingerprints(self._config)
 
         def obstacle() -> str:
             with contextlib.suppress(Unavailable):  # a node restarts without the Router, too
@@ -356,7 +356,7 @@ class RollingRestart:
                 is_up = state["state"] in SERVING_STATES
                 if self._is_former_process(state, began[name]):
                     waiting[name] = "has not ended yet"
-                elif state["state"] in FINAL_STATES and state["config"] != wanted:
+                elif state["state"] in FINAL_STATES and state["config"] not in wanted:
                     waiting[name] = "has started with its former configuration, because the Router did not respond"
                     again.append(name)
                 elif self._has_failed(state) or (name in whole and is_up and not state.get("takes_writes", True)):
@@ -438,13 +438,15 @@ class RollingRestart:
         self._pending = [name for name in self._pending if name in self._states]  # others were removed meanwhile
 
     def _older(self) -> list[str]:
-        current = fingerprint(self._config)
-        nodes = sorted(name for name, state in self._states.items() if state.get("config", current) != current)
+        current = fingerprints(self._config)
+        nodes = sorted(
+            name for name, state in self._states.items() if "config" in state and state["config"] not in current
+        )
         return nodes + older_gateways(gateway_statuses(self._namespace, self._config.zones), self._config)
 
     def _is_behind(self, name: str, wanted: Config) -> bool:
         state = self._states[name]
-        return state.get("config") != fingerprint(wanted) or self._has_failed(state)
+        return state.get("config") not in fingerprints(wanted) or self._has_failed(state)
 
     @staticmethod
     def _has_failed(state: ActorStatus) -> bool:

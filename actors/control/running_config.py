@@ -7,7 +7,7 @@ from typing import Any
 
 from ...cluster.backup.redacted_uri import RedactedUri
 from ...cluster.cold_placement import name_of
-from ...cluster.config.changes import changed_keys, check_while_running, fingerprint, name_keys
+from ...cluster.config.changes import changed_keys, check_while_running, fingerprints, name_keys
 from ...cluster.config.model import Config, TableConfig
 from ...cluster.errors import ConfigError, TimeTierError, Unavailable
 from ...cluster.router.state.changes import successor
@@ -44,8 +44,8 @@ def shown_config(namespace: str) -> tuple[Config, list[str], list[str]]:
         backup = config.backup.model_copy(update={"uri": RedactedUri(config.backup.uri).shown})
         config = config.model_copy(update={"backup": backup})
     states = actor_statuses(namespace, current_topology(router).node_names())
-    current = fingerprint(configured)
-    older = sorted(name for name, state in states.items() if state.get("config", current) != current)
+    current = fingerprints(configured)
+    older = sorted(name for name, state in states.items() if "config" in state and state["config"] not in current)
     older += older_gateways(gateway_statuses(namespace, configured.zones), configured)
     return config, older, sorted(name for name, state in states.items() if "config" not in state)
 

@@ -76,7 +76,7 @@ from ...cluster.support.open_files import allowed_connections
 from ...cluster.support.own_folder import FolderLost, OwnFolder
 from ...cluster.support.process_usage import LoopLoad, loop_times, resident_mb
 from ...cluster.support.task_runner import TaskRunner
-from ...cluster.version import release_facts, why_too_old
+from ...cluster.version import OLDEST_CLUSTER_VERSION, release_facts, why_too_old
 from ..router.stub import TOPOLOGY_FILE, RouterStub, jittered_backoff
 from ..runtime.actor_classes import plain_class
 from ..runtime.actor_log import start_actor_log
@@ -393,7 +393,6 @@ class NodeActor:
 
     def _configure(self, config: str) -> None:
         self.config = Config.of_running_cluster(config)
-        self._fingerprint = fingerprint(self.config)
 
     async def _open_folder(self) -> None:
         backoff = jittered_backoff()
@@ -519,6 +518,7 @@ class NodeActor:
             logger.warning("%s can't save its topology: %s", self.spec.name, error)
 
     def _status(self) -> NodeStatus:
+        version = self.topology.cluster_version if hasattr(self, "topology") else OLDEST_CLUSTER_VERSION
         status: NodeStatus = {
             "node": self.spec.name,
             "tier": self.tier,
@@ -534,7 +534,7 @@ class NodeActor:
             "lacks_cpu": self._load.lacks_cpu,
             "ping_s": {peer: round(ping_s(), 6) for peer, ping_s in self._ping_s.items()},
             "address": msgspec.to_builtins(self._address),
-            "config": self._fingerprint,
+            "config": fingerprint(self.config, version),
             "former_connections": 0 if self._server is None else self._server.former_connections(),
         }
         if hasattr(self, "topology"):

@@ -11,9 +11,13 @@ import yaml
 from pydantic import BaseModel
 
 from ..errors import ConfigError
+from ..gates import Gate
+from ..version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION
 from .fields import parse_duration
 from .model import Config
 from .plain_text import Listener
+
+PLAIN_FINGERPRINTS = Gate(8)  # that of 0.9 includes the former key `sink.rest`
 
 _NAMED_KEYS = 8  # in one message
 _NEW_CLUSTER = "it is fixed when a cluster is created: keep it, or restore a backup into a new cluster"
@@ -34,11 +38,17 @@ _FIXED = {
 }
 
 
-def fingerprint(config: Config) -> str:
-    """Return a short name for what nodes take from a configuration."""
-    # A running 0.8 compares this with its own, which has the key `sink.rest`.
-    text = config.for_nodes().replace(',"storage_mb_per_s":', ',"rest":0.0,"storage_mb_per_s":')
+def fingerprint(config: Config, cluster_version: int = CLUSTER_VERSION) -> str:
+    """Return a short name for what nodes take from a configuration, as they report it at that cluster version."""
+    text = config.for_nodes()
+    if not PLAIN_FINGERPRINTS.is_open(cluster_version):
+        text = text.replace(',"storage_mb_per_s":', ',"rest":0.0,"storage_mb_per_s":')
     return blake2b(text.encode(), digest_size=6).hexdigest()
+
+
+def fingerprints(config: Config) -> set[str]:
+    """Return all that a node with this configuration may report."""
+    return {fingerprint(config, OLDEST_CLUSTER_VERSION), fingerprint(config)}
 
 
 def changed_keys(old: Config, new: Config) -> list[str]:

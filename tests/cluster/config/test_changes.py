@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from timetier.cluster.config.changes import changed_keys, check_while_running, fingerprint, to_yaml
+from timetier.cluster.config.changes import changed_keys, check_while_running, fingerprint, fingerprints, to_yaml
 from timetier.cluster.config.model import LOCAL_CONFIG, Config, load_config
 from timetier.cluster.errors import ConfigError
 
@@ -62,8 +62,10 @@ def test_the_number_of_groups_may_be_the_configured_or_the_scaled_one() -> None:
         check_while_running(three, Config(), two)
 
 
-def test_nodes_of_the_previous_release_have_the_same_fingerprint() -> None:
-    assert fingerprint(Config.from_json('{"data_dir": "/data"}')) == "12e88ed50433"
+def test_nodes_report_the_fingerprint_of_the_previous_release_until_the_finish_and_commands_know_both() -> None:
+    config = Config.from_json('{"data_dir": "/data"}')
+    assert fingerprint(config, 7) == "12e88ed50433" != fingerprint(config, 8)
+    assert fingerprints(config) == {fingerprint(config, 7), fingerprint(config, 8)}
 
 
 @pytest.mark.parametrize(
