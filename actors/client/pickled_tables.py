@@ -19,7 +19,6 @@ from ...cluster.keys import table_bytes
 from ...cluster.placement.topology import TablePolicy
 from ...cluster.transport.changes import Change
 from ...cluster.transport.table_unit import TablePolicies
-from ...cluster.version import CLUSTER_VERSION
 from ..runtime.blocking_calls import in_thread
 from ..runtime.ray_session import RayLocation
 from .connection import ClusterLocation
@@ -68,10 +67,6 @@ class UnpickledStore(Resolver):
     def policies(self) -> TablePolicies:
         """See `TableStore.policies`."""
         return self
-
-    @property
-    def cluster_version(self) -> int:
-        return CLUSTER_VERSION if self._shared is None else self._shared._store.policies.cluster_version
 
     def policy(self, table: str) -> TablePolicy:
         return (self._shared and self._shared._store.policies.policy(table)) or self._pickled

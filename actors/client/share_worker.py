@@ -41,11 +41,7 @@ Connect = Callable[[], Awaitable[ClusterStore]]
 
 
 class Order(NamedTuple):
-    """What a task is to do. `pickled`: the `work` and the `needs` of its share.
-
-    `release`: that of the job. A job of 0.8 sends none. A task of 0.8 can't unpickle an order that has one, which the
-    job takes for a refusal.
-    """
+    """What a task is to do. `pickled`: the `work` and the `needs` of its share. `release`: that of the job."""
 
     connect: Connect
     cluster_id: str
@@ -54,7 +50,7 @@ class Order(NamedTuple):
     rate_portion: float
     delay_s: float
     report_every_s: float
-    release: str = "0.8"
+    release: str
 
 
 class TaskMessage(NamedTuple):

@@ -72,8 +72,7 @@ def actor_processes(namespace: str) -> dict[str, tuple[int, str]]:
     def read(namespace: str) -> dict[str, tuple[int, str]]:  # nested, as in `node_ends`
         hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in _ray.nodes()}
         return {
-            actor.name: (getattr(actor, "pid", 0), hosts.get(actor.worker.node_id, ""))  # 0.8 has no `pid`
-            for actor in named_actors(namespace, "ALIVE")
+            actor.name: (actor.pid, hosts.get(actor.worker.node_id, "")) for actor in named_actors(namespace, "ALIVE")
         }
 
     return _ask(read, namespace) or {}

@@ -2,7 +2,7 @@
 
 Ray's job server is part of its dashboard. All functions block, so an actor calls them in a thread.
 
-Ray pickles `SinkOptions` and `_run_program` by the name of this module, where a running 0.8 looks for them. So whoever
+All releases know `SinkOptions` and `_run_program` by the name of this module, wherever the class is defined. So whoever
 sends `SinkOptions` through Ray imports it from here. Ray is not imported at the top: a command may not need it.
 """
 

@@ -1,4 +1,4 @@
-"""Ray pickles an error with the name of its module, and a running 0.8 looks for `NamesInUse` here."""
+"""Ray pickles an error with the name of its module. All releases know `NamesInUse` here, wherever it is defined."""
 
 from ...cluster.router.state.scaling import NamesInUse as NamesInUse
 

@@ -2,7 +2,7 @@
 
 Ray tasks run from the environment in which Ray was started, so during and after an upgrade they have another release
 than the program. A pickle asks the reader's `timetier._by_fixed_name` for each function that it calls, wherever that
-has moved. The names only look like paths: they are those that 0.8 writes and looks up.
+has moved. The names only look like paths: they are fixed for all releases.
 
 Never change a name, or the arguments that go with it. `actors/client/pickled_tables.py` says what each stands for.
 """
@@ -19,7 +19,7 @@ STORE = "timetier.cluster.client.sync_store:_unpickled_store"  # location
 TABLE = "timetier.cluster.client.sync_store:_unpickled_table"  # store, name, values[, bad_values]
 ASYNC_TABLE = "timetier.actors.client.pickled_tables:UnpickledTable"  # location, name, policy, cluster id
 TYPED = "timetier.cluster.client.values.typed_table:with_values"  # async table, values[, bad_values]
-POLICY = "timetier.cluster.placement.topology:TablePolicy"  # its eight numbers
+POLICY = "timetier.cluster.placement.topology:TablePolicy"  # its fields; 0.9 leaves out the ninth
 LOCATION = "timetier.actors.client.connection:ClusterLocation"  # Ray's location, namespace, cluster id
 RAY_LOCATION = "timetier.actors.runtime.ray_session:RayLocation"  # address, settings
 

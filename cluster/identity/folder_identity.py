@@ -43,7 +43,7 @@ from .lives import PAST_LIVES
 # 2 had no deleted spans (`deleted_spans.py`), 3 no timelines without a log (`upkeep/old_entries.py`), 4 neither
 # receipts (`state/receipts.py`) nor large values (`heads.py`), 5 no offers (`paxos/round_zero.py`), 6 no summaries
 # of deletions (`state/past_deletions.py`). A folder has the format of its cluster's version, at least.
-FORMATS = GatedFormat({6: 6, 7: 7})
+FORMATS = GatedFormat({7: 7})
 OLDEST_FORMAT = 2
 TOKEN_BITS = 20
 IDENTITY_FILE = "IDENTITY"

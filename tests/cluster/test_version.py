@@ -63,7 +63,7 @@ def test_a_release_runs_two_cluster_versions_and_has_no_gate_up_to_the_oldest():
     assert set(re.findall(r"\bGate\((\d+)\)", sources)) <= {str(OWN)}
 
 
-@pytest.mark.parametrize("stored", [1, 4, 5, OLDEST_CLUSTER_VERSION, OWN])
+@pytest.mark.parametrize("stored", [1, 5, 6, OLDEST_CLUSTER_VERSION, OWN])
 def test_only_a_version_below_the_oldest_is_raised_at_a_start(tmp_path, stored):
     state = RouterState.open(tmp_path, "timetier", Config(data_dir=tmp_path))
     state.store.data.cluster_version = stored

@@ -80,7 +80,7 @@ def test_a_killed_task_is_repeated_and_a_machine_that_cannot_do_a_share_leaves_i
 
 
 class UnknownOrder:
-    """Fails to unpickle in the way that this release's order does in a task of 0.8."""
+    """Fails to unpickle as the order of a release with further fields does."""
 
     def __init__(self, *fields: Any) -> None:
         self._fields = fields
@@ -91,8 +91,8 @@ class UnknownOrder:
 
 @pytest.mark.parametrize(
     ("order", "reason"),
-    [(lambda *fields: Order(*fields[:-1]), "and the job runs 0.8"), (UnknownOrder, "so this command does it")],
-    ids=["job of 0.8", "task of 0.8"],
+    [(lambda *fields: Order(*fields[:-1], "0.0"), "and the job runs 0.0"), (UnknownOrder, "so this command does it")],
+    ids=["another release", "another order"],
 )
 def test_a_task_of_another_release_leaves_its_share_to_the_job(
     folder: Path, monkeypatch: pytest.MonkeyPatch, order: Any, reason: str
@@ -187,7 +187,7 @@ def test_the_warnings_of_tasks_reach_the_operator_and_a_slow_task_is_not_stuck(
 
 
 def test_the_report_of_a_sink_says_what_has_become_of_its_tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields[:-1]))
+    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields[:-1], "0.0"))
 
     async def sink() -> Any:
         async with await connect_async(namespace=NAMESPACE) as store:

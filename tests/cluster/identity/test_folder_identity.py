@@ -82,7 +82,7 @@ def test_another_format_is_refused(tmp_path: Path, version: int, advice: str) ->
         open_identity(tmp_path, "c1", "storage-0-1", may_format=True)
 
 
-@pytest.mark.parametrize("version", [2, 3, 4, 5])
+@pytest.mark.parametrize("version", [2, 3, 4, 5, 6])
 def test_a_folder_of_an_earlier_format_is_opened_and_gets_the_present_one(tmp_path: Path, version: int) -> None:
     open_and_close(tmp_path, may_format=True)
     path = tmp_path / "IDENTITY"
@@ -93,7 +93,7 @@ def test_a_folder_of_an_earlier_format_is_opened_and_gets_the_present_one(tmp_pa
     identity = open_identity(tmp_path, "c1", "storage-0-1", may_format=True)
     identity.close()
     assert (identity.boot, identity.fresh) == (2, False)
-    assert json.loads(path.read_bytes())["format"] == 6
+    assert json.loads(path.read_bytes())["format"] == 7
 
 
 def test_files_without_an_identity_are_never_formatted_over(tmp_path: Path) -> None:
