@@ -27,7 +27,6 @@ from ..cluster.backup.take import BackupProgress, BackupReport, backup_name, tak
 from ..cluster.backup.target import Target
 from ..cluster.backup.writer import claim_folder, is_claimed_by_another
 from ..cluster.carriers.reserved_places import use_reserved_places
-from ..cluster.catalog.erasure_records import RECORDS_IN_FOLDERS
 from ..cluster.connection.cluster_store import ClusterStore
 from ..cluster.errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..cluster.scripting.drive import drive
@@ -153,8 +152,6 @@ async def back_up_survivors(
 async def _save_erasures(store: ClusterStore, target: Target) -> list[str]:
     """Write the Router's records of erased owners to a folder, since a survivor may lack some. Return warnings."""
     topology = store.view.routing.topology
-    if not RECORDS_IN_FOLDERS.is_open(topology.cluster_version):
-        return []
     try:
         records, problems = await store.router_call("erasure_records", timeout_s=_RECORDS_S)
     except Unavailable as error:

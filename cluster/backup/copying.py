@@ -32,7 +32,7 @@ from .cold_files import RateLimiter
 from .cut import Cut, GroupCut, end_cut, renew_cut, take_cut
 from .dump import CutLost
 from .erased_names import Erased, find_erased
-from .format import FORMAT_5, BackupPart, SavedGroups
+from .format import BackupPart, SavedGroups
 from .group_dump import GroupsWriter
 from .held_up import unless_groups_are_absent, while_checked
 from .order import BackupOrder
@@ -136,9 +136,8 @@ class BackupCopier:
         )
         self.consumers = await groups.write()
         erased: Erased = {}
-        # Survivors may have links and timelines of different times. An earlier release would give versions twice.
-        is_whole = not order.settings.from_survivors and FORMAT_5.is_open(self.view.routing.topology.cluster_version)
-        if self.consumers is not None and is_whole:
+        # Survivors may have links and timelines of different times.
+        if self.consumers is not None and not order.settings.from_survivors:
             erased = await asyncio.to_thread(find_erased, order.target, self.consumers)
         return await self.runner.results(await self._bucket_shares(cut, named, erased))
 

@@ -12,13 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Annotated, ClassVar, TypeVar
+from typing import TypeVar
 
 import msgspec
 
-from ..catalog.erasure_records import RECORDS_IN_FOLDERS, folders_timeline
+from ..catalog.erasure_records import folders_timeline
 from ..errors import Unavailable, VersionConflict
-from ..gates import Gate
 from ..keys import item_key
 from ..messages import PUT
 from ..object_stores.access import UriAccess
@@ -38,8 +37,8 @@ T = TypeVar("T")
 MOST_FOLDERS = 256  # beyond that, those with the oldest backups are forgotten
 _MOST_ORIGINS = 64
 _KEY = item_key(0, b"folders")
-_ADDRESSES_KEY: Annotated[bytes, RECORDS_IN_FOLDERS] = item_key(0, b"addresses")
-_ORIGINS_KEY: Annotated[bytes, RECORDS_IN_FOLDERS] = item_key(0, b"origins")
+_ADDRESSES_KEY = item_key(0, b"addresses")
+_ORIGINS_KEY = item_key(0, b"origins")
 
 
 class LastBackup(msgspec.Struct, frozen=True):
@@ -51,8 +50,6 @@ class LastBackup(msgspec.Struct, frozen=True):
 
 class KnownFolder(msgspec.Struct, frozen=True):
     """A folder's `uri` without credentials, and what the environment has added to it: see `UriAccess`."""
-
-    gate: ClassVar[Gate] = RECORDS_IN_FOLDERS
 
     uri: str
     server: str
@@ -105,17 +102,16 @@ def known_folders(view: View) -> Script[list[KnownFolder]]:
 
 def note_folder(view: View, target: Target) -> Script[None]:
     """Add a folder to `known_folders`. Raises the store's errors."""
-    if RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
-        uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
-        if "://" not in uri:
-            uri = target.path  # it is absolute
-        access = UriAccess.to(uri)
-        folder = KnownFolder(uri, access.server, bool(access.settings) or target.names_credentials)
+    uri, digest = RedactedUri(target.uri).usable, _digest_of(target)
+    if "://" not in uri:
+        uri = target.path  # it is absolute
+    access = UriAccess.to(uri)
+    folder = KnownFolder(uri, access.server, bool(access.settings) or target.names_credentials)
 
-        def with_it(folders: _Addresses) -> _Addresses:
-            return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}
+    def with_it(folders: _Addresses) -> _Addresses:
+        return {**dict([one for one in folders.items() if one[0] != digest][1 - MOST_FOLDERS :]), digest: folder}
 
-        yield from _change(view, _ADDRESSES_KEY, _Addresses, with_it)
+    yield from _change(view, _ADDRESSES_KEY, _Addresses, with_it)
 
 
 def origins_of(view: View) -> Script[list[Origin]]:
@@ -126,8 +122,7 @@ def origins_of(view: View) -> Script[list[Origin]]:
 
 def note_origins(view: View, origins: list[Origin]) -> Script[None]:
     """Record `origins_of` a restored cluster, unless that is done. Raises the store's errors."""
-    if RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
-        yield from _change(view, _ORIGINS_KEY, list[Origin], lambda old: old or origins[:_MOST_ORIGINS])
+    yield from _change(view, _ORIGINS_KEY, list[Origin], lambda old: old or origins[:_MOST_ORIGINS])
 
 
 def describe_loss(target: Target, cluster_id: str, last: LastBackup) -> str:

@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 from ..errors import ProtocolError, Unavailable
 from ..messages import Dump, Dumped, TimelineState
-from ..scripting.view import View
 from ..sink.settings import SinkSettings
-from .format import FORMAT_5
 
 
 class CutLost(Unavailable):
@@ -23,10 +21,9 @@ class DumpPosition(NamedTuple):
     version: int = -1
     row_cursor: bytes = b""
 
-    def query(self, view: View, settings: SinkSettings, known: bytes | None) -> Dump:
+    def query(self, settings: SinkSettings, known: bytes | None) -> Dump:
         """Return the request for the page that begins here. `known`: see `Dump`."""
-        with_receipts = FORMAT_5.is_open(view.routing.topology.cluster_version)
-        return Dump(self.cursor, settings.scan_bytes, self.version, self.row_cursor, known, with_receipts)
+        return Dump(self.cursor, settings.scan_bytes, self.version, self.row_cursor, known, with_receipts=True)
 
 
 class DumpPage(NamedTuple):

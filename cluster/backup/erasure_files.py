@@ -14,19 +14,18 @@ import re
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Annotated, ClassVar, NamedTuple
+from typing import NamedTuple
 
 import google_crc32c
 import msgspec
 
-from ..catalog.erasure_records import RECORDS_IN_FOLDERS, decode_record
+from ..catalog.erasure_records import decode_record
 from ..errors import Corrupt, Unavailable
-from ..gates import Gate
 from .format import GroupRow, Manifest, decode_group_rows, encode_group_rows
 from .leases import cluster_tag
 from .target import BackupFile, ListedFile, Target
 
-ERASED_FOLDER: Annotated[str, RECORDS_IN_FOLDERS] = "_erased"  # no backup can have this name
+ERASED_FOLDER = "_erased"  # no backup can have this name
 MOST_FILES = 100
 _SIGN_OF_LIFE_US = 86_400_000_000  # well within `lineage.SILENT_S`
 _ORIGINS = ".origins.json"
@@ -37,8 +36,6 @@ Records = dict[bytes, bytes]  # by `record_id`
 
 class Origin(msgspec.Struct, frozen=True):
     """A cluster that another one descends from, and when its backup was restored."""
-
-    gate: ClassVar[Gate] = RECORDS_IN_FOLDERS
 
     cluster_id: str
     restored_us: int

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import RECORDS_IN_FOLDERS, erased_timeline, read_all_records
+from ..catalog.erasure_records import erased_timeline, read_all_records
 from ..consumers.portions import read_entries
 from ..consumers.positions import Place
 from ..errors import Rejected, TimeTierError, Unavailable
@@ -76,8 +76,6 @@ class RecordFolder:
 
         Raises the store's errors.
         """
-        if not RECORDS_IN_FOLDERS.is_open(view.routing.topology.cluster_version):
-            return False
         cluster_id = view.routing.topology.cluster_id
         async with self._updating:
             version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)

@@ -19,7 +19,7 @@ from ..messages import AskRestore, RestoreFacts, TimelineState
 from ..replica.state.rows import VERSION_BYTES
 from ..scripting.view import View
 from ..timelines.request_stamps import last_stamp
-from ..timelines.version_bases import VersionBases, has_public_versions, require_jumps, unused_version
+from ..timelines.version_bases import VersionBases, has_public_versions, unused_version
 from .format import Manifest
 
 RaiseBase = Callable[[str, int], Awaitable[None]]
@@ -42,7 +42,7 @@ def with_own_version(state: TimelineState, manifest: Manifest) -> TimelineState:
 
 
 class NewVersions:
-    """The base for one table. `raise_base`: None if the cluster's topology is fixed. Raises InvalidRequest."""
+    """The base for one table. `raise_base`: None if the cluster's topology is fixed."""
 
     def __init__(
         self, view: View, carrier: Carrier, raise_base: RaiseBase | None, manifest: Manifest, into: str
@@ -53,8 +53,6 @@ class NewVersions:
         self._raise_base = None if manifest.cluster_id == topology.cluster_id else raise_base
         self._ended_us = manifest.ended_us
         self._table = into
-        if self._raise_base is not None:
-            require_jumps(topology.cluster_version)
 
     async def apply(self) -> None:
         """Raise the base, unless it is from after the backup, and wait until it holds. Raises Unavailable."""

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from ..errors import Corrupt, ProtocolError
 from ..keys import bucket_of, is_system
-from ..messages import FENCED_RESTORES, AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
+from ..messages import AskRestored, Pong, Restore, RestoredBuckets, TimelineState, unpack_i64
 from ..placement.bucket_set import BucketSet
 from ..replica.queries.chunk_search import has_chunks
 from ..replica.state.saved_receipts import without_popped
@@ -59,8 +59,7 @@ class RestoreOrder(NamedTuple):
         cold = ColdTier(site.view, site.carrier, self.settings.calls, limiter, max_wait_s=self.settings.max_wait_s)
         cold.tokens = self.tokens
         cold.before_piece = partial(require_under_way, site.view, self.restore)
-        if FENCED_RESTORES.is_open(site.view.routing.topology.cluster_version):
-            cold.restore = self.restore
+        cold.restore = self.restore
         return cold
 
 

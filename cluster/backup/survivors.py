@@ -143,7 +143,7 @@ class LoneDump:
         Raises CutLost if a bucket has changed too much: the group still serves, since its replicas are only damaged.
         """
         view, node = self._view, self._replica.node
-        query = DumpSurvivor(position.query(view, self._settings, known), skips_damage=True)
+        query = DumpSurvivor(position.query(self._settings, known), skips_damage=True)
         patience = self._settings.patience._replace(attempts=_DUMP_ATTEMPTS)
         answer = yield from ask_any(view, [node], Query(query, Dumped, patience))
         self.unreadable.update(answer.unreadable)

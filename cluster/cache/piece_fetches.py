@@ -84,7 +84,7 @@ class PieceFetches:
 
     @property
     def is_allowed(self) -> bool:
-        return not self._is_stopped and self._reader.pieces.is_allowed
+        return not self._is_stopped
 
     def next_query(self, feed: FeedRead) -> PieceQuery | None:
         """Keep what a feed has gained since its proof began. Return the query that extends its pages, if any."""

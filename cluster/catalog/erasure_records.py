@@ -15,12 +15,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Annotated
 
 import msgspec
 
 from ..errors import TimeTierError, VersionConflict
-from ..gates import Gate
 from ..keys import bucket_of, item_key, timeline_key
 from ..messages import PUT
 from ..scripting.bucket_ownership import shared_timeout_s
@@ -33,8 +31,6 @@ from ..transport.single_calls import read_stored, read_version, write_one
 from ..transport.spans import TimelineSpan, read_span
 from ..transport.write_requests import WriteRequest
 
-RECORDS_IN_FOLDERS = Gate(7)
-CHOSEN_TABLES = Gate(7)  # a restore by an earlier release takes each record for one of all tables
 OUTSIDE_S = 5.0  # for which an erasure waits until its records are outside the storage tier
 THE_ROUTER = "the Router"  # among the places that lack them
 
@@ -52,7 +48,7 @@ class ErasedOwner(msgspec.Struct, array_like=True, omit_defaults=True):
 
     version: int
     groups: list[str]
-    earlier_of_all: Annotated[int | None, CHOSEN_TABLES] = None
+    earlier_of_all: int | None = None
 
     @property
     def is_of_all_tables(self) -> bool:

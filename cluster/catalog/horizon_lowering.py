@@ -44,7 +44,7 @@ from ..scripting.clocks import cluster_time
 from ..scripting.effects import Script, Sleep, reason_of
 from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
-from ..timelines.fences import LOWERED_HORIZONS, new_expiry_id
+from ..timelines.fences import new_expiry_id
 from ..transport.read_requests import ReadQueries
 from ..transport.reads_and_writes import WriteRequest, read_items, write
 from ..transport.single_calls import read_stored, write_one
@@ -92,7 +92,7 @@ def lower_horizons(view: View, groups: Iterable[int]) -> Script[list[str]]:
     It costs one query to each replica while there are none.
     """
     failures = []
-    for group in groups if LOWERED_HORIZONS.is_open(view.routing.topology.cluster_version) else ():
+    for group in groups:
         answers = yield [OF_CLIENTS.call(view, node, AskHorizons()) for node in view.routing.storage_nodes(group)]
         known = [answer for answer in answers if isinstance(answer, Horizons)]
         for table in sorted({table for one in known for table in one.highest}):
@@ -186,8 +186,6 @@ class _Lowering:
 
     def _lower(self, high: Mapping[bytes, _Records]) -> Script[None]:
         """Take steps 1 to 3."""
-        if not LOWERED_HORIZONS.is_open(self._view.routing.topology.cluster_version):
-            raise Unavailable("a horizon can't be lowered during an upgrade: run `timetier upgrade --finish` first")
         # A hold keeps expired rows on the disks, so none is written while it could not be removed.
         yield from self._await_all_replicas(_versions_of(high))
         holds = {system: {hold_key(self._table): its.horizon} for system, its in high.items()}

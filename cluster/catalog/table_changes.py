@@ -32,7 +32,6 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ..errors import InvalidRequest, Unavailable
-from ..gates import Gate
 from ..keys import bucket_of, bucket_prefix, split_timeline, timeline_key
 from ..messages import (
     IS_OPEN,
@@ -50,7 +49,6 @@ from ..scripting.view import View
 from ..support.majority import is_majority, majority_of
 from ..timelines.partitions import ALL_PARTITIONS, has_timeline
 
-ERASURES_IN_CURSORS = Gate(7)
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
 _PATIENT_ATTEMPTS = 4  # to reach a replica that would save a restart
 _PAUSES_S = (0.005, 0.02, 0.1, 0.5)  # for a write in progress, which settling would disturb
@@ -147,7 +145,7 @@ class _Cursor(msgspec.Struct, array_like=True):
     placed: int
     places: dict[str, _Place]
     move: tuple[_Number, _Number] = (0, 0)
-    erasures: Annotated[_Number, ERASURES_IN_CURSORS] = 0
+    erasures: _Number = 0
 
 
 @dataclass

@@ -14,7 +14,6 @@ from ..errors import OutcomeUnknown, Rejected, Unavailable
 from ..identity.folder_identity import Refused
 from ..keys import main_table
 from ..messages import AskTables, Message, PauseTables, Tables, TablesPaused
-from ..placement.topology import CHECKED_UNITS
 from ..scripting.bucket_ownership import groups_in_use
 from ..scripting.drive import drive
 from ..scripting.effects import Call, Script, Sleep, reason_of, side_by_side
@@ -38,7 +37,7 @@ async def change_units(
     `commit`: is given tables that a replica has or is about to get data of, and returns the epoch of its change.
     `needs_all`: false leaves out the nodes that don't answer at first.
     """
-    if not tables or not CHECKED_UNITS.is_open(view.routing.topology.cluster_version):
+    if not tables:
         await commit(set())
         return
     nodes = [node for group in range(groups_in_use(view)) for node in view.routing.storage_nodes(group)]

@@ -46,7 +46,7 @@ _INSTANT_BYTES = 8
 
 async def check_bare_deletions(
     read: ReadSpan,
-    count: ReadParts | None,
+    count: ReadParts,
     write: WriteAll,
     requests: Sequence[WriteRequest],
     key: IdempotencyKey | None,
@@ -54,13 +54,12 @@ async def check_bare_deletions(
     """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied.
 
     Return the errors of the requests that could not be checked. These must not be applied: see `write_checked`.
-    `count`: None until the gate `COUNTED_IDS` is open.
     """
     if key is not None and key.refusal is not None:
         return {}
     asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
     has_waited = False
-    if count is not None and len(asked) >= _FEW_KEYS:
+    if len(asked) >= _FEW_KEYS:
         asked, has_waited = await _near_ids(count, requests, asked)
     missing, unread = await _read_all(read, requests, asked, has_waited)
     refusals: Sequence[int | TimeTierError] = list(missing.values())

@@ -109,7 +109,7 @@ def span_to_delete(
             given = f"{name}={time!r}"
             message = f"{given}: a range to delete takes no digits as text. Pass {TIMES}"
             raise InvalidRequest(message, reason="not a bound", given=given)
-    low, high = span_to_read(unit._replace(checks_all=unit.checks_deleted_spans), since, after, before)
+    low, high = span_to_read(unit, since, after, before)
     if is_bare_date(after):
         raise InvalidRequest(
             f"after={after!r} is a date without a time of day: pass it as `since` to delete from the start of that "

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
-from ..catalog.erasure_records import CHOSEN_TABLES
 from ..catalog.owner_tables import tables_of_owner
 from ..catalog.table_drop import require_table
 from ..consumers.group_erasure import await_recalls, recall_work
@@ -53,8 +52,6 @@ async def plan_erasure(
 
     `deleted`: the versions that `delete_owner` has returned. Timelines that are still at these are left out.
     """
-    if tables is not None and not CHOSEN_TABLES.is_open(store.view.routing.topology.cluster_version):
-        raise InvalidRequest("an erasure in chosen tables needs a finished upgrade: `timetier upgrade --finish`")
     found = await _count_items(store, owner, deleted or {})
     if tables is None:
         return Erasure(found)

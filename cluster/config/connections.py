@@ -7,8 +7,8 @@ from typing import Annotated
 from pydantic import Field, StrictBool, StrictInt, field_validator, model_validator
 
 from . import defaults
-from .fields import FullPath, Seconds, Section, added_key, gated_key
-from .plain_text import PLAIN_TEXT_KEYS, Listener, check_pair
+from .fields import FullPath, Seconds, Section, added_key
+from .plain_text import Listener, check_pair
 
 MOST_CONNECTIONS = 50_000
 _LABEL_KEY = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$"
@@ -108,8 +108,7 @@ class NetworkConfig(Section):
         le=MOST_CONNECTIONS,
         description="connections of clients to each node; a client is any process that uses a table, such as a worker",
     )
-    allow_plain_tcp: StrictBool = gated_key(
-        PLAIN_TEXT_KEYS,
+    allow_plain_tcp: StrictBool = added_key(
         default=False,
         description="true = no TLS on other addresses than loopback, as in a network that is encrypted already",
     )
@@ -150,14 +149,9 @@ class DashboardConfig(Section):
     port: StrictInt = Field(
         default=8270, ge=0, le=65_535, description="port of the dashboard; if it is in use, another one is taken"
     )
-    tls_cert: FullPath | None = gated_key(
-        PLAIN_TEXT_KEYS, default=None, description="PEM file with its certificate and the chain"
-    )
-    tls_key: FullPath | None = gated_key(
-        PLAIN_TEXT_KEYS, default=None, description="PEM file with the certificate's private key"
-    )
-    allow_plain_http: StrictBool = gated_key(
-        PLAIN_TEXT_KEYS,
+    tls_cert: FullPath | None = added_key(default=None, description="PEM file with its certificate and the chain")
+    tls_key: FullPath | None = added_key(default=None, description="PEM file with the certificate's private key")
+    allow_plain_http: StrictBool = added_key(
         default=False,
         description="true = no TLS on other addresses than loopback, as behind a proxy that ends TLS",
     )

@@ -10,10 +10,6 @@ import ipaddress
 from pathlib import Path
 from typing import NamedTuple
 
-from ..gates import Gate
-
-PLAIN_TEXT_KEYS = Gate(7)
-
 
 class Listener(NamedTuple):
     """Where a section listens, and whether with TLS. `keys`: its names for the host, the files, and the permission."""

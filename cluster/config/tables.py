@@ -18,9 +18,9 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_validator
 
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
-from ..placement.topology import CHECKED_UNITS, TablePolicy
+from ..placement.topology import TablePolicy
 from ..support.formatting import duration
-from .fields import Duration, Section, gated_key
+from .fields import Duration, Section, added_key
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 UNIT_NAMES = {count: name for name, count in _UNITS_PER_SECOND.items()}
@@ -43,8 +43,7 @@ class TableConfig(Section):
     """Policy of one table."""
 
     timestamp_unit: Literal["s", "ms", "us", "ns"] = Field(default="us", description="unit of the table's timestamps")
-    timestamps: Literal["times", "numbers"] = gated_key(
-        CHECKED_UNITS,
+    timestamps: Literal["times", "numbers"] = added_key(
         default="times",
         description="times, or numbers such as sequence numbers or Snowflake ids, of which all are accepted",
     )

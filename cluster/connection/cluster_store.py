@@ -11,7 +11,7 @@ from typing import Any
 from ..admin.explanation import SinkOutlook
 from ..carriers.base import Carrier
 from ..carriers.direct import DirectCarrier
-from ..catalog.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER
+from ..catalog.erasure_records import OUTSIDE_S, THE_ROUTER
 from ..catalog.unit_change import change_units
 from ..client.store import AsyncStore
 from ..client.store_interface import TableStore
@@ -124,8 +124,6 @@ class ClusterStore(AsyncStore):
         await self.refresh_topology()  # so that this store no longer lists the table
 
     async def _spread_erasures(self) -> dict[str, str]:
-        if not RECORDS_IN_FOLDERS.is_open(self.view.routing.topology.cluster_version):
-            return {}
         try:
             return dict(await self.router_call("spread_erasures", timeout_s=OUTSIDE_S + _SLACK_S))
         except TimeTierError as error:

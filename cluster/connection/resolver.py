@@ -93,7 +93,7 @@ class ResolvedTable(AsyncTable[Any]):
         store = self.store
         policies = store.policies
         policy = policies.policy(self.name) or self.opened_in(store).policy
-        return policies, policy, TableUnit.of(self.name, policy, policies.cluster_version)
+        return policies, policy, TableUnit.of(self.name, policy)
 
     @wraps(AsyncTable.write)
     async def write(self, data: Any, **options: Any) -> int:

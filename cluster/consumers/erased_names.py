@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ..catalog.erasure_records import decode_record, erased_timeline, find_records, record_key
-from ..catalog.table_changes import ERASURES_IN_CURSORS, ChangesPage, read_changes
+from ..catalog.table_changes import ChangesPage, read_changes
 from ..errors import TimeTierError
 from ..keys import timeline_key
 from ..scripting.effects import Script
@@ -25,7 +25,7 @@ from ..transport.single_calls import read_stored, read_version
 def changes_without_erased(view: View, table: bytes, cursor: str | None) -> Script[ChangesPage]:
     """Return the page after a cursor, with owners as bytes. Raises InvalidRequest, Unavailable."""
     erasures = 0
-    if cursor is None and ERASURES_IN_CURSORS.is_open(view.routing.topology.cluster_version):
+    if cursor is None:
         erasures = yield from read_version(view, erased_timeline(view), view.settings.timeout_s)
     found = yield from read_changes(view, table, cursor, erasures=erasures)
     if found.erasures and found.versions:

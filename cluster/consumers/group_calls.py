@@ -15,7 +15,6 @@ from msgspec import Meta, Struct, field
 from ..catalog.table_changes import ChangesPage
 from ..errors import InvalidRequest
 from ..keys import MAX_OWNER_BYTES, MAX_TIMESTAMP
-from ..messages.changes import DELETION_SUMMARIES
 from ..support.backoff import doubled_s
 from ..timelines.partitions import PARTITIONS
 from ..transport.changes import Change
@@ -103,7 +102,7 @@ class Lease(Struct):
     is_orphaned: bool = False
     is_balanced: bool = True
     buckets: int = 0
-    has_sweeps: Annotated[bool, DELETION_SUMMARIES] = False
+    has_sweeps: bool = False
 
 
 class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -122,7 +121,7 @@ class Progress(Struct, forbid_unknown_fields=True, omit_defaults=True):
     held_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     part: Annotated[bytes, Meta(max_length=12)] | None = field(default=None, name="part_base64")
     ticket: Ticket | None = field(default=None, name="ticket_base64")
-    sweep: Annotated[SweepState | None, DELETION_SUMMARIES] = field(default=None, name="sweep_base64")
+    sweep: SweepState | None = field(default=None, name="sweep_base64")
 
 
 class Noted(Struct):
@@ -140,7 +139,7 @@ class Noted(Struct):
     part: bytes = field(default=b"", name="part_base64")
     tried_us: int = 0
     ticket: bytes = field(default=b"", name="ticket_base64")
-    sweep: Annotated[bytes, DELETION_SUMMARIES] = field(default=b"", name="sweep_base64")
+    sweep: bytes = field(default=b"", name="sweep_base64")
 
 
 class NotesPlace(Struct, forbid_unknown_fields=True):
@@ -166,8 +165,8 @@ class Wanted(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
     owner: Owner = field(name="owner_base64")
     version: Number
-    sweep: Annotated[SweepState | None, DELETION_SUMMARIES] = field(default=None, name="sweep_base64")
-    was_tried: Annotated[bool, DELETION_SUMMARIES] = False
+    sweep: SweepState | None = field(default=None, name="sweep_base64")
+    was_tried: bool = False
 
 
 SLOW = "its items could not be read at once"  # an `OwnerChanges.problem`. Workers compare it, so it must not change

@@ -25,7 +25,6 @@ from ..catalog.table_changes import earliest_of, positions_in, read_changes
 from ..errors import InvalidRequest, OutcomeUnknown, Rejected, TooLarge, Unavailable, VersionConflict
 from ..keys import bucket_of, item_key, table_bytes, timeline_key
 from ..messages import DELETE, PUT
-from ..messages.changes import DELETION_SUMMARIES
 from ..scripting.effects import Script, Sleep
 from ..scripting.health.outages import Outages
 from ..scripting.view import View
@@ -183,7 +182,7 @@ class Group:
                 yield Sleep(view.back_off_s(conflicts))
                 continue
             lease.rebalance, lease.buckets = state.rebalance, view.routing.topology.buckets
-            lease.has_sweeps = DELETION_SUMMARIES.is_open(view.routing.topology.cluster_version)
+            lease.has_sweeps = True
             if membership.arrangement() != before and (yield from self._notify_if_at_hand()) == state.rebalance + 1:
                 lease.rebalance += 1  # nobody else has notified meanwhile
             return lease

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from itertools import starmap
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,7 +26,6 @@ from ..catalog.table_changes import FoundChanges
 from ..errors import TimeTierError, VersionConflict
 from ..keys import MAX_BATCH_ITEMS, item_key, timeline_key, timestamp_floor
 from ..messages import DELETE, PUT, WIPE
-from ..messages.changes import DELETION_SUMMARIES
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
@@ -66,7 +65,7 @@ class PendingEntry(msgspec.Struct, array_like=True, frozen=True):
     taken_us: int = 0
     part: bytes = b""
     ticket: bytes = b""
-    sweep: Annotated[bytes, DELETION_SUMMARIES] = b""
+    sweep: bytes = b""
 
 
 class OtherGeneration(Exception):

@@ -238,8 +238,6 @@ class WorkerState:
 
     def asking_for(self, owner: Owner) -> Wanted:
         """Return what to send for an owner's next portion."""
-        if not self.lease.has_sweeps:
-            return Wanted(owner.name, owner.wanted)
         was_tried = bool(owner.failures or owner.part or self.behind.lease.is_orphaned)
         return Wanted(owner.name, owner.wanted, owner.sweep, was_tried)
 

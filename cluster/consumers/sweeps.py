@@ -16,13 +16,12 @@ horizon that was lowered, a span of several deletions does not tell the two apar
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from ..blocks.link import former_horizon_key, horizon_key
 from ..errors import InvalidRequest, TimeTierError
-from ..gates import Gate
 from ..keys import (
     MAX_ID_BYTES,
     MAX_TIMESTAMP,
@@ -34,7 +33,6 @@ from ..keys import (
     table_in,
     timestamp_floor,
 )
-from ..messages.changes import DELETION_SUMMARIES
 from ..messages.deletion_summary import DeletedTimes, DeletionSummary, all_times
 from ..scripting.bucket_ownership import shared_timeout_s
 from ..scripting.effects import Script
@@ -59,8 +57,6 @@ class Sweep(msgspec.Struct, array_like=True, frozen=True):
 
     `cleared`: the last version among them that is known to have deleted the whole timeline, or 0.
     """
-
-    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     through: int
     cleared: int = 0

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from ..blocks.link import WRITE_TIMES, Block, Link
+from ..blocks.link import Block, Link
 from ..keys import MIN_TIMESTAMP, item_key, split_item_key
 from ..placement.routing import Routing
 from ..scripting.effects import Script
@@ -55,7 +55,7 @@ class LiveBlock(msgspec.Struct, array_like=True, frozen=True):
     wiped: list[tuple[bytes, int]]
     cold_group: int
     erased: list[tuple[bytes, DeletedSpan]] = []
-    written: Annotated[tuple[int, int] | None, WRITE_TIMES] = None
+    written: tuple[int, int] | None = None
 
     @property
     def is_whole(self) -> bool:

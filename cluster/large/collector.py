@@ -38,7 +38,7 @@ from ..keys import (
     system_timeline,
     timestamp_floor,
 )
-from ..messages import CUTS, DELETE, PUT
+from ..messages import DELETE, PUT
 from ..placement.bucket_set import BucketSet
 from ..scripting.effects import Script, Sleep
 from ..scripting.view import View
@@ -249,8 +249,6 @@ class Collector:
                     dead += range(value.first, value.first + value.parts)
             if len(kept) < len(manifest.values):
                 garbage.append((replace(manifest, values=tuple(kept)), dead))
-        if garbage and not CUTS.is_open(self._view.routing.topology.cluster_version):
-            yield from self._touch_bucket(timeline)  # a backup of 0.8 that has only the heads then reads it again
         for rest, dead in garbage:
             yield from self._delete(timeline, rest, dead)
 

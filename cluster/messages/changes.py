@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
-from ..timelines.version_bases import VERSION_JUMPS
 from .base import Message, Part
 
-DELETION_SUMMARIES = Gate(7)  # see `messages/deletion_summary.py`
 NOT_WATCHED = -1  # in place of a version: the timeline is no longer watched
 
 
@@ -20,7 +15,7 @@ class WatchChanges(Message):
     `watcher` (16 bytes) watches, and the last version sent of each. So the request names only the `timelines` that are
     added, or must be sent again, with the version (int64) that the watcher has of each, or `NOT_WATCHED`. With `begins`
     the node first drops its state of this watcher. A later request of the same watcher ends the wait of an earlier one.
-    Without `follows_jumps`, as from release 0.8, the log does not reach back across a jump of versions.
+    `follows_jumps`: always set; for a node of 0.9 the log would otherwise not reach back across a jump of versions.
     """
 
     watcher: bytes
@@ -28,7 +23,7 @@ class WatchChanges(Message):
     timelines: list[bytes]
     versions: bytes
     timeout_ms: int
-    follows_jumps: Annotated[bool, VERSION_JUMPS] = False
+    follows_jumps: bool = False
 
 
 class WatchedEntry(Part, gc=False):
@@ -39,7 +34,7 @@ class WatchedEntry(Part, gc=False):
     kinds: bytes
     keys: list[bytes]
     values: list[bytes]
-    jumped_from: Annotated[int | None, VERSION_JUMPS] = None
+    jumped_from: int | None = None
 
 
 class SinglePuts(Part, gc=False):
@@ -66,7 +61,7 @@ class TimelineChanges(Part):
     entries: list[WatchedEntry]
     horizon: int | None = MIN_TIMESTAMP
     puts: SinglePuts | None = None
-    deletions: Annotated[bytes, DELETION_SUMMARIES] = b""
+    deletions: bytes = b""
 
 
 class WatchedChanges(Message):
@@ -91,7 +86,7 @@ class AskEntries(Message):
     versions: bytes
     only_times: bool = False
     in_columns: bool = False
-    with_deletions: Annotated[bool, DELETION_SUMMARIES] = False
+    with_deletions: bool = False
 
 
 class FoundEntries(Message):

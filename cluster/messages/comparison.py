@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
 from ..placement.rebalancing import Rebalancing
-from ..placement.topology import CHECKED_UNITS
 from .base import NO_LIFE, Ballot, Life, Message
 from .damage import Lost
 from .peers import Value
-
-INCARNATIONS_IN_TABLES = Gate(7)  # not waited for: 0.8 drops the field, and its own answers count as they did
 
 
 class AskChosen(Message):
@@ -83,7 +77,7 @@ class AskAccepted(Message):
     """Rejoin: request for all promised, accepted and applied entries of `bucket`, for timelines from `cursor` on.
 
     `life`: of the learner that asks. It must have been recorded durably, so that its earlier votes no longer count.
-    `knows_losses`: always set; a node of 0.8 that has lost anything would otherwise refuse.
+    `knows_losses`: always set, and no longer read.
     """
 
     life: Life
@@ -188,7 +182,7 @@ class Tables(Message):
     names: list[bytes]
     next_bucket: int
     emptied: list[bytes] = []
-    incarnations: Annotated[list[int], INCARNATIONS_IN_TABLES] = []
+    incarnations: list[int] = []
 
 
 class PauseTables(Message):
@@ -197,8 +191,6 @@ class PauseTables(Message):
     It replaces the earlier request with the same `name`.
     """
 
-    gate: ClassVar[Gate] = CHECKED_UNITS
-
     name: bytes
     tables: list[str]
     seconds: float
@@ -206,8 +198,6 @@ class PauseTables(Message):
 
 class TablesPaused(Message):
     """Response to `PauseTables`. `epoch`: of the node's topology. `busy`: those with writes that are under way."""
-
-    gate: ClassVar[Gate] = CHECKED_UNITS
 
     epoch: int
     busy: list[str]

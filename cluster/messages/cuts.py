@@ -1,29 +1,18 @@
-"""Messages to storage nodes about a cut: see `backup/cut.py`.
-
-They store nothing, so a backup does not wait for their gate. A node of 0.8 does not answer, and counts as absent.
-"""
+"""Messages to storage nodes about a cut: see `backup/cut.py`."""
 
 from __future__ import annotations
 
-from typing import ClassVar
-
-from ..gates import Gate
 from .backup import Dump
 from .base import Ballot, Message, Part
-
-CUTS = Gate(7)
 
 
 class PrepareCut(Message):
     """Request to do what would prolong a `BeginCut`. Response: `Pong` if the replica can take part."""
 
-    gate: ClassVar[Gate] = CUTS
-
 
 class BeginCut(Message):
     """Request to freeze the rows, and to begin no flush until `ResumeFlushes`, or for `hold_ms`. Response: `Pong`."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
     hold_ms: int
 
@@ -31,7 +20,6 @@ class BeginCut(Message):
 class ResumeFlushes(Message):
     """Request to end the hold. Response: `CutHeld` if nothing that the frozen rows lack has become durable."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
 
 
@@ -42,7 +30,6 @@ class CutHeld(Message):
     serve. `groups`: how many take part in that move. `placed`, `since`: its `Handover.version` and `Handover.since`.
     """
 
-    gate: ClassVar[Gate] = CUTS
     buckets: bytes
     sealed: list[int]
     groups: int
@@ -54,21 +41,18 @@ class CutHeld(Message):
 class RenewCut(Message):
     """Request to keep the frozen rows for longer. Response: `Pong`."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
 
 
 class EndCut(Message):
     """Request to let go of the frozen rows. Response: `Pong`."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
 
 
 class AskCutRanks(Message):
     """Request for how far the timelines with cursor <= key < end had got at a cut. `only`: these of them, ascending."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
     cursor: bytes
     end: bytes
@@ -78,7 +62,6 @@ class AskCutRanks(Message):
 class OpenAtCut(Part):
     """The timeline `index` had accepted a further entry. `is_chosen`: the replica knows by now that it is."""
 
-    gate: ClassVar[Gate] = CUTS
     index: int
     ballot: Ballot
     is_chosen: bool
@@ -90,7 +73,6 @@ class CutRanks(Message):
     `chosen`: int64, their versions. `unknown`: ranges of keys for which the replica abstains.
     """
 
-    gate: ClassVar[Gate] = CUTS
     timelines: list[bytes]
     chosen: bytes
     opens: list[OpenAtCut]
@@ -101,7 +83,6 @@ class CutRanks(Message):
 class DumpCut(Message):
     """A `Dump` of some timelines, ascending, as of a cut. Accepted entries count as chosen."""
 
-    gate: ClassVar[Gate] = CUTS
     cut: str
     dump: Dump
     timelines: list[bytes]

@@ -13,18 +13,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import pairwise
 from operator import attrgetter
-from typing import Annotated, ClassVar
 
 import msgspec
 
-from ..gates import Gate
 from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, split_item_key
 from ..timelines.deleted_spans import DeletedSpans, bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from .base import DELETE, ERASE, PUT, WIPE
-from .changes import DELETION_SUMMARIES
 
-MOST_SPANS: Annotated[int, DELETION_SUMMARIES] = 16
+MOST_SPANS = 16
 
 Entry = tuple[int, bytes, Sequence[bytes]]
 """Version, kinds and keys of a chosen entry. It has no keys if they are no longer known."""
@@ -32,8 +29,6 @@ Entry = tuple[int, bytes, Sequence[bytes]]
 
 class DeletedTimes(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
     """Entries up to `version` have deleted items from the time `first` to `first + width`: all, if it `is_whole`."""
-
-    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     version: int
     first: int
@@ -52,8 +47,6 @@ class DeletionSummary(msgspec.Struct, array_like=True, omit_defaults=True):
     last entry since then that may have deleted anything. `ranges`: entries whose spans `condense` has left out, since
     the timeline's deleted spans have them.
     """
-
-    gate: ClassVar[Gate] = DELETION_SUMMARIES
 
     through: int = 0
     spans: list[DeletedTimes] = []

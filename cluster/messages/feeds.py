@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP
 from ..timelines.packed_items import Item
 from .base import Message
@@ -35,8 +32,7 @@ class ReadFeed(Message):
     max_bytes: int = 0
 
 
-COUNTED_IDS = Gate(7)
-WITH_IDS: Annotated[int, COUNTED_IDS] = 2
+WITH_IDS = 2
 """A value of `ReadSpans.counted`, for `ReadSpan.with_ids`."""
 
 
@@ -56,7 +52,7 @@ class ReadSpan(Message):
     counted: bool
     timeout_ms: int
     own: bool = False
-    with_ids: Annotated[bool, COUNTED_IDS] = False
+    with_ids: bool = False
 
 
 class SpanPart(Message):

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
-from ..gates import Gate
 from .base import Message
 
-FEED_PIECES = Gate(7)
-
-MAX_PIECES: Annotated[int, FEED_PIECES] = 512  # timelines of a request, which a replica answers in one step
-MAX_PIECES_BYTES: Annotated[int, FEED_PIECES] = 256 << 10  # of the items in a response; a `Check` reads larger ones
+MAX_PIECES = 512  # timelines of a request, which a replica answers in one step
+MAX_PIECES_BYTES = 256 << 10  # of the items in a response; a `Check` reads larger ones
 
 
 class AskPieces(Message):
@@ -20,8 +15,6 @@ class AskPieces(Message):
     `others`: timelines whose pieces come from another replica. An `AskSame` follows, which needs them in the version
     cache.
     """
-
-    gate: ClassVar[Gate] = FEED_PIECES
 
     timelines: list[bytes]
     bounds: list[bytes]
@@ -39,8 +32,6 @@ class Pieces(Message):
     there is nothing older; a timestamp without an id if blocks come next. `places`, `counts`: uint32, the timelines
     with items. Those of each are newest first.
     """
-
-    gate: ClassVar[Gate] = FEED_PIECES
 
     chosen: bytes
     horizons: bytes

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
 
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
-from ..gates import Gate
 from ..keys import MIN_TIMESTAMP, digest_seed, is_internal, is_parts_table, main_table
 from ..node_names import node_name
 from ..support.calendar_years import YEAR_S, years_before
@@ -21,8 +18,6 @@ FORMAT = 3  # of this document and of the data folders; a node rejects a greater
 SCALED_FORMAT = 2  # of a cluster without `cold_placements`: its cold groups are on disks, and numbered from 0
 FIRST_FORMAT = 1  # of a cluster whose numbers of groups have never changed: earlier versions can serve it
 
-CHECKED_UNITS = Gate(7)  # tables can declare that they have no times, and the others refuse numbers in another unit
-VERSION_BASES = Gate(7)
 
 BEGINNING, COPYING = "beginning", "copying"
 
@@ -57,7 +52,7 @@ class TablePolicy(msgspec.Struct, frozen=True):
     idle_after: int = 0
     max_ahead: int = 0
     max_behind: int = 0
-    has_times: Annotated[bool, CHECKED_UNITS] = True
+    has_times: bool = True
 
     def expired_before(self, now_us: int) -> int:
         """Return the timestamp below which items are older than the retention; the least of all if there is none.
@@ -127,7 +122,7 @@ class Topology(msgspec.Struct, frozen=True):
     cold_placements: tuple[ColdPlacement, ...] = ()
     cluster_version: int = FIRST_CLUSTER_VERSION
     began_without_chunks: bool = False
-    version_bases: Annotated[dict[str, int], VERSION_BASES] = {}
+    version_bases: dict[str, int] = {}
 
     @property
     def digest_seed(self) -> int:

@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from ..carriers.base import Carrier
-from ..catalog.erasure_records import OUTSIDE_S, RECORDS_IN_FOLDERS, THE_ROUTER, erased_timeline, folders_timeline
+from ..catalog.erasure_records import OUTSIDE_S, THE_ROUTER, erased_timeline, folders_timeline
 from ..errors import TimeTierError, Unavailable
 from ..scripting.drive import drive
 from ..scripting.view import View
@@ -67,8 +67,6 @@ class ErasureKeeper:
 
     async def follow(self) -> float:
         """Make up for an erasure that has not called `spread`, and for folders that were away. Return the pause."""
-        if not RECORDS_IN_FOLDERS.is_open(self._state.settings.cluster_version):
-            return RETRY_S
         with suppress(Unavailable):  # an outage has its own alarm
             async with self._connect() as (view, carrier):
                 version = await drive(read_version(view, erased_timeline(view), view.settings.timeout_s), carrier)

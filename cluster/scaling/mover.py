@@ -22,7 +22,6 @@ from dataclasses import dataclass
 import msgspec
 
 from ..carriers.base import Carrier
-from ..gates import Gate
 from ..messages import ApplyRebalancing, Arrived, AskArrived, AskMoving, Message, MovingList, Pong, pack_u32
 from ..node_names import group_of
 from ..placement.rebalancing import FIRST_BATCH, Rebalancing, groups_of_moves, largest_batch, moving_buckets
@@ -32,7 +31,6 @@ from ..scripting.view import View
 from ..support.majority import majority_of
 from .placement_log import read_rebalancing, write_rebalancing
 
-HANDOVERS_BY_PAIRS = Gate(7)  # a replica of 0.8 may rejoin from peers that have both yet to copy a bucket
 LONGEST_SEAL_S = 1.0
 CALL_S = 1.0  # all queries are answered at once, and may be repeated
 COUNT_S = 3.0  # for a slice of a bucket's timelines, which is background work
@@ -102,7 +100,7 @@ class Mover:
         """Send a state to the groups that calls wait for, until a majority of each has applied it."""
         urgent = self._urgent_groups(rebalancing)
         groups = self._groups(rebalancing) if urgent is None else urgent
-        if len(urgent or ()) <= 2 or not HANDOVERS_BY_PAIRS.is_open(self._view.routing.topology.cluster_version):
+        if len(urgent or ()) <= 2:
             self._deadline = math.inf
         elif self._seal is None or rebalancing.version != self._seal.version + 1:
             self._deadline = self._view.now() + LONGEST_SEAL_S

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 from ..blocks.block import FileBuilder, checksum, encode_blocks
-from ..blocks.link import MAX_LINK_BYTES, WRITE_TIMES, Block, Link, encode_link
+from ..blocks.link import MAX_LINK_BYTES, Block, Link, encode_link
 from ..blocks.rows import Rows
 from ..blocks.striping import Striping
 from ..errors import TimeTierError, TooLarge, Unavailable, VersionConflict
@@ -138,10 +138,9 @@ class FileWriter:
         blocks: list[tuple[Block, bytes | None]] = []
         striping = self._stripings.setdefault(task.table, Striping(settings.stripes))
         sizes = settings.block_rows, settings.block_bytes
-        notes_written = WRITE_TIMES.is_open(self._run.view.routing.topology.cluster_version)
         for part in in_order(rows, sorted([*unread, *copied], key=_place_in_window)):
             if isinstance(part, Rows):
-                blocks += encode_blocks(part, bucket, *sizes, striping, notes_written=notes_written)
+                blocks += encode_blocks(part, bucket, *sizes, striping)
             else:
                 blocks.append((part, copied.get(part)))
         counts = Counter(rows.owners)

@@ -8,6 +8,6 @@ from .internal import Internal, kind_of
 _OF_KEYS = Internal.BATCHES, Internal.DROPS
 
 
-def is_backed_up(timeline: bytes, *, with_receipts: bool = True) -> bool:
+def is_backed_up(timeline: bytes) -> bool:
     """Return False for the store's own timelines, which describe one cluster, except those of idempotency keys."""
-    return not is_internal(table_in(timeline)) or (with_receipts and kind_of(timeline) in _OF_KEYS)
+    return not is_internal(table_in(timeline)) or kind_of(timeline) in _OF_KEYS

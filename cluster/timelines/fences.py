@@ -15,12 +15,8 @@ readers, so watches and consumers don't get it.
 from __future__ import annotations
 
 from random import Random
-from typing import Annotated
 
-from ..gates import Gate
 from ..keys import MAX_ID_BYTES, MIN_TIMESTAMP, item_key
-
-LOWERED_HORIZONS = Gate(7)  # earlier replicas would show an expiry to watches, and go by a horizon that is removed
 
 NO_GUARD = -1
 
@@ -28,7 +24,7 @@ NO_ITEM_KEY = item_key(MIN_TIMESTAMP, b"-" * (MAX_ID_BYTES + 1))
 """A key that no item can have, because its id is too long. Deleting it creates a log entry that changes nothing."""
 
 _PREFIX = b"\xf7\x02fence"  # `request_stamps.py` has the prefixes of other request ids
-_EXPIRY_PREFIX: Annotated[bytes, LOWERED_HORIZONS] = b"\xf7\x02gone"
+_EXPIRY_PREFIX = b"\xf7\x02gone"
 
 
 def new_fence_id(random: Random) -> bytes:

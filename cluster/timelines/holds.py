@@ -7,22 +7,17 @@ the workers or of the cluster. When the receipt would expire, each replica reads
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
-
 import msgspec
 
-from ..gates import Gate
 from .packed_items import Item
-from .request_stamps import HOLD, ID_BYTES, TAGS_AND_HOLDS, is_keyed
+from .request_stamps import HOLD, ID_BYTES, is_keyed
 
 _PIECE_BYTES = ID_BYTES - len(HOLD)
-_END: Annotated[bytes, TAGS_AND_HOLDS] = b"\x01"  # before the zeros that fill the last piece
+_END = b"\x01"  # before the zeros that fill the last piece
 
 
 class Hold(msgspec.Struct, array_like=True, frozen=True):
     """Lasts until the item `position` of a `timeline` reaches `version`, or its `record` has another `generation`."""
-
-    gate: ClassVar[Gate] = TAGS_AND_HOLDS
 
     timeline: bytes
     position: bytes

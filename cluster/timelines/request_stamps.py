@@ -19,20 +19,15 @@ All requests of an entry bring the same kinds. It lists their own ids, then the 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Annotated
-
-from ..gates import Gate
-
-TAGS_AND_HOLDS = Gate(7)
 
 LAST_STAMP = (1 << 32) - 1
 KEYED = b"\xf7\x03"  # begins the ids of requests with an idempotency key
 ALIAS = b"\xf7\x04"  # begins an alias in an entry
-TAG: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x05"
-HOLD: Annotated[bytes, TAGS_AND_HOLDS] = b"\xf7\x06"
+TAG = b"\xf7\x05"
+HOLD = b"\xf7\x06"
 ID_BYTES = 16
-TAG_KEY_BYTES: Annotated[int, TAGS_AND_HOLDS] = 12  # the start of a tag that does not depend on the content
-_NO_CONTENT: Annotated[bytes, TAGS_AND_HOLDS] = bytes(ID_BYTES - TAG_KEY_BYTES)
+TAG_KEY_BYTES = 12  # the start of a tag that does not depend on the content
+_NO_CONTENT = bytes(ID_BYTES - TAG_KEY_BYTES)
 _PLAIN = {(ID_BYTES, TAG, b""), (ID_BYTES, KEYED, b""), (2 * ID_BYTES, KEYED, TAG)}
 _MOST_ALIAS_BYTES = 32 * ID_BYTES
 STAMPED = b"\xf7\x01"  # ids of earlier releases are random, and must not be read as a time

@@ -12,10 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ..errors import InvalidRequest
-from ..gates import Gate
 from ..keys import is_internal, is_parts_table, table_in
-
-VERSION_JUMPS = Gate(7)
 
 ALL_TABLES = ""  # in the place of a table's name
 LEAST_BASE = 10**15  # writes alone take no timeline that far
@@ -38,14 +35,6 @@ def unused_version(known: int, now_us: int) -> int:
     If the clock is behind `known`, the result still depends on it, so that two restores of one backup differ.
     """
     return now_us if now_us > max(known, LEAST_BASE) else max(known, LEAST_BASE) + _LEAD + now_us % _LEAD
-
-
-def require_jumps(cluster_version: int) -> None:
-    """Raise InvalidRequest if a cluster may still return to a release that knows no jumps."""
-    if not VERSION_JUMPS.is_open(cluster_version):
-        raise InvalidRequest(
-            "a backup of another cluster can't be restored during an upgrade: run `timetier upgrade --finish` first"
-        )
 
 
 def with_base(bases: Mapping[str, int], table: str, base: int) -> dict[str, int]:

@@ -6,8 +6,7 @@ decides which attempt is applied.
 
 The request id is a hash of the key, its scope and the whole call. If the call's bytes depend on the table's unit, or on
 the order of sets and dicts, it also has an *alias* that does not (`call_digests.py`). A receipt with either answers the
-request, whatever its tag. Release 0.8 knows calls only by these two, so they are what its clients and receipts share
-with this one.
+request, whatever its tag. Receipts that release 0.8 has stored know calls only by these two.
 
 Each batch of `Table.write` has a key of its own for its id and alias. Its tags are made from the caller's key, and from
 the number of batches that each owner has had before (`idempotency/owner_turns.py`).
@@ -41,7 +40,7 @@ from ..placement.topology import Topology
 from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
 from ..timelines.holds import Hold
-from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, TAGS_AND_HOLDS, without_tag
+from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, without_tag
 from ..timelines.times import MICROSECONDS
 from .batch import version_conflict
 from .write_requests import PlainPuts, UnsureConflict, WriteRequest, are_versions, mutations_in, timelines_in
@@ -107,8 +106,7 @@ class IdempotencyKey(str):
         """Give the requests of a call, at most one for each timeline, their ids. Large values may be heads already."""
         request_id = self._id_for(requests)
         alias = self._alias_for(requests)
-        is_open = TAGS_AND_HOLDS.is_open(topology.cluster_version)
-        last_ids = self._last_ids(requests, topology.buckets) if is_open else []
+        last_ids = self._last_ids(requests, topology.buckets)
         if type(requests) is PlainPuts and self.refusal is None and not alias:
             requests.request_id, requests.tags = request_id, last_ids
             return requests

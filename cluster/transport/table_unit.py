@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, Protocol
 
 from ..errors import InvalidRequest
-from ..placement.topology import CHECKED_UNITS, TablePolicy
+from ..placement.topology import TablePolicy
 from ..timelines.times import is_digits
 
 _FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
@@ -29,28 +29,22 @@ _YEAR_S = 31_556_952
 class TablePolicies(Protocol):
     """What a client knows of the tables at present. It is replaced, and never changed."""
 
-    @property
-    def cluster_version(self) -> int: ...
-
     def policy(self, table: str) -> TablePolicy | None: ...
 
 
 class TableUnit(NamedTuple):
     """The unit in which a call converts its times: `per_second` of them make a second in the `table`.
 
-    `checks_deleted_spans`: the rule holds for their bounds. `checks_all`: it holds for all writes and bounds.
+    `is_checked`: the rule holds for its numbers.
     """
 
     table: str
     per_second: int
-    checks_deleted_spans: bool = False
-    checks_all: bool = False
+    is_checked: bool = False
 
     @classmethod
-    def of(cls, table: str, policy: TablePolicy, cluster_version: int) -> TableUnit:
-        """While an upgrade is unfinished no table can declare that it has no times. So only losses are refused then."""
-        checks_all = CHECKED_UNITS.is_open(cluster_version) or policy.retention > 0
-        return cls(table, policy.per_second, policy.has_times, policy.has_times and checks_all)
+    def of(cls, table: str, policy: TablePolicy) -> TableUnit:
+        return cls(table, policy.per_second, policy.has_times)
 
     @property
     def unchecked(self) -> TableUnit:
@@ -59,7 +53,7 @@ class TableUnit(NamedTuple):
 
     def refusal(self, name: str, given: Any) -> InvalidRequest | None:
         """Return the error if a valid argument is a bare number in another unit. `name`: of the argument or option."""
-        if given is None or not self.checks_all:
+        if given is None or not self.is_checked:
             return None
         if type(given) is not int:
             if hasattr(type(given), "__index__"):

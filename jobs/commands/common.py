@@ -65,7 +65,6 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 table_option = click.option(
     "--table", required=True, envvar="TIMETIER_TABLE", help="Name of the table; or set $TIMETIER_TABLE."
 )
-yes_option = click.option("--yes", is_flag=True, hidden=True, expose_value=False)  # release 0.8 asked about units
 
 
 class ByteRate(click.FloatRange):

@@ -20,7 +20,6 @@ from .common import (
     show,
     table_option,
     value_fields,
-    yes_option,
 )
 
 if TYPE_CHECKING:
@@ -155,7 +154,6 @@ def timeline(
 @click.option("--before", metavar="TIME", help="Delete all items older than this; with --since, those in between.")
 @click.option("--keep-last", type=int, metavar="N", help="Delete all but the newest N items.")
 @click.option("--must-exist", is_flag=True, help="If there is nothing to delete, write nothing and exit with status 1.")
-@yes_option
 @id_option
 @if_version_option
 @table_option

@@ -21,7 +21,6 @@ from .common import (
     progress,
     run_async,
     show,
-    yes_option,
 )
 
 if TYPE_CHECKING:
@@ -63,7 +62,6 @@ _BYTES_OF = {"merged_windows": "merged_bytes", "rewritten_files": "rewritten_byt
 @click.option("--take-over", is_flag=True, help="Start even if another run is active, which then stops.")
 @click.option("--check-files", is_flag=True, help="Check that all cold files in use exist, and remove the others.")
 @click.option("--purge", is_flag=True, help="Erase deleted, replaced and expired values from all files now.")
-@yes_option
 @cluster_options
 def sink(
     before: int | str | None,

@@ -621,7 +621,7 @@ def copies(seed: int) -> Plan:
 def expiring_watchers(seed: int) -> Plan:
     """Clients watch timelines whose items expire, on replicas that may not know that yet."""
     plan = retention(seed)
-    return replace(plan, shape=replace(plan.shape, follows=True, takes_expired=seed % 2 == 0))
+    return replace(plan, shape=replace(plan.shape, follows=True))
 
 
 def datasets(seed: int) -> Plan:

@@ -77,7 +77,6 @@ class Shape:
     groups: int = 1
     flight_entries: int = 2  # minimum number of entries of one step that are sent together
     retention_us: int = 0  # 0: nothing expires
-    takes_expired: bool = False  # as before an upgrade is finished, replicas take items below the horizon
     grows: bool = False  # buckets move between one and two groups
     cold_grows: bool = False  # blocks move between one and two cold groups
     follows: bool = False  # clients watch all timelines

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ...keys import bucket_of, timeline_digest
-from ...messages import FEED_PIECES, AskPieces, AskVersions, Message, Pieces, unpack_i64, unpack_u32
+from ...messages import AskPieces, AskVersions, Message, Pieces, unpack_i64, unpack_u32
 from ...scripting.effects import Call, CallFailed, Script
 from ...scripting.health.suspicion import Suspicion
 from ...support.counters import Counters
@@ -58,10 +58,6 @@ class PieceReader:
         self._suspicion = suspicion
         self._timeouts = timeouts
         self._counters = counters
-
-    @property
-    def is_allowed(self) -> bool:
-        return FEED_PIECES.is_open(self._planner.routing.topology.cluster_version)
 
     def read(self, query: PieceQuery, left_s: float, *, will_stay: bool) -> Script[dict[Place, CachedPage]]:
         """Return the pieces that were found. Newest ones have labels, and the replicas are ready for their proof.

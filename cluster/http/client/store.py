@@ -60,7 +60,6 @@ from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
-from ...timelines.request_stamps import TAGS_AND_HOLDS
 from ...transport.keyed_writes import IdempotencyKey
 from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
@@ -108,7 +107,6 @@ class _Policies:
 
     def __init__(self, facts: types.TokenFacts) -> None:
         self.facts = facts
-        self.cluster_version = facts.cluster_version
 
     def policy(self, table: str) -> TablePolicy | None:
         policy = self.facts.policies.get(table, self.facts.default_policy)
@@ -349,7 +347,7 @@ class RemoteStore(TableStore):
             return outcome
         path = _path_of(request.timeline, "")
         if request.kinds[0] == ERASE and (any(span := span_of(request.keys[0])) or request.keep_last):
-            bounds = {**_lower(span[0]), "before": _before(span[1]), "any_unit": "true"}  # that one is for release 0.8
+            bounds = {**_lower(span[0]), "before": _before(span[1])}
             path = _path_of(request.timeline, "/items", **bounds, keep_last=request.keep_last or UNSET)
             if request.keep_last and key is None:
                 # Try a dry run first. With an idempotency key, even a deletion of nothing would create a version.
@@ -402,7 +400,7 @@ class RemoteStore(TableStore):
 
     async def _apply(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         body = types.BatchBody(list(map(partial(_operation, request), request.kinds, request.keys, request.values)))
-        path = _path_of(request.timeline, "/batch", any_unit="true")  # for release 0.8
+        path = _path_of(request.timeline, "/batch")
         applied = await self._write(request, key, "POST", path, types.Applied, body, if_version=request.if_version)
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
         self._forward_warnings(request, applied.warnings)
@@ -412,8 +410,6 @@ class RemoteStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         """Write the requests of one table call. They must differ only in their timelines and items."""
-        if key is not None and key.whole and not TAGS_AND_HOLDS.is_open(self._policies.cluster_version):
-            key = key.with_(whole=None, turns={})  # a gateway of release 0.8 would refuse `turns`
         return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
 
     async def _write_batch(
@@ -668,7 +664,7 @@ def _before(key: bytes) -> str | UnsetType:
 
 
 def _lower(key: bytes) -> dict[str, Any]:
-    """Invert `bounds.after_key`, which gateways of release 0.8 understand too, or else `bounds.since_key`."""
+    """Invert `bounds.after_key`, or else `bounds.since_key`."""
     if not key:
         return {}
     if key == timestamp_floor(MAX_TIMESTAMP + 1):

@@ -87,7 +87,7 @@ class CatchUp:
         needs = 0 if is_system(key) else self.core.timeline(system_timeline(bucket_of(key))).chosen
         recent = [] if following else self.recent_records(timeline, version)
         ids = [(entry, record.request_ids) for entry, record in recent]
-        tells_deletions = not following and has_summary(self.core, timeline)
+        tells_deletions = not following and has_summary(timeline)
         deletions = summary_to(self.core, timeline, version, last=recent) if tells_deletions else b""
         left_out = [] if following else self.core.ids.older(timeline, version)
         exact = version == timeline.chosen

@@ -43,7 +43,7 @@ def put_state(core: Core, timeline: Timeline, incoming: IncomingState, now_us: i
     elif incoming.wiped != timeline.wiped or incoming.deleted_spans != timeline.deleted_spans:
         _add_task(core, key, incoming.version)
     timeline.forgotten = max(timeline.forgotten, incoming.forgotten)
-    if has_summary(core, timeline):
+    if has_summary(timeline):
         timeline.deletions = later_summary(timeline.deletions, incoming.deletions)
     timeline.checked = 0
     timeline.written = max(timeline.written, now_us)

@@ -59,11 +59,10 @@ class _Watcher:
     `reply_id`: of its waiting request, 0 for none. `due`: when that is answered in any case, else when it is forgotten.
     """
 
-    __slots__ = ("due", "follows_jumps", "name", "news", "reply_id", "sent")
+    __slots__ = ("due", "name", "news", "reply_id", "sent")
 
-    def __init__(self, name: bytes, follows_jumps: bool) -> None:
+    def __init__(self, name: bytes) -> None:
         self.name = name
-        self.follows_jumps = follows_jumps
         self.sent: dict[bytes, int] = {}
         self.news: dict[bytes, None] = {}
         self.reply_id = 0
@@ -119,7 +118,7 @@ class Watchers:
             self._core.reply(reply_id, WatchedChanges([]))
             return
         if watcher is None:
-            watcher = self._watchers[message.watcher] = _Watcher(message.watcher, message.follows_jumps)
+            watcher = self._watchers[message.watcher] = _Watcher(message.watcher)
         self._answer(watcher, now)  # the request before
         for key, chosen, version in zip(message.timelines, found, versions, strict=True):
             self._set(watcher, key, chosen, version)
@@ -217,7 +216,7 @@ class Watchers:
                 if not step.has_time:
                     break
                 try:
-                    changes = step.read(key, watcher.sent[key], follows_jumps=watcher.follows_jumps)
+                    changes = step.read(key, watcher.sent[key])
                 except Exception as error:
                     self._core.isolate(key, error)
                     changes = TimelineChanges(key, MISPLACED, 0, [])  # the watcher goes to another replica
@@ -281,7 +280,7 @@ class LogStep:
         """Whether the step may continue."""
         return self.entries < ENTRIES_PER_STEP and self.size < BYTES_PER_STEP
 
-    def read(self, key: bytes, version: int, *, follows_jumps: bool = True) -> TimelineChanges | None:
+    def read(self, key: bytes, version: int) -> TimelineChanges | None:
         """Return what follows a version of a timeline: some entries at least, None if there are none."""
         core = self._core
         self.entries += 1
@@ -290,7 +289,7 @@ class LogStep:
         timeline = core.timeline(key)
         if version >= timeline.chosen:
             return None
-        if version < timeline.floor and follows_jumps:
+        if version < timeline.floor:
             version = place_in_log(core, timeline, version)
         if version < timeline.floor:
             return TimelineChanges(key, STALE, timeline.floor, [])

@@ -30,7 +30,6 @@ class Core(ReplicaState):
         self.journal = Journal(self)
         self.trim_queue = TrimQueue(self, self.journal)
         self.held_versions = HeldVersions(self)
-        self.summarizes_deletions = False  # whether `DELETION_SUMMARIES` is open
         self.bases = VersionBases({})  # as in the topology
         self.links_dropped = 0  # how often tombstones of system timelines were dropped
         self.sink_bounds = SinkBounds(self)

@@ -20,14 +20,14 @@ _Entry = tuple[int, Record]  # a chosen record with its version
 _BYTES_WITHOUT_SPANS = 8  # a summary of up to this size is not worth condensing
 
 
-def has_summary(core: Core, timeline: Timeline) -> bool:
+def has_summary(timeline: Timeline) -> bool:
     """Return whether a timeline's summary is stored and sent. Nobody consumes the links of a bucket."""
-    return core.summarizes_deletions and not is_system(timeline.key)
+    return not is_system(timeline.key)
 
 
 def with_records(core: Core, timeline: Timeline, records: Iterable[_Entry], earlier: bytes = b"") -> bytes:
     """Return a timeline's summary with some records, which are about to go. `earlier`: the last result, if any."""
-    if not has_summary(core, timeline):
+    if not has_summary(timeline):
         return timeline.deletions
     summary = DeletionSummary.decode(earlier or timeline.deletions)
     summary.add(_entries(records))

@@ -22,7 +22,6 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
-from typing import Annotated
 
 import msgspec
 
@@ -34,7 +33,6 @@ from ...timelines.request_stamps import (
     HOLD,
     KEYED,
     TAG,
-    TAGS_AND_HOLDS,
     has_holds,
     keyed_id_of,
     sought_ids,
@@ -67,7 +65,7 @@ class Receipt(msgspec.Struct, array_like=True, gc=False):
     effect: int
     request_ids: list[bytes]
     appended: list[bytes]
-    renewed_us: Annotated[int, TAGS_AND_HOLDS] = 0
+    renewed_us: int = 0
 
     def lasts_beyond(self, until_us: int) -> bool:
         """Return whether it counts when receipts have expired up to this time."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ...messages import CONFLICT, EARLIER_OUTCOMES, NO_BALLOT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
+from ...messages import CONFLICT, NO_BALLOT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.receipts import CHANGED_NOTHING, DELETED_ONE
@@ -12,7 +12,6 @@ from ..state.timeline import Timeline, Waiter, WaitingMessage
 from .appends import Appends
 
 NOBODY = -1  # reply id of a job without a caller
-_AS_EARLIER = bytes.maketrans(bytes(EARLIER_OUTCOMES), bytes(EARLIER_OUTCOMES.values()))
 
 
 class Answers:
@@ -85,7 +84,6 @@ class Answers:
     def _reply(self, job: WaitingMessage) -> None:
         if job.reply_id != NOBODY:
             outcomes, versions = bytes(job.outcomes), pack_i64(job.versions)
-            earlier = outcomes.translate(_AS_EARLIER)
-            rest = job.appended or [], job.popped or {}, job.differed or [], b"" if earlier == outcomes else outcomes
-            answer = Settled(outcomes, versions) if job.settle else Written(earlier, versions, *rest)
+            rest = job.appended or [], job.popped or {}, job.differed or []
+            answer = Settled(outcomes, versions) if job.settle else Written(outcomes, versions, *rest)
             self.core.reply(job.reply_id, answer, job.after)

@@ -34,10 +34,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cache
 from itertools import chain, compress, islice
-from typing import Annotated
 
 from ...keys import MAX_ID_BYTES, MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, item_key, split_item_key, timestamp_floor
-from ...messages import ERASE, ITEMS_AHEAD, PUT, WIPE, Ballot
+from ...messages import ERASE, PUT, WIPE, Ballot
 from ...timelines.request_stamps import is_keyed
 from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
@@ -51,7 +50,7 @@ MARK = b"~"
 TIMESTAMP_BYTES, UNIT_BYTES = 8, 4  # length of a time in a request: a timestamp, or the units per second of the clock
 MOST_PER_SECOND = 1_000_000_000
 MOST_AHEAD_US = 7 * 86_400_000_000
-FOLLOWS_CLOCK: Annotated[bytes, ITEMS_AHEAD] = b".c"
+FOLLOWS_CLOCK = b".c"
 _END = item_key(0)[TIMESTAMP_BYTES:]  # of an item key
 _FEW_INSTANTS, _ROWS_PER_SCAN = 16, 10
 _HIDDEN_ROWS = 2_000  # hidden rows that one slice of a search passes

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from ...blocks.link import decode_horizon, horizon_key
 from ...errors import TimeTierError
 from ...keys import MAX_TIMESTAMP, MIN_TIMESTAMP, bucket_of, system_timeline, timestamp_floor
-from ...messages import APPEND, CLOCK_TOLERANCE_US, EXPIRED, EXPIRED_WRITES, PUT, UNAVAILABLE, Horizons, Write
+from ...messages import APPEND, CLOCK_TOLERANCE_US, EXPIRED, PUT, UNAVAILABLE, Horizons, Write
 from ...placement.topology import TablePolicy, Topology
 from ..state.core import Core
 from ..state.expiry import Settle
@@ -52,8 +52,6 @@ class ExpiredWrites:
 
     def update(self, topology: Topology) -> None:
         """Take the current policies of the tables."""
-        if not EXPIRED_WRITES.is_open(topology.cluster_version):
-            return
         before, self._topology = self._topology, topology
         if before is not None and (before.tables, before.default_table) == (topology.tables, topology.default_table):
             return

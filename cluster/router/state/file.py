@@ -9,7 +9,7 @@ import contextlib
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -23,7 +23,7 @@ from ...placement.cold_rebalancing import ColdRebalancing
 from ...placement.rebalancing import Rebalancing
 from ...placement.static_map import load_map
 from ...placement.static_map.map import StaticMap
-from ...placement.topology import FIRST_FORMAT, FORMAT, VERSION_BASES, Restoring
+from ...placement.topology import FIRST_FORMAT, FORMAT, Restoring
 from ...support.durable_file import write_durably
 from ...version import FIRST_CLUSTER_VERSION, why_too_old
 from .changes import Changes
@@ -80,7 +80,7 @@ class StoredState(msgspec.Struct):
     gateways: int | None = None  # per zone, as set by `timetier scale`; None: as configured
     cluster_version: int = FIRST_CLUSTER_VERSION
     began_without_chunks: bool = False  # see `Topology`
-    version_bases: Annotated[dict[str, int], VERSION_BASES] = {}  # see `Topology`
+    version_bases: dict[str, int] = {}  # see `Topology`
 
 
 class _File(msgspec.Struct):

@@ -16,7 +16,7 @@ from ...placement.static_map import load_map
 from ...placement.topology import BEGINNING, COPYING, Restoring, Topology
 from ...support.durable_file import write_durably
 from ...support.own_folder import OwnFolder
-from ...timelines.version_bases import require_jumps, with_base
+from ...timelines.version_bases import with_base
 from ...version import CLUSTER_VERSION
 from .file import MAP_FILE, StateCopy, StoredState, find_map, from_copy, in_folder, read_map, read_state, state_path
 from .nodes import NodeRegistry, places_of
@@ -169,7 +169,6 @@ class RouterState:
 
     def raise_version_base(self, table: str, base: int) -> bool:
         """Let a table's next versions lie above `base`. Return whether that is a change. Raises InvalidRequest."""
-        require_jumps(self.store.data.cluster_version)
         bases = with_base(self.store.data.version_bases, table, base)
         if bases == self.store.data.version_bases:
             return False

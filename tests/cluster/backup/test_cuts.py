@@ -23,14 +23,12 @@ from timetier.cluster.backup.table_items import TableItems
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
 from timetier.cluster.carriers.base import CallError
-from timetier.cluster.errors import InvalidRequest, Unavailable
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import bucket_of, item_key, split_item_key, timeline_key
 from timetier.cluster.messages import (
     AskCutRanks,
     BeginCut,
-    Dump,
     DumpCut,
-    Dumped,
     FileRead,
     Pong,
     PrepareCut,
@@ -420,26 +418,17 @@ def test_a_nearly_full_disk_is_backed_up_but_keeps_no_files_for_that(tmp_path: P
     play(tmp_path, steps, storage_replicas=1)
 
 
-# ---------------------------------------------------------------- during an upgrade
-
-
-def test_a_majority_of_this_release_suffices_and_the_command_of_0_8_works_until_the_finish(tmp_path: Path) -> None:
+def test_a_majority_suffices(tmp_path: Path) -> None:
     async def steps(cluster):
-        earlier, as_of_0_8 = {"storage-0-0"}, Dump(bytes(4), 1 << 20, known=b"")
+        absent = {"storage-0-0"}
 
         async def before(node, message):
-            if node in earlier and "Cut" in type(message).__name__:
+            if node in absent and "Cut" in type(message).__name__:
                 raise CallError("the connection ended", sent=True)
 
         assert (await back_up(cluster, before))[0] == FILLED
-        earlier.add("storage-0-1")
-        with pytest.raises(Unavailable, match="complete `timetier upgrade`"):
+        absent.add("storage-0-1")
+        with pytest.raises(Unavailable, match="no majority of storage group 0 takes part"):
             await back_up(cluster, before, "two")
-        answer = await cluster.client.call("storage-0-2", as_of_0_8, 5)
-        assert isinstance(answer, Dumped) and len(answer.states) >= len(OWNERS)
-        assert not any(state.fingerprint for state in answer.states)
-        cluster.change_topology(cluster_version=7)
-        with pytest.raises(InvalidRequest, match="the release that its nodes run"):
-            raise_failure(await cluster.client.call("storage-0-2", Dump(bytes(4), 1 << 20, known=b""), 5))
 
-    play(tmp_path, steps, cluster_version=6)
+    play(tmp_path, steps)

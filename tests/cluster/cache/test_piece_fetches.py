@@ -8,14 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 from fakes.cache_node import ModelNode
-from fakes.storage_model import key_of, topology
+from fakes.storage_model import key_of
 from support import virtual_time
 from support.read_answers import travelled
 from timetier.cluster.cache.piece_fetches import MAX_FETCHES
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import (
-    FEED_PIECES,
     MAX_PIECES,
     AskPieces,
     Check,
@@ -142,20 +141,6 @@ def test_pieces_count_towards_the_limits_of_the_node() -> None:
         node.network.heal()
         assert await first == [229, 228, 227]
         assert node.gauge("answer_bytes") == 0
-        await node.service.stop()
-
-    virtual_time.run(main())
-
-
-def test_no_pieces_are_asked_for_until_the_upgrade_is_finished() -> None:
-    async def main() -> None:
-        node = Node()
-        node.service.update(msgspec.structs.replace(topology(), epoch=2, cluster_version=FEED_PIECES.since - 1))
-        assert await node.times(OWNERS[:30], limit=40) == [*range(229, 199, -1), *range(129, 119, -1)]
-        assert not node.sent(AskPieces)
-        node.service.update(msgspec.structs.replace(topology(), epoch=3))
-        assert await node.times() == [259, 258, 257]
-        assert node.fetched() == sorted(OWNERS[30:])
         await node.service.stop()
 
     virtual_time.run(main())

@@ -360,20 +360,6 @@ def test_what_a_drop_leaves_while_a_replica_is_down_the_sink_finishes(tmp_path: 
 
 
 @pytest.mark.medium
-def test_nothing_is_lowered_before_an_upgrade_is_finished(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        await expire_by_a_mistake(cluster)
-        cluster.change_policy(retention=0)
-        cluster.change_topology(cluster_version=6)
-        assert (await cluster.sink()).errors == []
-        with pytest.raises(Unavailable, match="upgrade --finish"):
-            await cluster.run(lower_horizon(cluster.store.view, "t"))
-        assert (await cluster.store.drop_table("t")).expired_before is not None
-
-    play(tmp_path, steps)
-
-
-@pytest.mark.medium
 def test_a_restore_counts_what_has_expired_and_fails_until_an_outdated_horizon_is_lowered(tmp_path: Path) -> None:
     async def steps(cluster: ClockedCluster) -> None:
         async def restore() -> TableRestoreReport:

@@ -133,17 +133,6 @@ def test_a_token_erases_from_its_own_tables_and_learns_of_no_others(tmp_path):
     play(tmp_path, steps)
 
 
-def test_tables_can_be_chosen_only_after_the_upgrade(tmp_path):
-    async def steps(cluster):
-        await cluster.table.put("ann", 1, b"x")
-        cluster.change_topology(cluster_version=6)
-        with pytest.raises(timetier.InvalidRequest, match="upgrade --finish"):
-            await cluster.store.erase_owner("ann", tables=["t"])
-        assert await cluster.store.erase_owner("ann") == {"t": 1}
-
-    play(tmp_path, steps)
-
-
 def test_a_record_of_chosen_tables_remembers_the_erasure_in_all_that_it_replaces(tmp_path):
     async def steps(cluster):
         for tables, last_of_all in [(["t"], 0), (None, 4), (["t"], 4), (["t"], 4)]:

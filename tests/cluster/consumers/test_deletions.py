@@ -16,6 +16,7 @@ from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.consumers import portions, sweeps
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages.deletion_summary import DeletionSummary
+from timetier.cluster.replica.state import past_deletions
 
 pytestmark = pytest.mark.medium
 OLD = NOW_US - 100 * DAY_US
@@ -257,16 +258,16 @@ def test_a_log_that_turns_up_during_a_sweep_brings_nothing_back(tmp_path, monkey
     play(tmp_path, main)
 
 
-def test_deletions_that_an_earlier_release_has_cut_from_the_log_reach_the_copy(tmp_path):
+def test_deletions_that_an_earlier_release_has_cut_from_the_log_reach_the_copy(tmp_path, monkeypatch):
     async def main(cluster):
         mirror = Mirror(cluster)
-        cluster.change_topology(cluster_version=6)
+        monkeypatch.setattr(past_deletions, "has_summary", lambda timeline: False)
         await fill(cluster, ["ann"])
         await mirror.catch_up()
         await cluster.table.delete("ann", OLD + 3)
         await stay_away(cluster)
-        assert not any(timeline.deletions for timeline in stored(cluster, "ann")), "the earlier release can return"
-        cluster.change_topology(cluster_version=7)
+        assert not any(timeline.deletions for timeline in stored(cluster, "ann")), "as 0.8 has stored it"
+        monkeypatch.undo()
         await mirror.catch_up()
         await mirror.check()
         assert set(mirror.kinds("ann")) == {"clear_range"}

@@ -15,13 +15,13 @@ import pyarrow.compute as pc
 import pytest
 from clusters.storage_cluster import NUMBERS
 from clusters.sync_tiers import TiersInThread, tiers_in_thread
-from timetier.cluster.blocks.link import WRITE_TIMES
+from msgspec.structs import replace
+from timetier.cluster.blocks.block import EncodedBlock, encode_blocks
 from timetier.cluster.datasets import live_blocks, whole_table
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.table_dataset import TableDataset
 from timetier.cluster.datasets.whole_table import Selection, TableScan
-from timetier.cluster.gates import Gate
-from timetier.cluster.messages import AskItems, AskOverlay, AskOwners, Message
+from timetier.cluster.messages import AskItems, AskOwners, Message
 from timetier.cluster.replica.queries import busy_timelines, overlays
 from timetier.cluster.sink import file_writer
 
@@ -31,7 +31,6 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:timestamp=:Us
 
 TIMESTAMP, WRITTEN = pc.field("timestamp"), pc.field("written")
 HOUR_US = 3_600_000_000
-CLOSED = Gate(1_000)
 
 
 @pytest.fixture
@@ -105,6 +104,11 @@ def test_blocks_with_many_rows_of_busy_owners_are_read_once(tiers: TiersInThread
     assert cost(TIMESTAMP >= 0) == (122, 2, 6)
 
 
+def without_write_times(*arguments: Any) -> list[EncodedBlock]:
+    """Encode blocks as releases up to 0.8 did."""
+    return [EncodedBlock(replace(block, written=None), data) for block, data in encode_blocks(*arguments)]
+
+
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
     tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -133,7 +137,7 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
             elif items := table.timeline(owner).items:
                 table.delete(owner, choose.choice(items).timestamp)
         if step % 3 == 1:
-            monkeypatch.setattr(file_writer, "WRITE_TIMES", CLOSED if step < 5 else WRITE_TIMES)
+            monkeypatch.setattr(file_writer, "encode_blocks", without_write_times if step < 5 else encode_blocks)
             tiers.quiesce()
             tiers.sink(before=choose.randrange(20, 41) * STEP)
             tiers.quiesce()
@@ -185,16 +189,3 @@ def test_blocks_that_are_replaced_during_the_scan_give_each_item_once(
         tiers.quiesce()
         tiers.sink()
     assert rows_of([first, *batches]) == rows and resumed == [True]
-
-
-def test_before_an_upgrade_is_finished_no_filter_is_sent(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(whole_table, "FILTERED_SCANS", CLOSED)
-    fill(tiers)
-    since = now_us()
-    tiers.table().put("late", 0, b"new")
-
-    async def before(_node: str, message: Message) -> None:
-        assert not isinstance(message, AskOverlay) and getattr(message, "written", None) is None
-
-    found = watched(tiers, before).batches(Selection(written=(since, now_us())))
-    assert rows_of(found) == {("late", 0, b""): b"new"}

@@ -170,17 +170,6 @@ def test_each_bucket_of_a_batch_needs_only_its_own_two_groups(tmp_path, group, f
     play(tmp_path, steps, storage_groups=2, storage_replicas=3)
 
 
-def test_a_batch_moves_as_a_whole_until_the_upgrade_is_finished(tmp_path):
-    async def steps(cluster):
-        owner = (await owners_by_pair(cluster))[0, 2][0]
-        async with down_at_seal(cluster, 1, batch=8, mover_dies=True):
-            await asyncio.sleep(5)
-            assert not cluster.topology.growth.moved
-        assert await cluster.table.put(owner, 2, b"back") == 2
-
-    play(tmp_path, steps, storage_groups=2, cluster_version=6)
-
-
 def test_a_new_group_that_lacks_buckets_still_tells_its_other_changes(tmp_path):
     async def steps(cluster):
         table, pairs = cluster.table, await owners_by_pair(cluster)

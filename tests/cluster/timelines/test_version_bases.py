@@ -9,9 +9,7 @@ from timetier.cluster.timelines.version_bases import (
     ALL_TABLES,
     LEAST_BASE,
     MOST_BASES,
-    VERSION_JUMPS,
     VersionBases,
-    require_jumps,
     unused_version,
     with_base,
 )
@@ -33,8 +31,6 @@ def test_bases_never_fall_and_are_bounded() -> None:
     assert with_base(many, "one more", NOW_US) == {ALL_TABLES: NOW_US + MOST_BASES - 1}
     with pytest.raises(InvalidRequest, match="check the clocks"):
         with_base({}, "t", 2**53)
-    with pytest.raises(InvalidRequest, match="--finish"):
-        require_jumps(VERSION_JUMPS.since - 1)
 
 
 def test_only_timelines_of_applications_jump() -> None:

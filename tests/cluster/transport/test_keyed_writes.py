@@ -15,7 +15,6 @@ from clusters.in_process import InProcessCluster, small_config
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster, topology
 from fakes.client_model import PATIENT, FixedSource
-from msgspec.structs import replace
 from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
@@ -35,7 +34,7 @@ from timetier.cluster.errors import (
 from timetier.cluster.http.schema.idempotency_header import parse_key
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of, timeline_key
 from timetier.cluster.scripting.view import ClientSettings
-from timetier.cluster.transport.keyed_writes import IdempotencyKey, write_one_once
+from timetier.cluster.transport.keyed_writes import IdempotencyKey, OnceKey, write_one_once
 from timetier.cluster.transport.write_requests import UnsureConflict
 
 KEPT = 8  # request_id_entries, log_keep_entries
@@ -178,20 +177,24 @@ def test_a_replica_that_lags_gives_no_conflict_in_the_place_of_the_first_answer(
     asyncio.run(body())
 
 
+def leave_out_tags(patch: pytest.MonkeyPatch) -> None:
+    """Let keyed writes leave the receipts that those of release 0.8 have left."""
+    for kind in (IdempotencyKey, OnceKey):
+        patch.setattr(kind, "_last_ids", lambda *_: [])
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("versions", [(6, 7), (7, 6)], ids=str)
-def test_clients_with_and_without_tags_recognise_the_calls_of_each_other(tmp_path: Path, versions: Any) -> None:
+def test_receipts_without_tags_answer_the_same_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def body() -> None:
-        async with two_stores(tmp_path) as (cluster, _, _):
-            answers = []
-            for version in versions:
-                topology = replace(cluster.topology, cluster_version=version)
-                carrier = cluster.network.carrier(f"of version {version}")
-                async with AsyncStore(carrier, topology, FixedSource(), settings=PATIENT) as store:
-                    answers.append(
-                        (await answers_of_all_writes(store.table("t")), await store.table("t").timeline("bob"))
-                    )
-            assert answers[0] == answers[1]
+        async with two_stores(tmp_path) as (_, first, second):
+
+            async def answers_through(table: AsyncTable) -> object:
+                return await answers_of_all_writes(table), await table.timeline("bob")
+
+            with monkeypatch.context() as patch:
+                leave_out_tags(patch)
+                answers = await answers_through(first)
+            assert await answers_through(second) == answers
 
     asyncio.run(body())
 

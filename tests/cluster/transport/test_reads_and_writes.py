@@ -12,6 +12,7 @@ from support.client_settings import client_settings
 from timetier.cluster.errors import (
     Corrupt,
     InvalidRequest,
+    KeyReused,
     OutcomeUnknown,
     TimeTierError,
     TooLarge,
@@ -23,6 +24,7 @@ from timetier.cluster.messages import (
     CONFLICT,
     CORRUPT,
     INVALID,
+    KEY_REUSED,
     MISPLACED,
     OK,
     PUT,
@@ -429,6 +431,11 @@ def test_messages_stay_below_their_limits_of_bytes_and_items() -> None:
 def test_an_answer_with_the_wrong_number_of_outcomes_is_not_believed() -> None:
     for unfit in (written((OK, 1), (OK, 2)), Written(b"\x00", b""), Written(b"", pack_i64([1]))):
         assert Hand().write(in_turn(unfit, written((OK, 8)))) == 8
+
+
+def test_the_exact_refusal_of_a_node_of_0_9_counts() -> None:
+    answer = Written(bytes((INVALID,)), pack_i64([3]), refusals=bytes((KEY_REUSED,)))
+    assert isinstance(Hand().write(in_turn(answer)), KeyReused)
 
 
 def test_a_request_id_given_by_the_caller_is_used() -> None:

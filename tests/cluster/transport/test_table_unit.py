@@ -14,7 +14,6 @@ from support.waiting import until
 from timetier import Batch, InvalidRequest, Put
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.http.client import store as remote_store
-from timetier.cluster.placement.topology import CHECKED_UNITS
 from timetier.cluster.transport.table_unit import TableUnit
 from timetier.jobs.loading.load import load_file
 from timetier.jobs.loading.options import TimeOptions
@@ -62,13 +61,13 @@ def set_policy(local, name, **changes):
     until(is_known, "the gateway has the policy")
 
 
-def unit_of(cluster_version: int = CHECKED_UNITS.since, **policy: str) -> TableUnit:
-    return TableUnit.of("t", TableConfig.model_validate(policy).policy(), cluster_version)
+def unit_of(**policy: str) -> TableUnit:
+    return TableUnit.of("t", TableConfig.model_validate(policy).policy())
 
 
 @pytest.mark.parametrize(("own", "other"), list(itertools.permutations(UNITS, 2)))
 def test_a_refusal_names_both_units_and_the_number_to_pass(own, other):
-    number, unit = NOW_S * UNITS[other], TableUnit("t", UNITS[own], checks_all=True)
+    number, unit = NOW_S * UNITS[other], TableUnit("t", UNITS[own], is_checked=True)
     for given in (number, np.int64(number), str(number)):
         wanted = f"counts {own}. If it is in {other} (2025-12-17), pass {NOW_S * UNITS[own]}, or a date"
         assert wanted in str(unit.refusal("timestamp", given))
@@ -76,15 +75,9 @@ def test_a_refusal_names_both_units_and_the_number_to_pass(own, other):
 
 @pytest.mark.parametrize("per_second", UNITS.values())
 def test_counters_and_right_times_pass(per_second):
-    unit = TableUnit("t", per_second, checks_all=True)
+    unit = TableUnit("t", per_second, is_checked=True)
     for number in (-NOW_S, 0, 1, 900_000_000, NOW_S * per_second, 4_000_000_000 * per_second, 2**63 - 1, -(2**63)):
         assert unit.refusal("timestamp", number) is None
-
-
-def test_until_an_upgrade_is_finished_only_what_would_lose_items_is_refused():
-    """No table can declare yet that its timestamps are no times."""
-    assert unit_of(6)[2:] == (True, False)
-    assert unit_of(6, retention="1y")[2:] == unit_of()[2:] == (True, True)
 
 
 def test_a_number_in_another_unit_is_refused_in_writes_bounds_and_deletions(table):

@@ -148,7 +148,6 @@ def test_the_drill(ray_session: None, local_ray: LocalRay, tmp_path: Path) -> No
         assert table.put(OWNERS[4], 99, b"yes", if_version=version) > 10**15
         with table.watch(OWNERS[4], after=version + 1) as changes:
             assert next(changes).kind == "restart", "only the lost cluster can have given this version"
-        assert shell.run(NEW, "restore", "--trust-versions") == {"versions_trusted": True}
         with table.watch(OWNERS[4], after=version) as changes:
             assert next(changes).value == b"yes"
         assert shell.run(NEW, "sink", "--table", "commits", "--before", "30", "--by-event-time")["errors"] == []

@@ -26,7 +26,7 @@ NAMESPACE = "test-object-store"
 TABLE = "events"
 OWNERS = [f"owner-{number}" for number in range(12)]
 ITEMS, OLD = 30, 20  # of each owner; those that sink
-SINK = ("sink", "--table", TABLE, "--by-event-time", "--yes", "--before")
+SINK = ("sink", "--table", TABLE, "--by-event-time", "--before")
 
 
 def value_of(owner: str, at: int) -> str:

@@ -92,9 +92,9 @@ def test_a_deletion_says_each_time_what_was_there(store: timetier.LocalStore, ru
     store.table("t").put_many([("alice", at, b"x") for at in range(1, 7)])
     for what in ("Alice --all", "Alice --all", "alice 9", "alice --before 1", "alice --keep-last 6"):
         before = store.table("t").timeline(what.split()[0]).version
-        assert "nothing was deleted" in run(f"delete --table t {what} --must-exist --yes", 1)
+        assert "nothing was deleted" in run(f"delete --table t {what} --must-exist", 1)
         assert store.table("t").timeline(what.split()[0]).version == before
-        assert "nothing was deleted" in run(f"delete --table t {what} --yes")
+        assert "nothing was deleted" in run(f"delete --table t {what}")
     for what, said in {"6": "1 item", "--keep-last 3": "2 items", "--all": "3 items"}.items():
         assert f"deleted {said} version" in run(f"delete --table t alice {what} --must-exist")
 

@@ -75,7 +75,7 @@ def test_what_is_no_time_is_an_error_of_usage(run: Run, line: str) -> None:
         assert status == 2 and words in told
 
 
-@pytest.mark.parametrize("bound", [f"--before {DAY_S * 10**9}", f"--after {DAY_S}", f"--since {DAY_S} --yes"])
+@pytest.mark.parametrize("bound", [f"--before {DAY_S * 10**9}", f"--after {DAY_S}", f"--since {DAY_S}"])
 def test_delete_refuses_a_bound_in_another_unit(tiers: TiersInThread, run: Run, bound: str) -> None:
     tiers.table().put("alice", DAY_S * 1_000, b"x")
     ended, _, told = run(f"delete --table t alice {bound}", "y\n")
@@ -118,7 +118,7 @@ def test_sink_refuses_a_cut_off_in_another_unit_than_a_table_to_sink(
     assert run(f"sink --before {before}")[::2] == (0, ""), "tables of other units have no data"
     tiers.table("seconds").put("alice", DAY_S, b"x")
     tiers.thread.run(until_listed())
-    for options in ("", "--table seconds", "--yes"):
+    for options in ("", "--table seconds"):
         ended, _, told = run(f"sink --before {before} {options}")
         assert ended == 1 and "in table 'seconds'" in told and "'t'" not in told
     assert run(f"sink --before {before} --table t")[::2] == run("sink --before 2024-01-15")[::2] == (0, "")

@@ -24,12 +24,10 @@ class ConsumerCopy:
         self._horizon = horizon
         self._puts: dict[bytes, int] = {}  # the highest version, by item key
         self._deletions: list[tuple[int, Any]] = []  # each with the version that was chosen by then
-        self._has_had_no_sweeps = False  # as before the upgrade to cluster version 7
 
     def wrong_in(self, work: Any, history: History) -> str:
         """Note a piece of work. Return an item that it removes although that was not deleted, "" if there is none."""
         portion = work._delivery.portion
-        self._has_had_no_sweeps |= portion.missed_deletions and not portion.sweep
         for change in work.changes:
             if change.kind == "put":
                 key = item_key(change.timestamp, change.id)
@@ -52,7 +50,7 @@ class ConsumerCopy:
 
     def kept(self, history: History, position: int) -> str:
         """Return an item that the copy keeps although it was deleted up to a position, "" if there is none."""
-        if self._has_had_no_sweeps or history.jump_to:
+        if history.jump_to:
             return ""
         for key, version in self._puts.items():
             place = split_item_key(key)

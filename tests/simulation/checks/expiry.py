@@ -16,7 +16,7 @@ from timetier.cluster.keys import (
     system_timeline,
     timeline_hash,
 )
-from timetier.cluster.messages import ERASE, EXPIRED_WRITES, PUT, WIPE
+from timetier.cluster.messages import ERASE, PUT, WIPE
 from timetier.cluster.replica.state.bucket_summaries import NO_SUMMARY
 from timetier.cluster.replica.state.rows import VERSION_BYTES, decode_row, rows_prefix
 from timetier.cluster.replica.state.sink_bounds import table_prefix_of
@@ -92,8 +92,6 @@ class ExpiryChecks:
 
     def applied_horizon(self, timeline: bytes) -> int:
         """Return the lowest horizon that a replica of a timeline goes by; none while one of them does not run."""
-        if not EXPIRED_WRITES.is_open(self._world.topology.cluster_version):
-            return MIN_TIMESTAMP  # they may take any item
         running = [self._world.replica(name) for name in self._world.voters(timeline)]
         place = table_prefix_of(timeline)
         return min(

@@ -84,7 +84,6 @@ class SimConsumers:
             owner: ConsumerCopy(partial(world.checks.expiry.accepted_horizon, _timeline(owner)))
             for owner in world.plan.shape.owners
         }
-        self._began_at_version = world.topology.cluster_version
         self._is_calm = False
         self._effects: dict[str, int] = {}  # by key: the version that its first write got
         self._begin()
@@ -244,7 +243,8 @@ class SimConsumers:
             world.report(DELETIONS_ARRIVE, f"{what}: {wrong}")
         is_sweep = portion.sweep and work.missed_deletions
         later = self._written(history, position, history.version) if is_sweep else []
-        if is_sweep and all(kind == PUT for _, (kind, *_) in later) and not self._may_lack_summary(history):
+        # With a jump, a log may have gone without leaving a summary of its deletions.
+        if is_sweep and all(kind == PUT for _, (kind, *_) in later) and not history.jump_to:
             world.report(DELETIONS_ARRIVE, f"{what}, but nothing was deleted since")
         got = [] if is_sweep else [(change.version, _told(change)) for change in portion.changes]
         if any((owner, *one) not in self._handled for one in got[: work._delivery.start]):
@@ -263,10 +263,6 @@ class SimConsumers:
         missing = [one for one in skipped + needed if one not in got and not self._may_have_expired(owner, one[1])]
         if missing or got != [one for one in written if one in got]:
             world.report(IN_ORDER, f"{what}: it lacks {missing}, and has {got}")
-
-    def _may_lack_summary(self, history: History) -> bool:
-        """Return whether a log may have gone without leaving a summary of its deletions."""
-        return bool(history.jump_to) or self._began_at_version < 7
 
     def _written(self, history: History, after: int, last: int) -> list[tuple[int, Told]]:
         versions = sorted(at for at in history.entries if after < at <= last)

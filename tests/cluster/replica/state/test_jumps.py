@@ -79,12 +79,12 @@ def test_only_a_watcher_at_the_version_before_a_jump_follows_it() -> None:
     group = at_version_two(0)
     put(group, 0, 3, seen=2)
 
-    def told(version: int, *, follows_jumps: bool = True) -> object:
-        request = WatchChanges(b"w" * 16, True, [ALICE], pack_i64([version]), 1_000, follows_jumps)
+    def told(version: int) -> object:
+        request = WatchChanges(b"w" * 16, True, [ALICE], pack_i64([version]), 1_000, follows_jumps=True)
         answer = group.call(0, request)
         assert isinstance(answer, WatchedChanges)
         (changes,) = answer.timelines
         return [(entry.jumped_from, entry.version, entry.keys) for entry in changes.entries] or changes.outcome
 
     assert told(2) == [(2, FIRST, [item_key(3)])]
-    assert told(1) == told(3) == told(2, follows_jumps=False) == STALE
+    assert told(1) == told(3) == STALE

@@ -224,7 +224,7 @@ def test_a_tag_finds_its_key_on_every_replica_and_leaves_no_row() -> None:
     group.run(0.1)
     for replica in range(3):
         same, other = (call(group, replica, with_alias(2, key + content)) for content in (b"same", b"else"))
-        assert (same.outcomes[0], other.refusals[0], unpack_i64(same.versions + other.versions)) == (
+        assert (same.outcomes[0], other.outcomes[0], unpack_i64(same.versions + other.versions)) == (
             OK,
             KEY_REUSED,
             [1, 1],

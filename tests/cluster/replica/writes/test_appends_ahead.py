@@ -18,7 +18,7 @@ TYPO = 400 * DAY
 def outcomes_of(group, number, message):
     """Return the outcome of each request, with the last key that it names."""
     answer = group.call(number, message)
-    return list(zip(answer.refusals or answer.outcomes, [keys[-1] for keys in answer.appended], strict=True))
+    return list(zip(answer.outcomes, [keys[-1] for keys in answer.appended], strict=True))
 
 
 def delete(group, number, request, key):

@@ -22,7 +22,6 @@ from timetier.cluster.messages import (
     EXPIRED,
     OK,
     PUT,
-    TOO_FAR_BEHIND,
     UNAVAILABLE,
     AskHorizons,
     Chosen,
@@ -30,7 +29,6 @@ from timetier.cluster.messages import (
     Message,
     PeerBatch,
     Written,
-    unpack_i64,
 )
 from timetier.cluster.timelines.heads import HEAD_BYTES, MARKER
 from timetier.cluster.transport.reads_and_writes import WriteBatch, WriteRequest
@@ -107,18 +105,6 @@ def test_a_jump_of_the_clocks_refuses_nothing(tmp_path: Path) -> None:
         await cluster.confirm()
         with pytest.raises(Expired):
             await cluster.table.put("a", NOW_US, b"a year ago")
-
-    play(tmp_path, steps, retention=RETENTION_US)
-
-
-def test_a_client_of_the_earlier_release_gets_a_refusal_that_it_knows(tmp_path: Path) -> None:
-    async def steps(cluster: ClockedCluster) -> None:
-        request = WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(OLD_US)], [b""])
-        message = WriteBatch(cluster.store.view, [request], 1.0).message([0], 1_000)
-        answer = await cluster.client.call(cluster.names[0], message, 1.0)
-        assert isinstance(answer, Written)
-        assert (list(answer.outcomes), list(answer.refusals)) == ([TOO_FAR_BEHIND], [EXPIRED])
-        assert unpack_i64(answer.versions)[0] > OLD_US
 
     play(tmp_path, steps, retention=RETENTION_US)
 
@@ -202,7 +188,7 @@ def test_a_replica_that_has_only_accepted_a_horizon_hides_no_write(tmp_path: Pat
             request = WriteRequest(timeline_key(b"t", b"a", 2), bytes((PUT,)), [item_key(OLD_US)], [b""])
             message = WriteBatch(cluster.store.view, [request], 1.0).message([0], 1_000)
             answer = await cluster.client.call(name, message, 1.0)
-            assert isinstance(answer, Written) and answer.outcomes[0] in (TOO_FAR_BEHIND, UNAVAILABLE)
+            assert isinstance(answer, Written) and answer.outcomes[0] in (EXPIRED, UNAVAILABLE)
 
     play(tmp_path, steps)
 
