@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from inspect import get_annotations
 from typing import Any, ClassVar
 
@@ -37,13 +38,14 @@ class TimeTierError(Exception):
         vars(self).update(self._defaults | fields)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild, (type(self), self.message, self.fields), vars(self)
+        return partial(type(self), **self.fields), (self.message,), vars(self)
 
     def __str__(self) -> str:
         return self.message
 
 
 def _rebuild(kind: type[TimeTierError], message: str, fields: dict[str, Any]) -> TimeTierError:
+    """Pickles of 0.9 call this. It goes with the upgrade from that release."""
     return kind(message, **fields)
 
 

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from ..support.formatting import count, duration, instant, size, text_fields
+from ..support.public_names import public
 
 # Where an item is stored.
 STORAGE = "storage"
@@ -233,6 +234,7 @@ class LargeValuesView:
         return f"large values take another {size(self.storage_bytes)} in the storage tier, and {cold}{problem}"
 
 
+@public
 @dataclass(frozen=True, slots=True)
 class Explanation:
     """Everything known about one timeline.

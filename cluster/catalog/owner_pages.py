@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 from ..errors import InvalidRequest
 from ..keys import MAX_OWNER_BYTES, bucket_of, bucket_prefix, owner_bytes, split_timeline
+from ..support.public_names import public
 from .timeline_listing import ListedTimeline
 
 _BUCKET_BYTES = 4
 
 
+@public
 class OwnerFacts(NamedTuple):
     """An `owner` with at least one item. `newest`: the greatest timestamp of its items. `items`: their number.
 
@@ -26,6 +28,7 @@ class OwnerFacts(NamedTuple):
     exact: bool
 
 
+@public
 class OwnersPage(NamedTuple):
     """A page of the `owners` of a table. `next`: pass it as `after` for more; None at the end.
 

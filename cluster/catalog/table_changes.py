@@ -47,6 +47,7 @@ from ..scripting.effects import Script, Sleep, side_by_side
 from ..scripting.replicas import OF_CLIENTS, Query, ask_each, majority_among, settle
 from ..scripting.view import View
 from ..support.majority import is_majority, majority_of
+from ..support.public_names import public
 from ..timelines.partitions import ALL_PARTITIONS, has_timeline
 
 PAGE_TIMELINES = 2_000  # asked for in one call, of the journals and of the scans each
@@ -62,6 +63,7 @@ _Seen = tuple[bytes, int, bool]
 """A timeline, its version at a replica, and whether the next entry is open there."""
 
 
+@public
 class ChangedOwner(NamedTuple):
     """An `owner` whose timeline has changed, and a `version` that the timeline has reached."""
 
@@ -69,6 +71,7 @@ class ChangedOwner(NamedTuple):
     version: int
 
 
+@public
 class ChangesPage(NamedTuple):
     """Timelines that have `changed`. `cursor`: pass it to the next call, once you have processed the page.
 

@@ -28,6 +28,7 @@ from ..scripting.effects import Script, Sleep
 from ..scripting.replicas import OF_CLIENTS
 from ..scripting.view import View
 from ..support.backoff import Backoff
+from ..support.public_names import public
 from ..timelines.fences import new_fence_id
 from ..transport.reads_and_writes import WriteRequest, write
 from ..transport.write_requests import OutdatedGuard, wipe_of
@@ -51,6 +52,7 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.004, 0.5
 _Mutation = tuple[int, bytes, bytes]  # kind, item key, value
 
 
+@public
 class DroppedTable(NamedTuple):
     """The result of `Store.drop_table`. `timelines`: how many were deleted.
 

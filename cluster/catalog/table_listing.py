@@ -24,6 +24,7 @@ from ..scripting.effects import Script, Sleep
 from ..scripting.replicas import OF_CLIENTS, Query, ask_any, replicas_of
 from ..scripting.stored_tables import stored_tables
 from ..scripting.view import View
+from ..support.public_names import public
 from ..timelines.ages import add_to, buckets_at_once
 from .timeline_listing import ListedTimeline, list_timelines
 
@@ -37,6 +38,7 @@ _ATTEMPTS = 8  # rounds over the replicas of a group, whose buckets may be movin
 _PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0)  # while no replica has applied all that was acknowledged
 
 
+@public
 class TableFacts(NamedTuple):
     """The `name` and rough size of a table that is configured or has data.
 

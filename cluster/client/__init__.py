@@ -12,4 +12,4 @@ follows changes, and `consumers/` runs workers.
 What the sink or backups need too belongs below, in `../transport/`, `../catalog/`, `../consumers/` or `../large/`.
 """
 
-from . import changes, former_paths, types  # noqa: F401  (see `former_paths.py`)
+from . import former_paths  # noqa: F401  (registers modules)

@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, NamedTuple, Self, cast
 from ..errors import InvalidRequest, Rejected, TooLarge
 from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, Identifier, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
+from ..support.public_names import public
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from ..timelines.times import Time
@@ -30,6 +31,7 @@ class Operation(NamedTuple):
     since: Bound | None = None
 
 
+@public
 class Applied(NamedTuple):
     """The timeline's `version` after a batch, and the position of each item that it has `appended`, in their order."""
 
@@ -37,6 +39,7 @@ class Applied(NamedTuple):
     appended: list[Appended]
 
 
+@public
 class Batch(Generic[V]):
     """Writes for `Table.apply`, which checks them. Each method adds one, and returns the batch.
 

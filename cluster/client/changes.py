@@ -17,10 +17,7 @@ from ..errors import InvalidRequest, TooLarge
 from ..keys import MAX_BATCH_ITEMS, TEXT_OR_BYTES, Identifier
 from ..support.formatting import seconds
 from ..timelines.packed_items import V
-from ..transport.changes import (
-    Change,
-    Kind,  # noqa: F401  (see `former_paths.py`)
-)
+from ..transport.changes import Change
 from . import arguments
 from .watch_marks import NO_CLUSTER, WatchMark
 

@@ -19,6 +19,7 @@ from ..keys import item_key, split_timeline
 from ..messages import ITEM_BYTES, FeedPart, Message, ReadFeed, unpack_u32
 from ..scripting.effects import CallFailed, Script
 from ..scripting.view import View
+from ..support.public_names import public
 from ..timelines.packed_items import Item, V
 from ..transport.first_round import ask_first_choices, column_part, time_left_s
 from ..transport.read_requests import ReadQueries
@@ -28,6 +29,7 @@ from .bounds import FeedPosition, feed_token
 _BUCKET_BYTES = 4  # of a timeline key, before its name
 
 
+@public
 class FeedItem(NamedTuple, Generic[V]):
     """One item of a feed. `owner`: as it was passed to `Table.feed`. The other fields are those of an `Item`."""
 
@@ -39,6 +41,7 @@ class FeedItem(NamedTuple, Generic[V]):
     written_us: int
 
 
+@public
 class Feed(NamedTuple, Generic[V]):
     """A page of a feed: the `items` of many timelines, newest first.
 
@@ -49,6 +52,7 @@ class Feed(NamedTuple, Generic[V]):
     next: str | None
 
 
+@public
 class PartialFeed(NamedTuple, Generic[V]):
     """A page of a feed like `Feed`, without the items of the `missing` owners, who can't be read at present."""
 

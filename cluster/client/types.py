@@ -6,15 +6,14 @@ from collections.abc import Mapping
 from typing import Any, Generic, NamedTuple
 
 from ..keys import Identifier
-from ..timelines.packed_items import (
-    Item,  # noqa: F401  (see `former_paths.py`)
-    V,
-)
+from ..support.public_names import public
+from ..timelines.packed_items import V
 from ..timelines.times import Time
 from ..transport.pages import Page  # noqa: F401  (see `former_paths.py`)
 from .bounds import Place
 
 
+@public
 class Put(NamedTuple, Generic[V]):
     """An item to write, for `Table.put_many`.
 
@@ -35,6 +34,7 @@ def in_put_order(item: Any) -> Any:
     return item
 
 
+@public
 class GatewayAccess(NamedTuple):
     """How to reach a gateway: `timetier.connect(url, token=token)`, or any HTTP client."""
 
@@ -42,6 +42,7 @@ class GatewayAccess(NamedTuple):
     token: str
 
 
+@public
 class IssuedLink(NamedTuple):
     """What `issue_link` returns: the `url`, its `path` for another address of the gateways, and when it `expires`."""
 
@@ -53,6 +54,7 @@ class IssuedLink(NamedTuple):
         return f"IssuedLink(url=..., path=..., expires={self.expires})"  # for logs
 
 
+@public
 class IssuedToken(NamedTuple):
     """What `issue_token` returns: the text of the `token`, and when it `expires`, in seconds since 1970."""
 
@@ -63,6 +65,7 @@ class IssuedToken(NamedTuple):
         return f"IssuedToken(token=..., expires={self.expires})"  # for logs
 
 
+@public
 class Appended(NamedTuple):
     """The `timestamp` and `id` that an appended item got, and the timeline's `version` after the write.
 
@@ -87,6 +90,7 @@ AppendLike = tuple[Identifier, V] | tuple[Identifier, V, Time | None]
 PutLike = Put[V] | tuple[Identifier, Place, V] | tuple[Identifier, Place, V, Identifier]
 
 
+@public
 class Erasure(dict[str, int | None]):
     """A dict with the number of items that `erase_owner` has found in each table that it has erased from.
 

@@ -6,6 +6,7 @@
 - The process: `event_loop.py`, `shared_timer.py`, `garbage_collector.py`, `native_code.py`.
 - Helper processes: `helper_process.py`, `helper_launcher.py`, `helper_frames.py`.
 - Files: `durable_file.py`, `own_folder.py`, `system_calls.py` (what differs on macOS).
+- Pickles: `public_names.py`.
 - Quorums: `majority.py`.
 - Text: `formatting.py`, `iso_times.py`.
 - Cells of files and frames: `arrow_cells.py`, `identifiers.py`.

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 import msgspec
 
 from ..keys import split_item_key, split_item_keys
+from ..support.public_names import public
 
 # The value type defaults to bytes. Type checkers take that from `default`, and msgspec takes it from `bound`.
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ else:
     V = TypeVar("V", bound=bytes)
 
 
+@public
 class Item(NamedTuple, Generic[V]):
     """One item. `timestamp`: in the table's unit. `version`: of the timeline, when the item was written.
 

@@ -6,6 +6,7 @@ from typing import Any, Generic, Literal, NamedTuple
 
 from ..keys import MIN_TIMESTAMP, split_item_key
 from ..messages import DELETE, ERASE, WIPE, WatchedEntry
+from ..support.public_names import public
 from ..timelines.deleted_spans import bound_position, span_of
 from ..timelines.fences import NO_ITEM_KEY
 from ..timelines.packed_items import V
@@ -13,6 +14,7 @@ from ..timelines.packed_items import V
 Kind = Literal["put", "delete", "clear", "clear_range", "restart"]
 
 
+@public
 class Change(NamedTuple, Generic[V]):
     """One change of a timeline, as returned by `Table.watch`.
 

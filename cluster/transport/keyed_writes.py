@@ -37,6 +37,7 @@ from ..errors import InvalidRequest, ItemExists, KeyReused, OutcomeUnknown, Time
 from ..keys import MAX_VALUE_BYTES, split_timeline
 from ..messages import APPEND, DELETE, ONLY_REPLAY, PUT
 from ..placement.topology import Topology
+from ..support.public_names import public
 from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
 from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
 from ..timelines.holds import Hold
@@ -171,6 +172,7 @@ class IdempotencyKey(str):
         )
 
 
+@public
 class OnceKey(IdempotencyKey):
     """An `idempotency_key` that stands for one write to a timeline, whatever its content: `OnceKey("reply/42")`.
 

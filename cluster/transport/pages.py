@@ -7,11 +7,13 @@ from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from ..keys import encode_token, item_key
+from ..support.public_names import public
 from ..timelines.packed_items import Item, V
 from .columns import page_tokens
 from .read_requests import PageResults
 
 
+@public
 class Page(NamedTuple, Generic[V]):
     """A page of one timeline: its `items`, and the timeline's `version` at which they were read.
 

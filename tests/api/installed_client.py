@@ -42,7 +42,7 @@ def _without_numpy(name: str) -> None:
 def twin(named: Any, package: str = _THEIRS) -> Any:
     """Return the class or function of the same name in the other package."""
     _load()
-    return getattr(importlib.import_module(f"{package}.{named.__module__.partition('.')[2]}"), named.__name__)
+    return getattr(importlib.import_module(".".join([package, *named.__module__.split(".")[1:]])), named.__name__)
 
 
 class Translating:
@@ -93,7 +93,7 @@ def _translated(value: Any, package: str) -> Any:
         return _awaited(value)
     if inspect.isgenerator(value):
         return _iterated(value, package)
-    if not kind.__module__.startswith((f"{_OURS}.cluster", f"{_THEIRS}.cluster")):
+    if kind.__module__.partition(".")[0] not in (_OURS, _THEIRS):
         return value
     stateful = "Store", "Table", "Watch", "Consumer", "Work", "Delivery"
     if kind.__name__.endswith(stateful) and not isinstance(value, tuple):

@@ -65,6 +65,7 @@ def test_a_write_many_error_counts_by_reason_and_survives_pickling() -> None:
         assert isinstance(one.results[3], VersionConflict) and one.results[3].version == 9
 
 
-def test_examples_in_docstrings_hold() -> None:
+def test_examples_in_docstrings_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(errors, "__test__", {"of": errors.WriteManyError.of}, raising=False)  # its class is public
     outcome = doctest.testmod(errors)
     assert outcome.attempted > 0 and outcome.failed == 0

@@ -22,6 +22,7 @@ from ...consumers.group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOV
 from ...consumers.state import Delivery, Options, Outcome
 from ...consumers.work_keys import work_key
 from ...errors import InvalidRequest, OutcomeUnknown
+from ...support.public_names import public
 from ...timelines.packed_items import V
 from ...transport.changes import Change
 from ...transport.keyed_writes import OnceKey
@@ -213,6 +214,7 @@ class BaseWork(Generic[V]):
         return f"<{type(self).__name__}: {self._delivery.end - self._delivery.start} changes of {self.owner!r}>"
 
 
+@public
 class AsyncWork(BaseWork[V]):
     """The next changes of one owner, from an `AsyncConsumer`. See `Work`; use `async with`."""
 
@@ -242,6 +244,7 @@ class AsyncWork(BaseWork[V]):
             self._report(outcome)
 
 
+@public
 class AsyncConsumer(Generic[V]):
     """An asynchronous iterator over the work of one worker, from `AsyncTable.consume`. Any event loop may use it.
 
@@ -343,6 +346,7 @@ class AsyncConsumer(Generic[V]):
             _soon(worker, worker.close_soon)
 
 
+@public
 class Work(BaseWork[V]):
     """The next changes of one owner, from a `Consumer`. That owner's further changes wait until it has ended.
 
@@ -382,6 +386,7 @@ class Work(BaseWork[V]):
             raise
 
 
+@public
 class Consumer(Generic[V]):
     """An iterator over the work of one worker, from `Table.consume`. It ends when it or its store closes."""
 

@@ -500,6 +500,7 @@ def test_what_is_no_list_is_an_invalid_request(method: str) -> None:
     play(scenario)
 
 
-def test_examples_in_docstrings_hold() -> None:
+def test_examples_in_docstrings_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(types, "__test__", {"Put": types.Put}, raising=False)  # doctest passes over public classes
     outcome = doctest.testmod(types)
     assert outcome.attempted > 0 and outcome.failed == 0

@@ -6,6 +6,7 @@ import importlib
 import inspect
 import pickle
 import pydoc
+import sys
 from pathlib import Path
 from typing import Any, assert_type, get_type_hints
 from unittest import mock
@@ -18,7 +19,8 @@ from timetier import AsyncTable, InvalidRequest, Item, LocalStore, Store, Table
 @pytest.mark.parametrize(("kind", "name"), [(Table, "put"), (Store, "tables"), (LocalStore, "sink")])
 def test_it_belongs_to_its_class_and_passes_for_no_coroutine_function(kind, name):
     method = getattr(kind, name)
-    assert (method.__module__, method.__qualname__) == (kind.__module__, f"{kind.__name__}.{name}")
+    assert getattr(sys.modules[method.__module__], kind.__name__) is kind
+    assert method.__qualname__ == f"{kind.__name__}.{name}"
     assert pickle.loads(pickle.dumps(method)) is method
     assert not inspect.iscoroutinefunction(inspect.unwrap(method))
     for double in (mock.Mock(spec=kind), mock.create_autospec(kind, instance=True)):

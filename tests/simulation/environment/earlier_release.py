@@ -50,11 +50,11 @@ def _load() -> None:
         for name, kind in list(vars(loaded).items()):
             if isinstance(kind, type) and (issubclass(kind, Exception) or _is_batch(kind)):
                 twin = sys.modules.get(kind.__module__.replace(_NAME, "timetier"))
-                setattr(loaded, name, getattr(twin, kind.__name__, kind))
+                setattr(loaded, name, Batch if _is_batch(kind) else getattr(twin, kind.__name__, kind))
 
 
 def _is_batch(kind: type) -> bool:
-    return (kind.__module__.replace(_NAME, "timetier"), kind.__name__) == (Batch.__module__, Batch.__name__)
+    return kind.__name__ == Batch.__name__ and kind.__module__ in (_NAME, f"{_NAME}.cluster.client.batches")
 
 
 class EarlierRelease:
@@ -69,7 +69,8 @@ class EarlierRelease:
     def program(self, kind: type) -> Any:
         """Return its class of a service or a store, which takes the arguments and messages of this release."""
         release = self
-        base = getattr(module(kind.__module__.removeprefix("timetier.cluster.")), kind.__name__)
+        home = vars(kind)["__init__"].__module__  # that of a public class is the package
+        base = getattr(module(home.removeprefix("timetier.cluster.")), kind.__name__)
 
         class Translated(base):  # type: ignore[misc, valid-type]
             def __init__(self, *arguments: Any, **named: Any) -> None:
