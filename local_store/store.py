@@ -25,6 +25,7 @@ from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
 from ..cluster.status.sink_runs import SinkResult
 from ..cluster.support.monkey_patches import refuse_frozen_loop
+from ..cluster.support.public_names import public
 from .clock import HELD_EXPIRY
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ _RETRY_S = 0.1
 _LONGEST_ADVANCE_S = 100 * 365 * 86_400  # timestamps in nanoseconds end in 2262
 
 
+@public
 class AsyncLocalStore(LocalClient):
     """A `LocalStore` for one event loop, with all calls of `AsyncStore`. Get one by `await timetier.local_async()`."""
 
@@ -203,6 +205,7 @@ class AsyncLocalStore(LocalClient):
         await self._server.close()
 
 
+@public
 class LocalStore(Store):
     """A handle of a local store, from `timetier.local()`. It has all calls of `Store`."""
 

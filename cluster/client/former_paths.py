@@ -1,7 +1,6 @@
-"""Lets this release and 0.8 read each other's pickles of public classes, such as a page that a Ray task returns.
+"""Lets this release read the pickles of 0.9, which name modules that are gone. It goes with the upgrade from 0.9.
 
-A pickle names the module of its class, and 0.8 has these classes in `client/`. This file goes with the upgrade from it,
-as do the names that `types.py` and `changes.py` import for it.
+So does the import of `Page` in `types.py`. This release writes public names (`../support/public_names.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import sys
 
 from .. import catalog
 from ..catalog import owner_pages, table_changes, table_drop, table_listing
-from ..transport import changes, keyed_writes, pages
+from ..transport import keyed_writes
 
 _MODULES = {
     "catalog": catalog,
@@ -20,17 +19,5 @@ _MODULES = {
     "catalog.table_listing": table_listing,
     "keyed_writes": keyed_writes,
 }
-_CLASSES: dict[str, list[type]] = {
-    "catalog.owner_pages": [owner_pages.OwnerFacts, owner_pages.OwnersPage],
-    "catalog.table_changes": [table_changes.ChangedOwner, table_changes.ChangesPage],
-    "catalog.table_drop": [table_drop.DroppedTable],
-    "catalog.table_listing": [table_listing.TableFacts],
-    "changes": [changes.Change],
-    "keyed_writes": [keyed_writes.OnceKey],
-    "types": [pages.Page],
-}
 
 sys.modules.update({f"{__package__}.{former}": module for former, module in _MODULES.items()})
-for _former, _classes in _CLASSES.items():
-    for _class in _classes:
-        _class.__module__ = f"{__package__}.{_former}"

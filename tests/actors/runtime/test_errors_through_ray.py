@@ -24,7 +24,7 @@ FIELDS = {
 def kinds(base: type[TimeTierError] = TimeTierError) -> Iterator[type[TimeTierError]]:
     yield base
     for kind in base.__subclasses__():
-        if kind.__module__.startswith("timetier."):
+        if kind.__module__.partition(".")[0] == "timetier":
             yield from kinds(kind)
 
 

@@ -1,0 +1,55 @@
+"""Writes or reads pickles of all public classes, and of an object of each that is no handle. It runs with 0.9, too.
+
+Arguments: `write` or `read`, and a file. It prints its release, and what the pickles hold.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import sys
+from pathlib import Path
+from typing import Any
+
+import timetier
+
+
+def _classes() -> dict[str, Any]:
+    return {name: kind for name in timetier.__all__ if isinstance(kind := getattr(timetier, name), type)}
+
+
+def make() -> dict[str, Any]:
+    """Return an object of each class of results, arguments and errors."""
+    objects: dict[str, Any] = {}
+    for name, kind in _classes().items():
+        if issubclass(kind, timetier.TimeTierError):
+            objects[name] = kind("what went wrong", version=3)
+        elif issubclass(kind, tuple):
+            objects[name] = kind(*range(len(kind._fields)))  # type: ignore[attr-defined]
+    with timetier.local() as store:
+        table = store.table("t")
+        table.put("ann", 1, b"x")
+        objects |= {"Page": table.timeline("ann"), "Feed": table.feed(["ann"]), "Explanation": table.explain("ann")}
+        objects |= {"TableFacts": store.tables()[0], "Erasure": store.erase_owner("bob")}
+    return objects | {"Batch": timetier.Batch().put(1, b"x").delete(2), "OnceKey": timetier.OnceKey("key")}
+
+
+def _described(one: Any) -> str:
+    kind = one if isinstance(one, type) else type(one)
+    assert kind is getattr(timetier, kind.__name__)
+    if one is kind:
+        return kind.__name__
+    return repr((kind.__name__, None if kind is timetier.Batch else one, getattr(one, "__dict__", None)))
+
+
+def main(action: str, file: str) -> None:
+    if action == "write":
+        things = [*_classes().values(), *make().values()]
+        Path(file).write_bytes(pickle.dumps(things))
+    else:
+        things = pickle.loads(Path(file).read_bytes())
+    print(json.dumps([timetier.__version__, list(map(_described, things))]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
