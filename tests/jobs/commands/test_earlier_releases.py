@@ -1,4 +1,4 @@
-"""The data of each release before 0.3 open after an upgrade with an outage."""
+"""The data of each release before 0.3, and of the last one that needs it, open after an upgrade with an outage."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from programs.releases import earlier_release, this_release
 from servers.recording_proxy import recording
 from timetier import __version__
 from timetier.actors.runtime.local_ray import stop_local_ray
+from timetier.cluster.identity.folder_identity import FORMATS
 from timetier.cluster.version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION, UPGRADE_WITH_OUTAGE
 
 pytestmark = [pytest.mark.own_ray, pytest.mark.usefixtures("lean_ray")]
@@ -20,6 +21,7 @@ RELEASES = [  # commit, version, and keys of the configuration that earlier ones
     pytest.param("4277f46e3700", "0.1.0", ""),  # its data pass all migrations
     pytest.param("da30ab8e55e3", "0.1.0", ""),
     pytest.param("98103f644ec6", "0.2.1", "gateway: {port: 0}"),
+    pytest.param("4b054fe9", "0.8.0", "gateway: {port: 0}"),
 ]
 CONFIG = """
 buckets: 64
@@ -91,6 +93,8 @@ def test_up_opens_the_data_of_an_old_release(
         versions = json.loads(started.stdout)["versions"]
         assert list(versions["releases"]) == [__version__]
         assert (versions["cluster_version"], versions["upgrade"]["state"]) == (OLDEST_CLUSTER_VERSION, "unfinished")
+        formats = [json.loads(path.read_text())["format"] for path in data.glob("storage-*/IDENTITY")]
+        assert formats == [FORMATS.at(OLDEST_CLUSTER_VERSION)] * 3
         assert new.json("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
         assert new.program(WRITE_AND_READ, "20", "25") == items(25)
     assert proxy.requests == []

@@ -114,6 +114,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
             until(lambda: first in new.runs(), f"{first} runs the new release")
         last = max({"storage-0-0", "storage-0-1", "storage-0-2"} - {first})
         assert f"gateway-0 ({old.version})" in new.refusal("upgrade", "--finish")
+        assert [one.run("config", "show")["older"] for one in (old, new)] == [[], []]
         wipe(new, first)  # by rows or by files, as both releases can; the old one will open this folder
         rest = set(new.run("upgrade")["restarted"])
         assert {last, "gateway-0"} <= rest
@@ -137,6 +138,7 @@ def test_an_upgrade_is_interrupted_undone_and_finished_and_no_call_fails(tmp_pat
         assert "restarting storage-0-2" in told and "starting: starting" not in told
         readers = [stack.enter_context(one.process(old_items.__file__, "read", stderr=None)) for one in (old, new)]
         assert new.run("upgrade", "--finish")["cluster_version"] == CLUSTER_VERSION
+        assert new.run("config", "show")["older"] == []
         assert merged + new.run("sink")["merged_windows"] >= windows and has_secret(new.data)
         run_old_items(old, "delete")
         assert new.run("sink", "--purge")["purged"]
