@@ -43,6 +43,7 @@ from timetier.cluster.replica.queries.slices import in_one_slice
 from timetier.cluster.replica.query_dispatch import slices
 from timetier.cluster.replica.replica import Replica
 from timetier.cluster.replica.state.engine import RowsUnreadable
+from timetier.cluster.replica.state.past_deletions import has_summary, summary_to
 from timetier.cluster.replica.state.rows import (
     decode_record,
     decode_row,
@@ -156,7 +157,9 @@ class World:
         ids = [(entry, found) for entry, found in ids if entry > version - self.core.settings.request_id_entries]
         newest = visible(timeline, version, self.stored(key))
         names, rows = [name for name, _ in newest], [row for _, row in newest]
-        return TimelineState(key, version, timeline.wiped, ids, 0, False, names, rows, timeline.deleted_spans)
+        state = TimelineState(key, version, timeline.wiped, ids, 0, False, names, rows, timeline.deleted_spans)
+        state.deletions = summary_to(self.core, timeline, version) if has_summary(timeline) else b""
+        return state
 
     def fingerprint(self, key: bytes) -> bytes:
         """As earlier releases make it: else the first backup after an upgrade could reuse nothing."""
@@ -182,7 +185,7 @@ class World:
             whole = self.state(key, version)
             state = msgspec.structs.replace(whole, row_keys=[], rows=[])
             if goes_on:
-                state.request_ids = []
+                state.request_ids, state.deletions = [], b""
             elif message.known is not None:
                 state.fingerprint = self.fingerprint(key)
             states.append(state)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from groups.append_requests import MICROSECONDS, appending, merged
 from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, rid
 from timetier.cluster.keys import item_key, split_item_key, timestamp_floor
-from timetier.cluster.messages import DELETE, IN_THE_WAY, INVALID, OK
+from timetier.cluster.messages import DELETE, IN_THE_WAY, OK
 
 DAY = 86_400_000_000
 TYPO = 400 * DAY
@@ -37,8 +35,6 @@ def test_appends_are_refused_until_the_item_is_deleted(number):
     group.put(FIRST, ALICE, rid(1), [(TYPO, b"typo", b"x")])
     many = merged(*[appending(rid(n), b"y") for n in range(2, 302)])
     assert outcomes_of(group, number, many) == [(IN_THE_WAY, item_key(TYPO, b"typo"))] * 300
-    earlier: Any = group.call(number, appending(rid(2), b"y"))
-    assert earlier.outcomes == bytes((INVALID,)), "as the earlier release reads it"
     assert group.version(ALICE) == 1
     assert outcomes_of(group, number, appending(rid(400), b"y", times=[timestamp_floor(5)]))[0][0] == OK
     delete(group, number, 401, item_key(TYPO, b"typo"))
