@@ -29,7 +29,7 @@ STATE = TimelineState(
 def test_a_part_has_the_deleted_spans_and_one_of_format_1_has_none() -> None:
     timelines, items = encode_part([STATE])
     assert list(decode_part(timelines, items, "part", 64)) == [STATE]
-    table = pa.ipc.open_file(timelines).read_all().drop_columns(["deleted_spans"])
+    table = pa.ipc.open_file(timelines).read_all().drop_columns(["deleted_spans", "receipts"])
     sink = pa.BufferOutputStream()
     with pa.ipc.new_file(sink, table.schema) as writer:
         writer.write_table(table)
