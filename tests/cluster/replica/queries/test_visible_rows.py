@@ -153,12 +153,13 @@ class World:
     def state(self, key: bytes, version: int) -> TimelineState:
         timeline = self.core.read_only(key)
         log = self.core.engine.scan(log_key(key, timeline.log_low), log_key(key, version + 1))
-        ids = [(log_entry(name), decode_record(row).request_ids) for name, row in log]
-        ids = [(entry, found) for entry, found in ids if entry > version - self.core.settings.request_id_entries]
+        records = [(log_entry(name), decode_record(row)) for name, row in log]
+        last = [(entry, record) for entry, record in records if entry > version - self.core.settings.request_id_entries]
+        ids = [(entry, record.request_ids) for entry, record in last]
         newest = visible(timeline, version, self.stored(key))
         names, rows = [name for name, _ in newest], [row for _, row in newest]
         state = TimelineState(key, version, timeline.wiped, ids, 0, False, names, rows, timeline.deleted_spans)
-        state.deletions = summary_to(self.core, timeline, version) if has_summary(timeline) else b""
+        state.deletions = summary_to(self.core, timeline, version, last=last) if has_summary(timeline) else b""
         return state
 
     def fingerprint(self, key: bytes) -> bytes:
@@ -292,7 +293,7 @@ def check_known(world: World) -> None:
     states, _, _ = world.dump(Dump(bucket_prefix(0), 1 << 30, known=b""))
     known = world.random.sample(states, len(states) // 2)
     for state in known:
-        state.request_ids, state.row_keys, state.rows = [], [], []
+        state.request_ids, state.row_keys, state.rows, state.deletions = [], [], [], b""
     assert world.ask(Dump(bucket_prefix(0), 1 << 30, known=b"".join(s.fingerprint for s in known))).states == states
 
 
