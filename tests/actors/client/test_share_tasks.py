@@ -91,7 +91,10 @@ class UnknownOrder:
 
 @pytest.mark.parametrize(
     ("order", "reason"),
-    [(lambda *fields: Order(*fields[:-1], "0.0"), "and the job runs 0.0"), (UnknownOrder, "so this command does it")],
+    [
+        (lambda *fields: Order(*fields)._replace(release="0.0"), "and the job runs 0.0"),
+        (UnknownOrder, "so this command does it"),
+    ],
     ids=["another release", "another order"],
 )
 def test_a_task_of_another_release_leaves_its_share_to_the_job(
@@ -187,7 +190,7 @@ def test_the_warnings_of_tasks_reach_the_operator_and_a_slow_task_is_not_stuck(
 
 
 def test_the_report_of_a_sink_says_what_has_become_of_its_tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields[:-1], "0.0"))
+    monkeypatch.setattr(share_tasks, "Order", lambda *fields: Order(*fields)._replace(release="0.0"))
 
     async def sink() -> Any:
         async with await connect_async(namespace=NAMESPACE) as store:

@@ -26,7 +26,7 @@ INNER_PARTS = {
 
 
 def modules_in(pickled):
-    named = {argument.split()[0] for code, argument, _ in pickletools.genops(pickled) if code.name == "GLOBAL"}
+    named = {str(argument).split()[0] for code, argument, _ in pickletools.genops(pickled) if code.name == "GLOBAL"}
     return {module for module in named if module.startswith("timetier")}
 
 

@@ -25,7 +25,7 @@ def make() -> dict[str, Any]:
         if issubclass(kind, timetier.TimeTierError):
             objects[name] = kind("what went wrong", version=3)
         elif issubclass(kind, tuple):
-            objects[name] = kind(*range(len(kind._fields)))  # type: ignore[attr-defined]
+            objects[name] = kind(*range(len(kind._fields)))
     with timetier.local() as store:
         table = store.table("t")
         table.put("ann", 1, b"x")
@@ -38,7 +38,7 @@ def _described(one: Any) -> str:
     kind = one if isinstance(one, type) else type(one)
     assert kind is getattr(timetier, kind.__name__)
     if one is kind:
-        return kind.__name__
+        return str(kind.__name__)
     return repr((kind.__name__, None if kind is timetier.Batch else one, getattr(one, "__dict__", None)))
 
 
