@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from clusters import delayed_maintenance
 from clusters.scripted_cluster import ScriptedCluster
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.keys import item_key
 
 
@@ -25,4 +25,4 @@ def test_it_outlasts_delayed_maintenance(tmp_path: Path, monkeypatch: pytest.Mon
             assert cluster.evicted() == 5
             assert (await cluster.sink("t", 10, "second")).rows == 0
 
-    fast_forward.run(main())
+    virtual_time.run(main())

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from clusters.in_process import InProcessCluster, Node
 from fakes.memory_objects import MemoryObjects
+from support.blocking_loop import BlockingLoop
 from support.client_settings import client_settings
 from support.topologies import small_topology
 from timetier.cluster.carriers.base import Handler
@@ -26,7 +27,6 @@ from timetier.cluster.storage.engine_backend import EngineBackend
 from timetier.cluster.storage.rocksdb.engine import RocksEngine
 from timetier.cluster.timelines.version_bases import with_base
 
-from .loop import Loop
 from .model import DEFAULT_POLICY, POLICIES
 
 PAGE_ITEMS = 8  # the least that a cache node reads
@@ -55,7 +55,7 @@ class Cluster(InProcessCluster):
     """The nodes, and the Router's part. `steps`: messages, blocks and rows, without those of background work."""
 
     def __init__(
-        self, loop: Loop, folder: Path, shape: Shape, now_us: Callable[[], int], report: Callable[[str], None]
+        self, loop: BlockingLoop, folder: Path, shape: Shape, now_us: Callable[[], int], report: Callable[[str], None]
     ) -> None:
         """`report`: called with unforeseen errors of nodes."""
         self.shape = shape

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable
 from typing import cast
 
 import pytest
+from servers.paired_gateway import start_paired
 from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.config.model import GatewayConfig
 from timetier.cluster.http.client.store import connect
-from timetier.cluster.http.gateway.connections import Connection
 from timetier.cluster.http.gateway.rights import VERBS, Rights
 from timetier.cluster.http.gateway.server import Gateway
 from timetier.cluster.http.gateway.token_cache import TokenCache
 
 from . import installed_client
 from .installed_client import Translating, twin
-from .loop import Loop
 
 RIGHTS = Rights(name="all", tables=("*",), verbs=(*VERBS, "consume", "issue"), signing_key=bytes(32))
 
@@ -41,19 +39,11 @@ class _AnyToken(TokenCache):
         return lambda: None
 
 
-async def through_gateway(loop: Loop, store: AsyncStore, thread: LoopThread) -> tuple[Gateway, Store]:
+async def through_gateway(store: AsyncStore, thread: LoopThread) -> tuple[Gateway, Store]:
     """Start a gateway around a store, and connect to it."""
     gateway = Gateway(store, GatewayConfig(port=0))
     gateway.api.token_cache = _AnyToken(store)
-    await gateway.start()
-
-    async def accept(sock: socket.socket) -> None:
-        connection = Connection(gateway._listener, sock)
-        gateway._listener.connections.add(connection)
-        gateway._listener.evictable[connection] = True
-        await gateway._listener._open(connection, sock)
-
-    loop.serve(accept)
+    await start_paired(gateway)
     if installed_client.FOLDER is None:
         return gateway, Store(await connect(gateway.url, "any", None), thread)
     thread.__class__ = type("Thread", (type(thread), twin(LoopThread)), {})  # a store checks the class

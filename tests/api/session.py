@@ -7,17 +7,17 @@ import logging
 import shutil
 import tempfile
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
+from support.blocking_loop import BlockingLoop, NoThread
 from timetier.cluster.admin.verify import verify_replicas
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
-from timetier.cluster.client.loop_thread import LoopThread
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.sync_store import Store
 from timetier.cluster.keys import parts_timeline, timeline_key, timestamp_floor
@@ -29,11 +29,8 @@ from timetier.cluster.timelines.heads import MANIFEST_TIMESTAMP
 from timetier.cluster.transport.spans import TimelineSpan
 
 from .cluster import PAGE_ITEMS, Cluster, Shape
-from .loop import Loop
 from .model import DAY_S, POLICIES, START_S, Model, Owner
 from .over_http import through_gateway
-
-T = TypeVar("T")
 
 CHOSEN_S = 0.01  # then all replicas know what was chosen
 SWEPT_S = 0.5  # then maintenance is done
@@ -54,22 +51,6 @@ class _Errors(logging.Handler):
             self.found.append(self.format(record))
 
 
-class _NoThread(LoopThread):
-    """Has no thread: the caller runs the loop."""
-
-    def __init__(self, loop: Loop) -> None:
-        self._shared = loop
-
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return self._shared.run(coroutine)
-
-    def is_current(self) -> bool:
-        return False
-
-    def stop(self) -> None:
-        """Leave the loop to the nodes."""
-
-
 class Session:
     """The methods without underscore are steps of a test, here and in subclasses.
 
@@ -78,7 +59,7 @@ class Session:
 
     def __init__(self, shape: Shape) -> None:
         self.model = Model()
-        self.loop = Loop()
+        self.loop = BlockingLoop()
         self.saved: Model | None = None  # what the last backup has
         self._folder = Path(tempfile.mkdtemp(prefix="api"))
         self._errors = _Errors()
@@ -102,9 +83,9 @@ class Session:
 
         self.client = self.loop.run(connect())
         self._opened = set(POLICIES)
-        self.store = self.direct = Store(self.client, _NoThread(self.loop))
+        self.store = self.direct = Store(self.client, NoThread(self.loop))
         if self.cluster.shape.over_http:
-            self._gateway, self.store = self.loop.run(through_gateway(self.loop, self.client, _NoThread(self.loop)))
+            self._gateway, self.store = self.loop.run(through_gateway(self.client, NoThread(self.loop)))
 
     def _disconnect(self) -> None:
         self.store.close()

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from clusters.in_process import PREFIX
+from support.blocking_loop import BlockingLoop
 from support.client_settings import client_settings
 from support.statuses import actor_status, advice_on, said
 from timetier.actors.monitoring.availability import absent_status
@@ -39,7 +40,6 @@ from timetier.cluster.status.summary import headline
 from timetier.cluster.storage.service import StorageService
 
 from .cluster import Cluster, Shape
-from .loop import Loop
 from .model import POLICIES, START_S
 
 pytestmark = pytest.mark.long
@@ -72,7 +72,7 @@ class _Disk(SystemFiles):
 class Failing(Cluster):
     """A cluster whose owners each have a recent item, and two that have sunk."""
 
-    def __init__(self, loop: Loop, folder: Path, shape: Shape) -> None:
+    def __init__(self, loop: BlockingLoop, folder: Path, shape: Shape) -> None:
         super().__init__(loop, folder, shape, lambda: NOW_US + int(loop.time() * 1e6), pytest.fail)
         self.store: AsyncStore
         self.router: dict[str, Any] = dict(ROUTER)
@@ -188,8 +188,8 @@ async def _errors(calls: dict[str, Any]) -> dict[str, list[str]]:
 
 
 @pytest.fixture
-def loop() -> Iterator[Loop]:
-    made = Loop()
+def loop() -> Iterator[BlockingLoop]:
+    made = BlockingLoop()
     yield made
     made.end()
 
@@ -257,7 +257,7 @@ async def check(cluster: Failing, outcome: Outcome) -> None:
     ],
     ids=lambda value: "+".join(value) if isinstance(value, list) else value if isinstance(value, str) else "",
 )
-def test_the_headline_is_true(loop: Loop, tmp_path: Path, how: str, names: list[str], outcome: Outcome) -> None:
+def test_the_headline_is_true(loop: BlockingLoop, tmp_path: Path, how: str, names: list[str], outcome: Outcome) -> None:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE._replace(caches=2)) as cluster:
             await cluster.fill()
@@ -286,7 +286,7 @@ def test_the_headline_is_true(loop: Loop, tmp_path: Path, how: str, names: list[
     ids=lambda value: "" if isinstance(value, tuple | list) else str(value),
 )
 def test_the_headline_is_true_of_an_object_store(
-    loop: Loop,
+    loop: BlockingLoop,
     tmp_path: Path,
     killed: int,
     trouble: Trouble | None,
@@ -314,7 +314,7 @@ def test_the_headline_is_true_of_an_object_store(
     loop.run(body())
 
 
-def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: Loop, tmp_path: Path) -> None:
+def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: BlockingLoop, tmp_path: Path) -> None:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE._replace(object_store=True)) as cluster:
             await cluster.fill()
@@ -341,7 +341,7 @@ def test_a_cluster_that_has_lost_its_prefix_still_reads(loop: Loop, tmp_path: Pa
     ],
 )
 def test_a_new_storage_group_is_needed_once_buckets_move_there(
-    loop: Loop, tmp_path: Path, stage: str, how: str, outcome: Outcome
+    loop: BlockingLoop, tmp_path: Path, stage: str, how: str, outcome: Outcome
 ) -> None:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE) as cluster:
@@ -357,7 +357,7 @@ def test_a_new_storage_group_is_needed_once_buckets_move_there(
 
 
 @pytest.mark.parametrize(("how", "outcome"), [("starting", GROWING), ("killed", BORNE)])
-def test_a_new_cold_group_is_not_needed(loop: Loop, tmp_path: Path, how: str, outcome: Outcome) -> None:
+def test_a_new_cold_group_is_not_needed(loop: BlockingLoop, tmp_path: Path, how: str, outcome: Outcome) -> None:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE) as cluster:
             await cluster.fill()
@@ -368,7 +368,7 @@ def test_a_new_cold_group_is_not_needed(loop: Loop, tmp_path: Path, how: str, ou
     loop.run(body())
 
 
-def test_a_write_that_has_to_count_sunk_items_names_the_cold_tier(loop: Loop, tmp_path: Path) -> None:
+def test_a_write_that_has_to_count_sunk_items_names_the_cold_tier(loop: BlockingLoop, tmp_path: Path) -> None:
     async def body() -> None:
         async with Failing(loop, tmp_path, SHAPE) as cluster:
             await cluster.fill()

@@ -63,7 +63,7 @@ def main(
     # Ray prints remarks on dead nodes: they go to stderr, and the report alone to stdout.
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
-    chosen = random.randrange(1 << 32) if seed is None else seed
+    chosen = random.randrange(1 << 32) if seed is None else seed  # noqa: TID251 (the report names it)
     options = Options(seconds, chosen, only, folder=folder, shared_only=shared_only, ballast=ballast)
     options = replace(options, objects=objects)
     options = replace(options, is_paced=True) if per_second is None else replace(options, per_second=per_second)

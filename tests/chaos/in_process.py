@@ -10,6 +10,7 @@ from typing import Any
 
 from clusters.in_process import InProcessCluster
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from support.topologies import small_topology
 from timetier import AsyncStore
 from timetier.cluster.backup.take import take_backup
@@ -40,6 +41,7 @@ class InProcessSystem:
         self.thread.run(self._start())
 
     async def _start(self) -> None:
+        virtual_time.allow_real_time()
         cluster, self._loop = self.cluster, asyncio.get_running_loop()
         for replica in range(3):
             await cluster.start_storage_node(f"storage-0-{replica}", config=StorageConfig(**SECTIONS["storage"]))

@@ -14,9 +14,10 @@ import os
 import shlex
 import shutil
 import subprocess
-import uuid
 from collections.abc import Sequence
 from pathlib import Path
+
+from ..helpers.support.seeds import new_uuid
 
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _BRIDGE_MAC = "02:74:69:6d:65:01"  # fixed: else it would change with the ports
@@ -99,7 +100,7 @@ class ZoneNetwork:
 
     def _make_zone(self, number: int, zone: str, prefix_length: int) -> None:
         namespace, port = self._namespace(zone), self._port(number)
-        self._boot_id(zone).write_text(f"{uuid.uuid4()}\n")
+        self._boot_id(zone).write_text(f"{new_uuid()}\n")
         _ip("netns", "add", namespace)
         _ip("link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", namespace)
         _ip("link", "set", port, "master", self._bridge)

@@ -7,10 +7,10 @@ from contextlib import closing
 from dataclasses import replace
 from random import Random
 from typing import Any
-from uuid import uuid4
 
 import pyarrow.dataset as ds
 import pytest
+from support.seeds import new_uuid
 from timetier import Change, Erasure, OnceKey, Store, Table, Work
 
 from ..helpers.support.copies import apply_change
@@ -56,7 +56,7 @@ PLANTED: list[tuple[Scenario, type, str, Callable[[Any], object], str]] = [
     (items.large_values, Table, "get", lambda item: item._replace(value=item.value[:-1]), "get of"),
     (items.whole_values, Table, "get_many", lambda found: [None] * len(found), "get_many in"),
     (tables.changes, Table, "changes", lambda page: page._replace(changed=[]), "told by changes"),
-    (consumers.answering_workers, Work, "key", lambda key: OnceKey(uuid4()), "answers in"),
+    (consumers.answering_workers, Work, "key", lambda key: OnceKey(new_uuid()), "answers in"),
     (tables.list_and_drop, Table, "owners", lambda page: page._replace(next=None), "owners of"),
     (tables.list_and_drop, Store, "tables", lambda found: [one._replace(policy=None) for one in found], "policy of"),
     (tables.erased_owner, Store, "erase_owner", lambda found: Erasure({}), "tables of"),

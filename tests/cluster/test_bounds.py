@@ -14,6 +14,7 @@ from clusters.storage_cluster import BUCKETS, StorageCluster
 from fakes.memory_engine import MemoryEngine
 from groups.replica_group import BUCKETS as GROUP_BUCKETS
 from groups.replica_group import ReplicaGroup, key_of
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.cold.disk_lanes import DiskLane
@@ -134,7 +135,7 @@ def test_ten_times_what_may_wait_for_a_hanging_disk_is_refused_and_what_was_take
             assert service._node.pending.writes.nbytes == service._node.pending.writes.requests == 0
             assert (await cluster.put(FIRST, mine[11], rid(1), [(item_key(0), b"x")]))[0] == OK
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600), real_threads=True)
 
 
 def test_questions_that_wait_for_a_hanging_disk_are_bounded_too(tmp_path: Path) -> None:
@@ -154,7 +155,7 @@ def test_questions_that_wait_for_a_hanging_disk_are_bounded_too(tmp_path: Path) 
             assert sum(isinstance(answer, Versions) for answer in answers) == 200
             assert isinstance(await write, Written)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600), real_threads=True)
 
 
 def test_a_gate_refuses_with_a_hint_and_counts_what_left() -> None:
@@ -261,7 +262,7 @@ def test_an_answer_too_large_for_a_frame_is_refused_before_it_fills_memory(tmp_p
             assert isinstance(answer, Checked)
             assert sum(map(len, answer.values)) <= 17 << 20, "a page instead of a delta of 42 MB"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.medium
@@ -283,6 +284,7 @@ def test_answers_of_a_cache_node_are_bounded_together_and_it_recovers(tmp_path: 
                 page_items=64,
                 max_queued_bytes=5_000_000,
                 counters=counters,
+                clock=virtual_time.clock(),
             )
             await cache.start()
             columns = owners, [b""] * len(owners), pack_u32([10] * len(owners)), 5000
@@ -297,7 +299,7 @@ def test_answers_of_a_cache_node_are_bounded_together_and_it_recovers(tmp_path: 
                 assert page.outcomes[0] == OK, "what was held is forgotten when it is sent"
             await cache.stop()
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_pieces_that_wait_for_a_cold_disk_are_bounded_by_their_bytes() -> None:
@@ -316,7 +318,7 @@ def test_pieces_that_wait_for_a_cold_disk_are_bounded_by_their_bytes() -> None:
         assert (lane.waiting, lane.nbytes) == (0, 0)
         await lane.close()
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600), real_threads=True)
 
 
 def test_chores_beyond_a_bound_wait_on_disk_and_are_all_done(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import StorageConfig
@@ -27,12 +28,12 @@ from timetier.cluster.support.counters import Counters
 OWNERS = [f"owner-{number}" for number in range(30)]
 
 
-def play(folder: Path, steps: Callable[[ThreeTiers], Awaitable[None]]) -> None:
+def play(folder: Path, steps: Callable[[ThreeTiers], Awaitable[None]], *, real_threads: bool = False) -> None:
     async def main() -> None:
         async with ThreeTiers(folder) as tiers:
             await steps(tiers)
 
-    asyncio.run(main())
+    virtual_time.run(main(), real_threads=real_threads)
 
 
 @contextlib.contextmanager
@@ -72,7 +73,7 @@ def test_a_replica_whose_flush_hangs_says_so_takes_nothing_more_and_catches_up(
         await tiers.agree()
         assert node.status()["state"] == "voting"
 
-    play(tmp_path, steps)
+    play(tmp_path, steps, real_threads=True)
 
 
 @pytest.mark.long
@@ -128,7 +129,7 @@ def test_reads_go_round_a_cold_disk_that_hangs_and_its_node_names_it(tmp_path: P
             (slow,) = [one for one in node.status()["disk_delays"] if one["access"] == "reads" and one["slow_for_s"]]
             assert Path(slow["folder"]).is_relative_to(tmp_path / node.name)
 
-    play(tmp_path, steps)
+    play(tmp_path, steps, real_threads=True)
 
 
 @pytest.mark.parametrize(("free", "chosen"), [(1 << 30, {1}), (10, {0})])
@@ -167,4 +168,4 @@ def test_an_overdue_slice_does_not_wait_for_the_pauses_of_other_work() -> None:
         async with work._turns, asyncio.timeout(30), work.slice(by=0.0):  # the turn of a slice that pauses
             assert work._turns.locked()
 
-    asyncio.run(main())
+    virtual_time.run(main())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 from contextlib import closing
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from clusters.storage_cluster import StorageCluster, topology
+from support import virtual_time
 from support.folders import contents
 from timetier.cluster.blocks.block import checksum
 from timetier.cluster.cold.damage_record import DamageRecord
@@ -108,7 +108,7 @@ def test_no_write_is_acknowledged_into_removed_files(tmp_path: Path, monkeypatch
                 await cluster.put(0, timeline_key(b"t", b"a", topology().buckets), bytes(16), [(item_key(1), b"x")])
 
     monkeypatch.setattr(StorageService, "_monitor", unwatched)
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_an_identity_stays_locked_without_its_lock_file_and_overwrites_no_other(tmp_path: Path) -> None:

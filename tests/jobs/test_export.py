@@ -17,6 +17,7 @@ from fakes.memory_table import Key, load_path
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from servers.minio_server import S3Server
+from support.seeds import seeded
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
 from timetier.jobs import export
@@ -99,7 +100,7 @@ def test_no_cell_of_a_csv_file_is_a_formula(text: bytes) -> None:
 @each_format
 def test_bytes_leave_while_batches_come(file_format: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(export, "ROW_GROUP_BYTES", 25_000)
-    items = {(b"a", at, b""): os.urandom(10_000) for at in range(20)}
+    items = {(b"a", at, b""): seeded.randbytes(10_000) for at in range(20)}
     pieces = list(FORMATS[file_format](batches_of({key: value})[0] for key, value in items.items()))
     assert max(map(len, pieces)) < 40_000
     if file_format == "parquet":
@@ -196,7 +197,9 @@ def test_joined_row_groups_are_read_by_others(groups: int, tmp_path: Path) -> No
     import duckdb  # they take long to import
     import polars
 
-    shares = [{(b"o%d" % at, row, b""): os.urandom(at % 7 * 300) for row in range(1 + at % 5)} for at in range(groups)]
+    shares = [
+        {(b"o%d" % at, row, b""): seeded.randbytes(at % 7 * 300) for row in range(1 + at % 5)} for at in range(groups)
+    ]
     parquet, path = FORMATS["parquet"], tmp_path / "joined.parquet"
     path.write_bytes(b"".join(parquet.join(piece for items in shares for piece in parquet.encode(batches_of(items)))))
     expected = [(*key, value) for items in shares for key, value in items.items()]

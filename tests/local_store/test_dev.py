@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import timetier
 from support.page_examples import guide_blocks
+from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier.actors.temporary import temporary_cluster
 from timetier.cluster.connection.local_stores import find_local_store
@@ -158,7 +159,7 @@ def test_the_tests_of_the_guide_pass_with_the_fixtures(shell: Shell, tmp_path: P
 def test_its_data_become_those_of_a_cluster_with_their_versions(ray_session: None, tmp_path: Path) -> None:
     from timetier.jobs.commands.backup import _run_restore
 
-    shell, large = Shell(tmp_path), os.urandom(2 << 20)
+    shell, large = Shell(tmp_path), seeded.randbytes(2 << 20)
     with timetier.local(tmp_path / "data") as local:
         for number, value in enumerate([b"cold", b"deleted", large]):
             local.table("t").put("a", number, value)

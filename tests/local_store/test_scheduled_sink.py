@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import pytest
 import timetier
 from support.local_stores import host_of, local_in_this_process
 from support.markers import files_with
+from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier import AsyncLocalStore, LocalStore
 from timetier.cluster.connection.local_stores import process_state
@@ -133,7 +133,7 @@ def test_the_process_that_takes_a_store_over_follows_the_schedule(tmp_path):
 
 @pytest.mark.full
 def test_after_a_long_stop_expiry_waits_for_a_confirmation_and_erasure_does_not(tmp_path, let_days_pass, caplog):
-    secret = os.urandom(32)
+    secret = seeded.randbytes(32)
     with local_in_this_process(tmp_path, CONFIG) as store:
         store.table("chats").append("ann", b"for 30 days")
         store.table("notes").put("eve", 1, secret)
@@ -217,7 +217,7 @@ def test_a_program_makes_the_run_itself_once_no_helper_has_for_too_long(tmp_path
 
 @pytest.mark.medium
 def test_policies_and_erasure_are_applied_when_a_move_of_the_clock_returns():
-    secret = os.urandom(32)
+    secret = seeded.randbytes(32)
     with timetier.local(config=CONFIG | {"sink": {"cron": "30 3 * * *"}}) as store:
         assert sink_status(store)["schedule"] == "every 1d"
         chats = store.table("chats")

@@ -21,6 +21,7 @@ import pytest
 import timetier
 from support.local_stores import host_of, local_in_this_process
 from support.markers import files_with
+from support.seeds import seeded
 from support.waiting import TIMEOUT_S, until
 from timetier import ConfigError, InvalidRequest
 from timetier.cluster.connection.local_stores import find_local_store
@@ -52,7 +53,7 @@ def test_a_temporary_store_is_empty_and_leaves_nothing() -> None:
 
 @pytest.mark.medium
 def test_a_folder_keeps_items_versions_keys_policies_and_configuration(tmp_path: Path) -> None:
-    large = os.urandom(3 << 20)
+    large = seeded.randbytes(3 << 20)
     with timetier.local(tmp_path / "new" / "data", config=FEW_BUCKETS | {"tables": {"s": {"keep_last": 7}}}) as store:
         store.set_policy("t", cold_after=timedelta(days=3))
         store.table("t").put("a", 1, b"old")
@@ -107,7 +108,7 @@ def test_the_clock_of_kept_data_is_not_moved(tmp_path: Path) -> None:
 
 @pytest.mark.medium
 def test_a_purge_erases_a_deleted_value_from_all_files() -> None:
-    secret = os.urandom(32)
+    secret = seeded.randbytes(32)
     with timetier.local(config=FEW_BUCKETS) as store:
         store.table("t").put("a", 1, secret)
         store.sink(before=2, by_event_time=True)

@@ -71,7 +71,7 @@ test("each kind of write, with its conditions", async () => {
 });
 
 test("an owner is erased in all tables, also a second time", async () => {
-  const owner = `../leaver ${Math.random()}`;
+  const owner = "../leaver";
   assert.deepEqual(await store.eraseOwner(owner), {});
   await table.append(owner, "a");
   assert.deepEqual([await store.eraseOwner(owner), await store.eraseOwner(owner)], [{ t: 1 }, { t: 0 }]);
@@ -79,7 +79,7 @@ test("an owner is erased in all tables, also a second time", async () => {
 });
 
 test("an erasure in chosen tables names the others", async () => {
-  const owner = `customer ${Math.random()}`;
+  const owner = "leaving customer";
   for (const name of ["t", "chat"]) await store.table(name).append(owner, "{}");
   for (const options of [{ tables: [] }, { tables: "t" }, { table: "t" }, ["t"], { tables: ["t", "nots"] }]) {
     await assert.rejects(store.eraseOwner(owner, options as object), { code: "invalid_request" });

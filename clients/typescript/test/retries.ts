@@ -118,7 +118,7 @@ test("a write that reached nobody says so, and why", async (context) => {
 });
 
 test("a write over its limit is refused, unless an attempt may have been applied", async (context) => {
-  const user = `hasty ${Math.random()}`; // other runtimes may have used the same gateway
+  const user = "hasty user";
   const issued = await store.issueToken(user, { verbs: ["append"], owners: [user], requestsPerS: 0.01 });
   const { table, faults } = await proxy(context, [], { token: issued.token, retryMs: 20_000 });
   const refusal = async () => {

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from clusters.in_process import PREFIX, in_object_store
 from clusters.storage_cluster import StorageCluster
+from support import virtual_time
 from support.statuses import actor_status, advice_on, alarm_about, said
 from support.topologies import small_topology
 from support.waiting import wait_for
@@ -167,7 +168,7 @@ def test_real_replicas_on_full_disks_raise_the_alarm_until_there_is_room(tmp_pat
             await wait_for(lambda: "ALARM" not in text(), "its end", 60)
             assert text().startswith("All is well")
 
-    asyncio.run(asyncio.wait_for(body(), 200))
+    virtual_time.run(asyncio.wait_for(body(), 200))
 
 
 def test_nodes_that_ray_has_niced_are_an_alarm_with_the_remedy() -> None:

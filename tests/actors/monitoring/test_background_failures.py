@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import StorageCluster
-from support import fast_forward
+from support import virtual_time
 from support.statuses import actor_status
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.cluster.errors import Unavailable
@@ -51,7 +51,7 @@ def test_a_bug_in_erasure_catch_up_or_copying_is_an_alarm_and_is_logged_once(
             assert all(alarm.endswith("KeyError: 'x'") for alarm in found.values())
             assert sum("Traceback" in message for message in caplog.messages) == len(found)
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -76,7 +76,7 @@ def test_erasure_that_waits_beyond_its_deadline_is_an_alarm_until_it_has_caught_
             await until_well(cluster)
 
     monkeypatch.setattr(file_purger, "GRACE_S", 0.0, raising=False)
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_a_node_that_was_down_beyond_the_deadline_has_a_grace_and_then_an_alarm(
@@ -93,7 +93,7 @@ def test_a_node_that_was_down_beyond_the_deadline_has_a_grace_and_then_an_alarm(
             await asyncio.sleep(6)
             assert "erasure is 364 days late" in alarms(cluster, "erasure")["erasure storage-0-0"]
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -111,7 +111,7 @@ def test_tasks_only_wait_while_peers_are_down_and_in_a_rejoin(tmp_path: Path, ca
             await cluster.start(1)
             await until_well(cluster)
 
-    fast_forward.run(body())
+    virtual_time.run(body())
     assert not [message for message in caplog.messages if "the task" in message]
 
 

@@ -13,7 +13,7 @@ import pytest
 import ray
 from clusters.storage_cluster import StorageCluster
 from on_ray import gateway_calls
-from support import fast_forward
+from support import virtual_time
 from support.statuses import actor_status, advice_on, said
 from support.topologies import small_topology
 from support.waiting import until
@@ -96,7 +96,7 @@ def test_each_task_of_a_service_fails_in_turn_and_has_its_alarm(
     monkeypatch.setattr(TaskRunner, "repeat", breakable)
     monkeypatch.setattr(task_runner, "FAILING_S", 0.0)
     monkeypatch.setattr(task_runner, "FAILING_ATTEMPTS", 1)
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 async def until_alarms(status: Callable[[], ClusterStatus], expected: set[str]) -> None:

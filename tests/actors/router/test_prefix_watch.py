@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
+from support import virtual_time
 from support.statuses import actor_status
 from support.waiting import wait_for
 from timetier.actors.client import connection
@@ -64,7 +65,7 @@ def test_all_machines_are_replaced_without_a_run_of_the_sink(tmp_path: Path, mon
             assert await watch.check() == {URL: ""}
             await tasks.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_copy_has_an_alarm_until_its_operator_agrees_to_adopt(
@@ -99,4 +100,4 @@ def test_a_copy_has_an_alarm_until_its_operator_agrees_to_adopt(
             assert watch.alarm == ""
             assert json.loads((await run("--json", "--yes")).stdout) == {"url": URL, "adopted": False}
 
-    asyncio.run(body())
+    virtual_time.run(body(), real_threads=True)  # the command blocks

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.actors.monitoring.task_alarms import task_alarms
 from timetier.actors.router import service as router_service
@@ -82,6 +83,9 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
             async def has_alarm() -> bool:
                 return "task router/move-watch" in dict(task_alarms([await router.status()], are_waits_explained=True))
 
+            async def has_no_alarm() -> bool:
+                return not await has_alarm()
+
             await wait_for(has_alarm, "an alarm", 30)
             has_bug = False
 
@@ -93,7 +97,7 @@ def test_the_router_finishes_the_step_of_a_dead_mover(tmp_path: Path, monkeypatc
 
             await cluster.move(2)
             await wait_for(lambda: closed == 1, "the Router to see that nothing moves", 30)
-            assert not await has_alarm()
+            await wait_for(has_no_alarm, "the end of the alarm", 30)
             await router.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())

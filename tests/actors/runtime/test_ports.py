@@ -21,7 +21,7 @@ def test_neither_the_kernel_nor_ray_gives_them_to_another_socket() -> None:
 def test_programs_with_one_seed_draw_different_ones() -> None:
     state, drawn = random.getstate(), set()
     for _ in range(10):
-        random.seed(1)
+        random.setstate(random.Random(1).getstate())
         drawn.add(ports.free_ports(1)[0])
     random.setstate(state)
     assert len(drawn) > 1

@@ -13,6 +13,7 @@ from random import Random
 import pytest
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
+from support import virtual_time
 from timetier.cluster.admin.costs import costs_of, saving_text
 from timetier.cluster.admin.disk_use import DiskUse, ask_space, disk_use
 from timetier.cluster.admin.tiers import Survey, TableTiers, survey
@@ -102,7 +103,7 @@ def test_totals_are_those_of_du_before_and_after_a_sink_and_a_deletion(tmp_path:
             assert costs_of(found, PRICES, topology()).storage == pytest.approx(other / GB * 0.1, rel=0.1)
             assert "other tables, to be freed" in survey_text(found, PRICES, topology())
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 @pytest.mark.medium
@@ -118,7 +119,7 @@ def test_what_has_sunk_waits_to_be_freed_and_saves_nothing_until_then(tmp_path: 
             assert costs_of(found, PRICES, topology()).saving_share == 0
             assert "No saving yet: space on the SSDs waits to be freed" in survey_text(found, PRICES, topology())
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 @pytest.mark.long
@@ -136,7 +137,7 @@ def test_a_survey_waits_for_space_to_be_freed_but_not_for_ever(tmp_path: Path, m
                 assert (await drive(script, tiers.storage.client)).storage.to_free == left
 
     monkeypatch.setattr("timetier.cluster.admin.tiers.ask_space", spaces)
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 def test_the_files_of_a_large_cold_disk_are_not_looked_at(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,7 +151,7 @@ def test_the_files_of_a_large_cold_disk_are_not_looked_at(tmp_path: Path, monkey
             spaces = await drive(ask_space(tiers.store.view), tiers.storage.client)
             assert spaces["cold-0-0"].nbytes == pytest.approx(measured, rel=0.1)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 @pytest.mark.parametrize("kind", ["empty", "text", "random"])

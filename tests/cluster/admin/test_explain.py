@@ -13,6 +13,7 @@ import pytest
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from fakes.client_model import PATIENT
+from support import virtual_time
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.admin.explain import explain
@@ -54,7 +55,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 async def item(tiers: ThreeTiers, timestamp: int, owner: str = "alice") -> ItemView:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.admin.explain import explain
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.admin.verify import VerifySettings, verify_replicas
@@ -54,7 +54,7 @@ def test_verify_compares_every_timeline_and_finds_no_false_difference(tmp_path: 
                 await cluster.move(to)
                 cluster.tell_client()
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -71,7 +71,7 @@ def test_tiers_counts_every_bucket_once(tmp_path: Path, *, hears: bool) -> None:
                 assert (table.table, sum(table.storage_items)) == ("t", len(OWNERS))
                 await cluster.move(to)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -91,4 +91,4 @@ def test_explain_names_the_group_that_serves_the_timeline(tmp_path: Path) -> Non
             found = await drive(explain(cluster.view, "t", owner, 1, b"", now_us=10**12), carrier)
             assert (found.proven, [replica.state for replica in found.replicas]) == (True, ["agrees"] * 3)
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -15,6 +15,7 @@ from clusters.in_process import PREFIX
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.memory_objects import MemoryObjects
+from support import virtual_time
 from support.statuses import actor_status, assert_has_type
 from timetier.actors.control.rebuild import check_cold_node
 from timetier.actors.monitoring.status import assess
@@ -68,7 +69,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]], *, on_dis
             await tiers.sink_and_evict(NOW_US)
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 def files_of(objects: MemoryObjects) -> dict[str, bytes]:

@@ -13,6 +13,7 @@ from random import Random
 import pytest
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
+from support import virtual_time
 from timetier.cluster.admin import tiers as surveys
 from timetier.cluster.admin.tiers import FIRST_SAMPLE, Survey, TableTiers, accuracy_text, sample_order, survey
 from timetier.cluster.client.sync_store import mark_reads_as_own
@@ -51,7 +52,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]], tables: l
         async with ThreeTiers(tmp_path, shape) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 async def fill(tiers: ThreeTiers) -> None:
@@ -236,7 +237,7 @@ def test_a_sample_is_right_within_the_error_that_it_states(tmp_path: Path) -> No
         async with ThreeTiers(tmp_path, shape) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 def test_a_table_of_one_timeline_is_not_said_to_be_empty(tmp_path: Path) -> None:
@@ -252,7 +253,7 @@ def test_a_table_of_one_timeline_is_not_said_to_be_empty(tmp_path: Path) -> None
             (sunk,) = (await look(tiers, exact=False)).tables
             assert (sum(sunk.storage_items), sum(sunk.cold_items)) == (0, 1)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 def test_a_tier_that_is_empty_in_a_sample_is_not_said_to_be_empty() -> None:
@@ -385,4 +386,4 @@ def test_timestamps_of_any_unit_have_the_same_ages(tmp_path: Path) -> None:
             (found,) = (await look(tiers)).tables
             assert found.storage_items == [1] * len(BIN_NAMES)
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))

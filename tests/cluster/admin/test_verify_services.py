@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 from clusters.storage_cluster import BUCKETS, POLICY, StorageCluster
-from support import fast_forward
+from support import virtual_time
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.admin.compare import BEHIND, DIFFERS
@@ -145,7 +145,7 @@ def test_equal_replicas_are_found_equal_while_writes_go_on(tmp_path: Path) -> No
                     assert report.timelines == report.equal == len(TIMELINES)
                     await wait_for(lambda: len(versions) > 10, "writes that go on")
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -174,7 +174,7 @@ def test_what_was_changed_or_lost_in_one_replica_is_named_and_mended(tmp_path: P
                 await wait_for(lambda: bool(versions), "writes that went on")
             assert (await compare(cluster)).ok
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -193,7 +193,7 @@ def test_a_timeline_that_is_written_all_the_time_is_mended_too(tmp_path: Path) -
                 await wait_for(lambda: len(versions) > before, "writes that went on")
             assert (await compare(cluster)).ok
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -211,7 +211,7 @@ def test_a_timeline_that_one_replica_lacks_is_found_and_fetched(tmp_path: Path) 
             replicas = [service._life.replica for service in cluster.services.values()]
             assert len({replica.core.timeline(VICTIM).chosen for replica in replicas if replica is not None}) == 1
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -230,7 +230,7 @@ def test_where_all_three_differ_they_are_left_alone(tmp_path: Path) -> None:
                 assert "all replicas differ" in difference.in_words()
             assert before.differences[0].reports == report.differences[0].reports, "nothing was touched"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -245,7 +245,7 @@ def test_a_replica_that_is_down_is_said_and_is_no_success(tmp_path: Path) -> Non
                 assert [(n.replica, n.node) for n in report.not_compared] == [(1, "storage-0-1")]
                 assert report.equal == report.timelines == len(TIMELINES)
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_rows_that_only_some_replicas_have_evicted_yet_are_no_difference(tmp_path: Path) -> None:
@@ -267,7 +267,7 @@ def test_rows_that_only_some_replicas_have_evicted_yet_are_no_difference(tmp_pat
             report = await compare(cluster)
             assert report.ok, report
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def link_of(timeline: bytes, version: int) -> Link:
@@ -301,4 +301,4 @@ def test_a_wiped_replica_is_not_compared_while_it_learns_and_equal_when_it_votes
                 await wait_for(lambda: bool(versions), "writes that went on")
             assert report.equal == len(TIMELINES)
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

@@ -18,7 +18,7 @@ import pyarrow.fs
 import pytest
 from clusters.scripted_cluster import QUICK, Items, ScriptedCluster, named
 from fakes.memory_files import MemoryFiles
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import wait_for
 from timetier.cluster.backup.order import BackupSettings
@@ -137,7 +137,7 @@ def test_a_backup_beside_writes_and_sinks_has_each_timeline_as_it_was_at_one_ver
                 await expect_prefixes(new, memory, {t: max(low[t] - 1, 0) for t in low}, high)
                 assert (await new.verify()).ok
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 async def sink_on(cluster: ScriptedCluster, stop: asyncio.Event, runs: list[int]) -> int:
@@ -180,7 +180,7 @@ def test_a_bucket_that_sinks_while_it_is_read_is_as_at_the_cut(tmp_path: Path) -
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             assert await new.pages(timelines) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_timeline_larger_than_an_answer_is_backed_up_and_restored_in_pieces_while_it_is_written(
@@ -207,7 +207,7 @@ def test_a_timeline_larger_than_an_answer_is_backed_up_and_restored_in_pieces_wh
             await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
             await expect_prefixes(new, memory, {t: max(low[t] - 1, 0) for t in low}, high)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.full
@@ -247,7 +247,7 @@ def test_timelines_without_rows_fit_in_messages_with_all_their_request_ids(tmp_p
         for kind, found in sizes.items():
             assert 0 < max(found) < 1.5 * CALLS.scan_bytes, kind
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
@@ -278,7 +278,7 @@ def test_what_a_lagging_replica_lacks_is_in_the_backup(tmp_path: Path) -> None:
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             assert await new.pages(list(expected)) == expected
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_backup(tmp_path: Path) -> None:
@@ -310,7 +310,7 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
             assert [value for _, value, _, _ in rows] == [b"acknowledged"]
             assert version > 1, "for all that the backup knows, another write might have got version 1"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -> None:
@@ -350,7 +350,7 @@ def test_later_backups_copy_only_cold_files_that_are_not_there(tmp_path: Path) -
             await restore_backup(new.view, new.client, new, target, find_backup(target, "four"), settings=QUICK)
             assert await new.pages(timelines) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_backup_for_which_there_was_no_room_can_be_taken_again_under_its_name(tmp_path: Path) -> None:
@@ -373,7 +373,7 @@ def test_a_backup_for_which_there_was_no_room_can_be_taken_again_under_its_name(
                 await take(old, target, name)
                 assert check_backup(target, find_backup(target, name)).ok
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_disk_without_room_for_files_on_their_way_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -392,7 +392,7 @@ def test_a_folder_with_other_files_is_left_alone(tmp_path: Path) -> None:
                 await take(old, Target.of(str(tmp_path / "home")), "letters")
         assert letter.read_text() == "Dear Alice"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_clusters_that_were_restored_from_one_backup_can_share_a_folder(tmp_path: Path) -> None:
@@ -412,7 +412,7 @@ def test_clusters_that_were_restored_from_one_backup_can_share_a_folder(tmp_path
         for name in ("first", "b", "c"):
             assert check_backup(target, find_backup(target, name)).errors == []
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_backup_by_reference_is_restored_with_the_cold_folders(tmp_path: Path) -> None:
@@ -453,7 +453,7 @@ def test_a_backup_by_reference_is_restored_with_the_cold_folders(tmp_path: Path)
             await restore_backup(new.view, new.client, new, target, manifest, elsewhere=folders, settings=QUICK)
             assert await new.pages(timelines) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_the_items_of_a_backup_can_be_read_with_arrow_alone(tmp_path: Path) -> None:
@@ -489,7 +489,7 @@ def test_the_items_of_a_backup_can_be_read_with_arrow_alone(tmp_path: Path) -> N
             for name, items in expected.items():
                 assert read_by_arrow(tmp_path / "backups", name, "t") == items
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def read_by_arrow(folder: Path, name: str, table: str) -> dict[tuple[bytes, int, bytes], bytes]:

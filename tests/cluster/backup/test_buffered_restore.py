@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
+from support import virtual_time
 from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -57,7 +58,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Backup:
             await take_backup(old.view, old.client, target, "one", settings=BackupSettings(part_bytes=1 << 15))
             return await old.pages(keys, limit=1_000)
 
-    return target, asyncio.run(body())
+    return target, virtual_time.run(body())
 
 
 @pytest.fixture(autouse=True)
@@ -160,7 +161,7 @@ def test_files_give_a_replica_the_same_rows_as_writes(backup: Backup, tmp_path: 
             await new.restart(*REPLICAS)
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize("restarted", [[B], REPLICAS])
@@ -179,7 +180,7 @@ def test_what_a_restart_loses_is_sent_again_in_the_same_run(backup: Backup, tmp_
             assert max(new.sent_again.values(), default=0) < len(backup[1]) / 3
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_file_is_dropped_if_the_replica_has_heard_of_one_of_its_timelines(backup: Backup, tmp_path: Path) -> None:
@@ -194,7 +195,7 @@ def test_a_file_is_dropped_if_the_replica_has_heard_of_one_of_its_timelines(back
             assert set(new.sent_again) == {A}
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_an_engine_that_fails_between_a_file_and_its_meta_rows_has_all_in_the_end(
@@ -217,7 +218,7 @@ def test_an_engine_that_fails_between_a_file_and_its_meta_rows_has_all_in_the_en
             assert new.sent_again
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_run_that_is_stopped_with_states_in_the_buffers_is_resumed(backup: Backup, tmp_path: Path) -> None:
@@ -234,7 +235,7 @@ def test_a_run_that_is_stopped_with_states_in_the_buffers_is_resumed(backup: Bac
             assert not new.sent_again
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_replica_that_loses_them_a_second_time_keeps_the_cluster_closed(
@@ -253,7 +254,7 @@ def test_a_replica_that_loses_them_a_second_time_keeps_the_cluster_closed(
                 await new.restore(backup)
             assert new.topology.restoring is not None
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_timelines_too_small_to_fill_a_file_get_none(
@@ -267,4 +268,4 @@ def test_timelines_too_small_to_fill_a_file_get_none(
             assert not ingested
             await new.expect_whole(backup)
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import xxhash
 from clusters.scripted_cluster import QUICK, Pages, ScriptedCluster
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.restore_calls import RestoreSettings
@@ -67,7 +67,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[Target, Pages]:
             await take_backup(old.view, old.client, target, "one")
             return await old.pages(KEYS, limit=1_000)
 
-    return target, asyncio.run(body())
+    return target, virtual_time.run(body())
 
 
 async def restore(cluster: ScriptedCluster, target: Target, settings: RestoreSettings, **more: Any) -> None:
@@ -104,10 +104,10 @@ def test_a_replica_gets_the_same_rows_as_from_single_states(
             assert await new.pages(KEYS, limit=1_000) == backup[1]
         return tuple(found)
 
-    in_bulk = asyncio.run(restored(singly=False))
+    in_bulk = virtual_time.run(restored(singly=False))
     assert all(in_bulk), "it has rows of each kind, also of the log"
     monkeypatch.setattr(restores, "route", lambda *_, **__: Route.SINGLY)
-    assert asyncio.run(restored(singly=True)) == in_bulk
+    assert virtual_time.run(restored(singly=True)) == in_bulk
 
 
 def test_old_ids_cost_no_rows_and_no_retry_is_applied_twice(backup: Any, tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_old_ids_cost_no_rows_and_no_retry_is_applied_twice(backup: Any, tmp_pat
             assert not {PLAIN, LONG} & set(due.timelines)
             assert (await new.verify()).ok
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_what_was_known_of_the_empty_cluster_ends_and_a_changed_row_is_found(backup: Any, tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def test_what_was_known_of_the_empty_cluster_ends_and_a_changed_row_is_found(bac
             assert await new.put(PLAIN, {item_key(2): b"more"}, if_version=1) > 1
             assert (await new.verify()).ok
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_a_large_bucket_may_take_longer_to_read_back_than_other_calls(backup: Any, tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_a_large_bucket_may_take_longer_to_read_back_than_other_calls(backup: An
             await restore(new, backup[0], settings)
             assert await new.pages(KEYS, limit=1_000) == backup[1]
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_the_digest_is_that_of_earlier_releases() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, new_stores
 from clusters.scripted_cluster import QUICK, Pages
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from timetier.cluster.backup.format import RENUMBERED
 from timetier.cluster.backup.order import BackupSettings
@@ -95,7 +94,7 @@ def test_a_backup_of_either_kind_is_restored_into_either(
             assert stores[OTHER].count("put", "group-") == (report.files if OTHER in (into, into_moves) else 0)
             await expect(new, expected)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_restore_into_the_prefix_of_the_original_is_refused_before_it_writes(tmp_path: Path) -> None:
@@ -111,7 +110,7 @@ def test_a_restore_into_the_prefix_of_the_original_is_refused_before_it_writes(t
             assert new.topology.epoch == old.topology.epoch  # it was never closed
         assert {kind for kind, _ in stores[URL].asked} <= {"get", "list"}
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_restore_is_resumed_through_another_node(tmp_path: Path) -> None:
@@ -138,7 +137,7 @@ def test_a_restore_is_resumed_through_another_node(tmp_path: Path) -> None:
             assert (await restore(new, target)).files_written == files - 1 > 0
             await expect(new, expected)
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_backups_read_each_object_once_and_are_pruned_and_give_a_table_back(tmp_path: Path) -> None:
@@ -166,7 +165,7 @@ def test_backups_read_each_object_once_and_are_pruned_and_give_a_table_back(tmp_
             assert (pruned.removed, pruned.cold_files_removed) == (["one", "two"], files)
             assert check_backup(target, find_backup(target, None)).ok
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_referenced_objects_are_restored_from_a_copy_of_the_prefix(
@@ -198,4 +197,4 @@ def test_referenced_objects_are_restored_from_a_copy_of_the_prefix(
         assert source.block(name, 3, 50) == whole[3:53]
         source.close()
 
-    asyncio.run(body())
+    virtual_time.run(body())

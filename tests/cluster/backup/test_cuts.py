@@ -14,7 +14,7 @@ from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import ScriptedCluster
 from clusters.three_tiers import SINK
 from fakes.memory_network import MemoryCarrier, MemoryNetwork
-from support import fast_forward, virtual_time
+from support import virtual_time
 from timetier.cluster.backup.cut import renew_cut, take_cut
 from timetier.cluster.backup.cut_dump import CutDump
 from timetier.cluster.backup.order import BackupSettings
@@ -100,7 +100,7 @@ def play(folder, steps, **shape):
             await cluster.agree()
             await steps(cluster)
 
-    virtual_time.run(main(), threads_in_place=True)
+    virtual_time.run(main())
 
 
 def replica_of(cluster, node):
@@ -231,7 +231,7 @@ def test_a_replaced_replica_that_still_runs_is_in_no_majority(tmp_path: Path) ->
             finally:
                 await old.stop()
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_a_replica_abstains_only_for_the_timelines_in_its_quarantine(tmp_path: Path) -> None:
@@ -265,7 +265,7 @@ def test_buckets_that_stay_sealed_come_from_their_old_group(tmp_path: Path, way:
             found, report = await back_up(cluster)
             assert (found, report.cuts_lost) == (list(range(len(keys))), [])
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_a_backup_outlasts_one_restart_and_begins_again_after_a_rolling_one(tmp_path: Path) -> None:

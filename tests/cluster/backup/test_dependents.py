@@ -16,7 +16,7 @@ from clusters.clocked_cluster import ClockedCluster, play
 from clusters.large_values import TIMEOUT_S, collect, large, parts_and_manifests, timeline_of
 from clusters.prefix_cluster import PrefixCluster, new_stores
 from msgspec.structs import replace
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.backup.dependents import MENDS, LostItem, Mending, mend_dependents
 from timetier.cluster.backup.destinations import LastBackup, last_backup_in, record_backup
 from timetier.cluster.backup.target import Target
@@ -408,7 +408,7 @@ def test_a_lost_claim_of_a_prefix_is_unmended_until_the_operator_adopts_it(tmp_p
             await cluster.claim(adopt=True)
             assert (await drive(mend_dependents(view, [timeline]), cluster.client)).mended == [timeline]
 
-    fast_forward.run(main())
+    virtual_time.run(main())
 
 
 def test_each_of_the_stores_own_timelines_has_its_mend() -> None:

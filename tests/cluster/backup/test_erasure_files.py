@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from timetier.cluster.backup import erasure_files, erasure_folders
 from timetier.cluster.backup.erased_since import ErasedSince
 from timetier.cluster.backup.erasure_files import ERASED_FOLDER, read_records, record_files, write_records
@@ -50,7 +51,7 @@ def test_erasures_add_files_from_the_log_until_one_replaces_them(
             assert counts == [1, 2, 3, 4, 4 + 1, 1, 2] and scans.call_count < len(owners)
             assert set(read_records(target, tag)[0]) == {record_id("t", owner) for owner in owners}
 
-    asyncio.run(asyncio.wait_for(body(), 120))
+    virtual_time.run(asyncio.wait_for(body(), 120))
     manifest = read_manifest(target, "one")
     assert ErasedSince(target, manifest).has("t", b"0")
     oldest = min((tmp_path / "b" / ERASED_FOLDER).iterdir())
@@ -67,7 +68,7 @@ def test_pruning_removes_the_records_of_a_cluster_that_has_no_backup_there(tmp_p
             await take_backup(cluster.view, cluster.client, target, "one")
             return cluster.view.routing.topology.cluster_id
 
-    own, records = asyncio.run(body()), {record_id("t", b"erin"): msgspec.msgpack.encode(ErasedOwner(2, []))}
+    own, records = virtual_time.run(body()), {record_id("t", b"erin"): msgspec.msgpack.encode(ErasedOwner(2, []))}
     for cluster_id in (own, "an old drill"):
         write_records(target, cluster_id, records, 1)
     for path in (tmp_path / "b" / ERASED_FOLDER).iterdir():

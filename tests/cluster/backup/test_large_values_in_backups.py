@@ -18,7 +18,7 @@ from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.three_tiers import SINK
 from fakes.client_model import PATIENT, FixedSource
 from fakes.memory_network import MemoryCarrier
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from timetier.cluster.backup import format as backup_format
 from timetier.cluster.backup.order import BackupSettings
@@ -146,7 +146,7 @@ def test_a_bucket_that_moves_between_a_head_and_its_parts(tmp_path: Path) -> Non
         checked = check_backup(target, find_backup(target, "one"))
         assert (left, checked.errors, checked.large_values) == ([], [], 1)
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 def test_it_ends_although_uploads_outrun_the_log_between_any_two_pieces(tmp_path: Path) -> None:
@@ -247,4 +247,4 @@ def test_a_cluster_a_table_and_an_owner_are_restored(tmp_path: Path) -> None:
             async with client_of(new) as store:
                 assert await content(store, "t") == values
 
-    fast_forward.run(body())
+    virtual_time.run(body())

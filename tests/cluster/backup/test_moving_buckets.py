@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.scripted_cluster import QUICK, Items, ScriptedCluster
+from support import virtual_time
 from timetier.cluster.backup.order import BackupSettings
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -60,7 +61,7 @@ def test_a_backup_has_every_timeline_once_whenever_its_bucket_moves(
                 await restore_backup(new.view, new.client, new, target, find_backup(target, name), settings=QUICK)
                 assert await new.pages(timelines) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -84,4 +85,4 @@ def test_a_restore_is_refused_while_buckets_move_and_follows_the_number_of_group
             assert await new.pages(timelines) == expected
             assert new.view.routing.storage_groups(timelines).count(1) > 50
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
+from support import virtual_time
 from timetier import VersionConflict
 from timetier.cluster.backup import cut_dump
 from timetier.cluster.backup.reader import find_backup
@@ -51,7 +51,7 @@ def test_a_table_or_an_owner_goes_on_above_the_versions_of_its_first_cluster(tmp
             await restore_into(other, target, TableChoice("t", owner, overwrite=True))
             assert other.topology.version_bases == {"t": base}
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_doubtful_state_comes_back_under_a_version_of_its_own(
@@ -77,4 +77,4 @@ def test_a_doubtful_state_comes_back_under_a_version_of_its_own(
                 await other.put(key, {ITEM: b"stale"}, if_version=2)
             assert await other.put(key, {ITEM: b"new"}, if_version=version) > version
 
-    asyncio.run(main())
+    virtual_time.run(main())

@@ -29,6 +29,7 @@ from servers.object_store import (
     ObjectStore,
     object_store,
 )
+from support import virtual_time
 from support.backup_checks import check_backup
 from timetier.actors.client import without_ray
 from timetier.cluster.backup.prune import prune_backups
@@ -89,7 +90,7 @@ def test_a_backup_needs_rights_on_its_folder_only_and_none_to_remove(tmp_path: P
             await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
             assert await new.pages(timelines) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 120))
+    virtual_time.run(asyncio.wait_for(body(), 120))
 
 
 @pytest.mark.long
@@ -113,7 +114,7 @@ def test_without_each_right_in_turn_a_backup_is_whole_or_says_what_was_refused(
                     assert not tells_credentials(refused.value.message)
                     assert f"{name}/manifest.json" not in store.objects
 
-    asyncio.run(asyncio.wait_for(body(), 120))
+    virtual_time.run(asyncio.wait_for(body(), 120))
 
 
 def test_backups_on_a_real_server_are_pruned_and_restored(tmp_path: Path, s3_server: S3Server) -> None:
@@ -126,13 +127,13 @@ def test_backups_on_a_real_server_are_pruned_and_restored(tmp_path: Path, s3_ser
             expected = await old.pages(timelines)
         target = Target.of(uri)
         manifest = find_backup(target, None)
-        assert prune_backups(target, manifest.cluster_id, 1).removed == ["one"]
+        assert (await asyncio.to_thread(prune_backups, target, manifest.cluster_id, 1)).removed == ["one"]
         assert target.entries()[0] == ["cold", "two"] and check_backup(target, manifest).ok
         async with ScriptedCluster(tmp_path / "b", name="b") as new:
             await restore_backup(new.view, new.client, new, target, manifest, settings=QUICK)
             assert await new.pages(timelines) == expected
 
-    asyncio.run(asyncio.wait_for(body(), 120))
+    virtual_time.run(asyncio.wait_for(body(), 120))
 
 
 @pytest.mark.long
@@ -147,7 +148,7 @@ def test_cold_from_takes_azure_and_the_server_of_the_cold_tier(tmp_path: Path, m
     with cloud_store(azure=True) as cloud, cloud_store(azure=True) as usual:
         monkeypatch.setenv("AZURE_STORAGE_ENDPOINT", usual.endpoint)  # never the cloud's
         placement = ColdPlacement(0, 1, ObjectPrefix("az://history/new", cloud.endpoint))
-        topology = msgspec.structs.replace(asyncio.run(back_up()), cold_placements=(placement,))
+        topology = msgspec.structs.replace(virtual_time.run(back_up()), cold_placements=(placement,))
         monkeypatch.setattr(without_ray, "saved_topology", lambda folder, namespace: topology)
         words = ["backup", str(tmp_path / "backups"), "--verify", "--cold-from", "az://history/old"]
         words += ["--data-dir", str(tmp_path)]
@@ -169,7 +170,7 @@ def test_no_report_and_no_error_tells_the_credentials_of_a_uri(tmp_path: Path, s
             report = await take(old, store.uri("b"), "one")
             assert report.uri.startswith(f"s3://{BUCKET}/b?region=test-1&")
 
-    asyncio.run(asyncio.wait_for(body(), 60))
+    virtual_time.run(asyncio.wait_for(body(), 60))
 
     def verify(uri: str, *options: str) -> tuple[int, str]:
         out, told = io.StringIO(), io.StringIO()

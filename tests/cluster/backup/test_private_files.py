@@ -7,6 +7,7 @@ import stat
 from pathlib import Path
 
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from support.permissions import generous_umask, readable_by_others
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
@@ -33,7 +34,7 @@ def test_nodes_and_backups_leave_nothing_that_others_can_read(tmp_path: Path) ->
                 await take_backup(cluster.view, cluster.client, Target.of(str(place)), "one")
 
     with generous_umask():
-        asyncio.run(asyncio.wait_for(body(), 60))
+        virtual_time.run(asyncio.wait_for(body(), 60))
     assert list(backups.glob("cold/*.arrow"))
     assert mode(tmp_path / "new") == 0o700
     own = [f"{folder} drwxr-xr-x" for folder in (data / "cold-0-0", data / "storage-0-0")]

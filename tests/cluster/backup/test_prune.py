@@ -18,6 +18,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from fakes.memory_files import MemoryFiles
 from servers.google_storage import BUCKET, google_storage
 from servers.object_store import object_store
+from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import until, wait_for
 from timetier.cluster.backup import leases
@@ -52,7 +53,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Path:
                     await cluster.sink("t", 100, name)
                     await take_backup(cluster.view, cluster.client, target, name)
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
     return folder / "backups"
 
 
@@ -265,4 +266,4 @@ def test_a_backup_waits_for_pruning_and_checks_that_it_is_found_as_the_latest(ba
                 await take_backup(cluster.view, cluster.client, on_gs, "seven")
                 assert intact(on_gs) == ["seven"]
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300), real_threads=True)  # the mock of Google's server has some

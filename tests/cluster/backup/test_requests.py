@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from pathlib import Path
 
@@ -11,6 +10,8 @@ import pytest
 from clusters.scripted_cluster import ScriptedCluster
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
+from support import virtual_time
+from support.seeds import seeded
 from timetier.cluster.backup.prune import prune_backups
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import PIECE_BYTES, Target
@@ -33,7 +34,7 @@ def test_an_unchanged_cold_file_takes_one_request_and_so_does_its_removal(
     async def body() -> None:
         async with ScriptedCluster(tmp_path / "a") as cluster, ScriptedCluster(tmp_path / "b") as emptied:
             for number in range(24):
-                await cluster.put(cluster.key("t", b"%d" % number), {item_key(1): os.urandom(20_000)})
+                await cluster.put(cluster.key("t", b"%d" % number), {item_key(1): seeded.randbytes(20_000)})
             await cluster.sink("t", 300, "first")
             files = (await take_backup(cluster.view, cluster.client, target, "first")).files
             minio_proxy.reset_counts()
@@ -45,13 +46,13 @@ def test_an_unchanged_cold_file_takes_one_request_and_so_does_its_removal(
             await asyncio.to_thread(prune_backups, target, cluster.topology.cluster_id, 1)
             assert for_cold_files() == {"DELETE": files} and minio_proxy.most_at_once["DELETE"] > 3
 
-    asyncio.run(body())
+    virtual_time.run(body(), real_threads=True)  # requests go side by side
 
 
 def test_a_large_file_takes_one_request_and_is_resumed_where_its_answer_breaks_off(
     target: Target, minio_proxy: Proxy
 ) -> None:
-    data = os.urandom(2 * PIECE_BYTES + 5)
+    data = seeded.randbytes(2 * PIECE_BYTES + 5)
     stored = target.write("cold/large.arrow", [data])
     minio_proxy.reset_counts()
     assert [len(piece) for piece in target.pieces(stored)] == [PIECE_BYTES, PIECE_BYTES, 5]

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from clusters.scripted_cluster import QUICK, SINK, Pages, ScriptedCluster
+from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import wait_for
 from timetier.cluster.backup.order import BackupSettings
@@ -129,7 +130,7 @@ def test_a_restored_cluster_has_every_timeline_as_it_was_whatever_its_groups(
                 kept = [row for row in page[1] if row[0] != item_key(5_000)]
                 assert kept == expected[timeline][1]
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -155,4 +156,4 @@ def test_a_run_of_the_sink_just_before_the_closing_does_not_use_up_the_round_of_
             assert (await drive(read_record(new.view, SINK), new.client))[0].full
             assert (await new.run_sink(2_000)).erased_before >= 2_000
 
-    asyncio.run(body())
+    virtual_time.run(body())

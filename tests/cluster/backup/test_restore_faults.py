@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from clusters.scripted_cluster import KEPT, POLICY, QUICK, Pages, ScriptedCluster
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from support.waiting import wait_for
 from timetier.cluster.backup.format import MANIFEST
@@ -76,7 +76,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Pages]:
             await take_backup(old.view, old.client, Target.of(str(folder / "to")), "one", settings=settings)
             return await old.pages(timelines)
 
-    return folder / "to", asyncio.run(asyncio.wait_for(body(), 600))
+    return folder / "to", virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def copy_of(backup: tuple[Path, Pages], tmp_path: Path) -> Target:
@@ -150,7 +150,7 @@ def test_a_write_that_is_retried_after_the_restore_is_applied_once(backup: tuple
             await expect_whole(new, expected)
             assert await send(new, write_of(timeline, b"another request!")) == (0, new.topology.version_bases[""] + 1)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.parametrize("cold_groups", [1, 2])
@@ -178,7 +178,7 @@ def test_a_restore_that_is_stopped_anywhere_goes_on_when_it_is_run_again(
             with pytest.raises(InvalidRequest, match="has ended"):
                 await restore(new, target)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_cold_group_that_takes_no_files_gets_none(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_a_cold_group_that_takes_no_files_gets_none(tmp_path: Path) -> None:
             await restore(new, target)
             await expect_whole(new, expected)
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_end(
@@ -219,7 +219,7 @@ def test_a_replica_that_loses_its_data_during_the_restore_has_all_of_it_in_the_e
             await expect_whole(new, expected)
             assert new.storage["storage-0-2"].status()["incarnation"] > 1
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.parametrize("cold_groups", [1, 2])
@@ -236,7 +236,7 @@ def test_a_cold_node_that_is_away_for_a_moment_is_waited_for(
             await restore(new, Target.of(str(backup[0])))
             await expect_whole(new, backup[1])
 
-    fast_forward.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_replicas_that_restart_or_lose_their_data_after_the_restore_come_back_with_all_of_it(
@@ -262,7 +262,7 @@ def test_replicas_that_restart_or_lose_their_data_after_the_restore_come_back_wi
             assert await new.pages(others) == {key: expected[key] for key in others}
             assert await new.put(timeline, {item_key(2_001): b"on"}, if_version=version) == version + 1
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_replica_with_a_topology_of_before_the_restore_answers_nobody(
@@ -286,7 +286,7 @@ def test_a_replica_with_a_topology_of_before_the_restore_answers_nobody(
             await restore(new, Target.of(str(folder)))
             await expect_whole(new, expected)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.parametrize("part", ["timelines-00002.arrow", "items-00003.arrow", "cold", "cold-files.arrow", MANIFEST])
@@ -313,7 +313,7 @@ def test_a_flipped_bit_in_a_backup_is_named_and_nothing_is_served(
             await restore(new, target)
             await expect_whole(new, backup[1])
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_an_earlier_backup_is_not_taken_in_place_of_one_with_a_damaged_manifest(
@@ -347,7 +347,7 @@ def test_a_missing_part_is_named_before_anything_is_begun(
         if part != "one/manifest.json":
             assert path.name in check_backup(target, find_backup(target, None)).errors[0]
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_cluster_with_data_or_other_buckets_is_refused_and_goes_on(
@@ -365,7 +365,7 @@ def test_a_cluster_with_data_or_other_buckets_is_refused_and_goes_on(
                 await restore(other, target)
             assert await other.put(other.key("t", b"x"), {item_key(1): b"it serves"}) == 1
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_data_that_came_after_the_first_look_ends_the_restore_before_anything_is_installed(
@@ -390,7 +390,7 @@ def test_data_that_came_after_the_first_look_ends_the_restore_before_anything_is
             found = await new.pages([new.key("t", b"quick"), *backup[1]])
             assert [page[0] for page in found.values()] == [1] + [0] * len(backup[1])
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_restore_is_given_up_only_while_nothing_was_installed(backup: tuple[Path, Pages], tmp_path: Path) -> None:
@@ -409,7 +409,7 @@ def test_a_restore_is_given_up_only_while_nothing_was_installed(backup: tuple[Pa
                 await abandon_restore(other.view, other.client, other)
             await expect_closed(other, next(iter(backup[1])))
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_files_of_a_restore_that_was_given_up_go_with_the_next_sink_also_where_one_ran_before(tmp_path: Path) -> None:
@@ -448,7 +448,7 @@ def test_files_of_a_restore_that_was_given_up_go_with_the_next_sink_also_where_o
             assert not there & (first - second)
             await expect_whole(new, expected)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_replica_takes_states_of_its_own_restore_only_and_never_another_state(tmp_path: Path) -> None:
@@ -502,7 +502,7 @@ def test_a_replica_takes_states_of_its_own_restore_only_and_never_another_state(
             assert isinstance(lost, Failure)
             assert "first pieces" in lost.message
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_a_sink_at_work_does_not_make_an_empty_cluster_count_as_used(tmp_path: Path) -> None:
@@ -520,7 +520,7 @@ def test_a_sink_at_work_does_not_make_an_empty_cluster_count_as_used(tmp_path: P
             new.network.heal()
             await record
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_tables_whose_policy_is_another_one_are_told(backup: tuple[Path, Pages], tmp_path: Path) -> None:
@@ -535,4 +535,4 @@ def test_tables_whose_policy_is_another_one_are_told(backup: tuple[Path, Pages],
             assert "retention" not in told
             await expect_whole(new, {key: page for key, page in backup[1].items() if key[5:6] == b"t"})
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

@@ -16,7 +16,7 @@ from clusters.large_values import collect, timeline_of
 from clusters.lost_links import owners_of_bucket
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import QUICK
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from support.page_samples import assert_sample
 from support.waiting import wait_for
@@ -275,7 +275,7 @@ def test_buckets_that_were_moving_are_read_where_their_rows_are(tmp_path: Path, 
         states = [state for part in manifest.parts for state in read_part(target, part, manifest.buckets)]
         assert sorted(state.timeline for state in states if state.rows) == timelines
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize(

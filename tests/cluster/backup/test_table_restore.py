@@ -11,6 +11,7 @@ import msgspec
 import pyarrow as pa
 import pytest
 from clusters.scripted_cluster import KEPT, POLICY, TABLES, ScriptedCluster
+from support import virtual_time
 from timetier.cluster.backup import table_items, table_restore
 from timetier.cluster.backup.format import MANIFEST, encode_manifest
 from timetier.cluster.backup.order import BackupSettings
@@ -111,7 +112,7 @@ def test_a_table_comes_back_and_later_changes_stay_unless_asked(tmp_path: Path) 
             with pytest.raises(Corrupt, match="of the backup is damaged"):
                 await restore(cluster, target)
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
 
 
 def test_a_restore_goes_on_after_any_write_and_yields_to_a_client(
@@ -154,7 +155,7 @@ def test_a_restore_goes_on_after_any_write_and_yields_to_a_client(
             assert counts(await restore(cluster, target, into="second", owner="alice", overwrite=True)) == (0, 0, 1, 0)
             assert await contents(cluster, "second", [b"alice"]) == {b"alice": [(item_key(7), b"meanwhile")]}
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
 
 
 def as_format_1(target: Target) -> None:
@@ -192,7 +193,7 @@ def test_expired_items_stay_away_also_from_format_1_in_a_cluster_with_other_buck
             await restore(new, target, "kept", into="t")
             assert await contents(new, "t") == then
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
 
 
 def test_a_table_that_has_no_policy_any_more_comes_back_only_with_undelete(tmp_path: Path) -> None:
@@ -208,4 +209,4 @@ def test_a_table_that_has_no_policy_any_more_comes_back_only_with_undelete(tmp_p
             assert await contents(cluster, "t", [b"alice"]) == {b"alice": []}
             assert counts(await restore(cluster, target, "second", into="t", undelete=True)) == (1, 0, 0, 0)
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from timetier import Batch, VersionConflict
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -119,7 +119,7 @@ def test_what_was_kept_of_the_lost_cluster_leads_to_a_restart(tmp_path: Path) ->
             for after in (again.versions, again.marks):
                 assert not (await follow(table, again, after)).restarts
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -148,7 +148,7 @@ def test_watches_and_consumers_go_on_from_the_versions_of_the_backup(tmp_path: P
                 await work.done()
             assert done == {OWNERS[0]: ["put", "put", "delete"], OWNERS[1]: ["put", "put"]}
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -165,7 +165,7 @@ def test_no_restore_gives_a_version_that_another_cluster_has_given(tmp_path: Pat
                 highest = max(await versions_in(table))
                 assert highest < 2**53
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -183,4 +183,4 @@ def test_only_the_versions_of_the_backup_match_after_a_restore(tmp_path: Path) -
                     before, version = version, (await table.timeline(owner)).version
                     assert version == before + 1 or (before == saved and version > lost.versions[owner])
 
-    asyncio.run(main())
+    virtual_time.run(main())

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 from clusters.prefix_cluster import PrefixCluster, new_stores
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from timetier.cluster.backup.reader import complete_backups
 from timetier.cluster.backup.take import take_backup
 from timetier.cluster.backup.target import Target
@@ -80,7 +81,7 @@ def test_only_one_copy_of_a_cluster_takes_scheduled_backups_and_prunes(
             with pytest.raises(Rejected):
                 await take(cluster, "five", run="r")
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
 
 
 def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
@@ -106,7 +107,7 @@ def test_a_scheduled_backup_that_fails_its_check_prunes_nothing(
                 await backup.run_backup(store, None, name="two", run="r")
 
     monkeypatch.setattr(backup, "take_backup", take_and_damage)
-    asyncio.run(body())
+    virtual_time.run(body())
     assert "one" in [manifest.name for manifest in complete_backups(Target.of(str(tmp_path / "backups")))]
 
 
@@ -139,4 +140,4 @@ def test_the_configured_folder_is_not_made_anew(tmp_path: Path, monkeypatch: pyt
                 shutil.rmtree(folder.parent)
                 router.return_value = {}
 
-    asyncio.run(body())
+    virtual_time.run(body())

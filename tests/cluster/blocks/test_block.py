@@ -11,6 +11,7 @@ import pyarrow.dataset
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.seeds import seeded
 from timetier.cluster.blocks.block import (
     DecodedBlock,
     FileBuilder,
@@ -201,7 +202,7 @@ def test_every_flipped_bit_of_a_block_is_noticed() -> None:
 
 
 def test_bytes_that_are_no_block_raise_corrupt_whatever_their_checksum() -> None:
-    seed = random.randrange(1 << 32)
+    seed = seeded.randrange(1 << 32)
     print("seed", seed)
     rng = random.Random(seed)
     blocks, data = build(some_rows(1, 8))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import shutil
@@ -25,6 +24,7 @@ from clusters.large_values import large
 from clusters.marked_cluster import SETTINGS, START_S, MarkedCluster
 from clusters.storage_cluster import NUMBERS, POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, tiers_in_thread
+from support import virtual_time
 from timetier.cluster.blocks.block import FileBuilder, PartialWindow, decode_block, read_index
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.blocks.rows import Rows as BlockRows
@@ -140,7 +140,7 @@ def test_the_reader_in_the_page_returns_no_deleted_item_of_replaced_files(tmp_pa
             await cluster.change(1, {210: None})
             await cluster.check()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -168,7 +168,7 @@ def test_files_of_a_merge_that_was_never_linked_hide_no_item(tmp_path: Path) -> 
                 last.unlink()
                 await cluster.check(orphans)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium

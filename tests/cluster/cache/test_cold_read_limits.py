@@ -12,6 +12,7 @@ from clusters.storage_cluster import POLICY, topology
 from clusters.sync_tiers import open_tiers
 from fakes.cold_model import cold_file
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import checksum, read_index
 from timetier.cluster.blocks.block_cache import BlockCache
@@ -85,7 +86,7 @@ def test_block_reads_of_all_pages_share_one_limit_and_what_waits_costs_its_node_
         assert sorted(node.seen) == list(range(10)), "what left the line was never asked for"
         await reads.close()
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_read_that_all_its_callers_gave_up_leaves_the_line_and_one_that_some_want_stays() -> None:
@@ -107,7 +108,7 @@ def test_a_read_that_all_its_callers_gave_up_leaves_the_line_and_one_that_some_w
         assert node.seen == [0, 2]
         assert counters.totals["block_reads_given_up"] == 1
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_node_is_told_to_read_no_block_after_its_reader_has_gone_on_to_the_next_one() -> None:
@@ -120,7 +121,7 @@ def test_a_node_is_told_to_read_no_block_after_its_reader_has_gone_on_to_the_nex
         assert node.times_ms == [50]
         await reads.close()
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_who_has_time_does_not_share_the_fate_of_a_read_that_has_none() -> None:
@@ -138,7 +139,7 @@ def test_who_has_time_does_not_share_the_fate_of_a_read_that_has_none() -> None:
         assert node.seen == [0, 0], "and all others share one"
         await reads.close()
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_the_cache_of_decoded_blocks_never_exceeds_its_bytes_and_lets_the_least_used_go() -> None:
@@ -203,7 +204,7 @@ def test_a_cold_node_does_not_read_what_nobody_waits_for_any_more(tmp_path: Path
         assert isinstance(await node.handle(late), BlockBytes)
         await node.stop()
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -225,7 +226,7 @@ def test_an_owner_that_no_block_holds_costs_no_read_of_a_block(tmp_path: Path) -
             assert len((await table.timeline(owners[0])).items) == 4
             assert sum(int(node.counters.totals.get("block_reads", 0)) for node in tiers.cold) == sum(before) + 1
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 def test_a_page_behind_thousands_of_deleted_items_comes_in_steps_that_let_others_pass(tmp_path: Path) -> None:
@@ -242,7 +243,7 @@ def test_a_page_behind_thousands_of_deleted_items_comes_in_steps_that_let_others
             asked = [int(s.counters.totals.get("checks", 0)) for s in tiers.storage.services.values()]
             assert sum(asked) >= 3, "one for each of so many deleted items"
 
-    asyncio.run(asyncio.wait_for(main(), 600))
+    virtual_time.run(asyncio.wait_for(main(), 600))
 
 
 @pytest.mark.long
@@ -251,6 +252,7 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
     """Real sockets before the cache node; the cold tier takes its time."""
 
     async def main() -> None:
+        virtual_time.allow_real_time()
         async with open_tiers(tmp_path) as tiers:
             table = tiers.client.table("t")
             windows = 40
@@ -278,6 +280,7 @@ def test_a_reader_that_gave_up_or_went_away_begins_no_further_block_reads(tmp_pa
                 budget_bytes=0,
                 page_items=64,
                 limits=ReadLimits(block_reads=2),
+                clock=virtual_time.clock(),
             )
             server = DirectServer(
                 cache.handle, SECRET, begin=cache.begin, name="cache-0-0", unix_path=str(tmp_path / "s")

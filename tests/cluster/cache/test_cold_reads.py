@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 from clusters.storage_cluster import POLICY, StorageCluster, topology
+from support import virtual_time
 from support.client_settings import client_settings
 from support.read_answers import keys_of, travelled
 from support.waiting import wait_for
@@ -161,6 +162,7 @@ class Tiers:
                 block_cache_bytes=cold_cache_bytes,
                 counters=Counters(),
                 files=CountingFiles(self.reads, name, self.turning),
+                clock=virtual_time.clock(),
             )
             await node.start()
             self.network.register(name, self.counted(node.handle))  # type: ignore[arg-type]
@@ -211,6 +213,7 @@ class Tiers:
             budget_bytes=1 << 20,
             page_items=64,
             block_cache_bytes=block_cache_bytes,
+            clock=virtual_time.clock(),
         )
         self.reads.clear()
         self.messages.clear()
@@ -258,12 +261,14 @@ async def tiers_in(folder: Path, cold_cache_bytes: int) -> AsyncIterator[Tiers]:
                 await node.stop()
 
 
-def run(folder: Path, body: Callable[[Tiers], Awaitable[None]], *, cold_cache_bytes: int = 0) -> None:
+def run(
+    folder: Path, body: Callable[[Tiers], Awaitable[None]], *, cold_cache_bytes: int = 0, real_threads: bool = False
+) -> None:
     async def scenario() -> None:
         async with tiers_in(folder, cold_cache_bytes) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(scenario(), 600))
+    virtual_time.run(asyncio.wait_for(scenario(), 600), real_threads=real_threads)
 
 
 @pytest.mark.long
@@ -405,7 +410,7 @@ def test_equal_blocks_that_are_asked_for_at_once_are_read_once(tmp_path: Path, m
         assert found == [b"3 of " + owner for owner in owners]
         assert tiers.reads.total() == 1
 
-    run(tmp_path, body)
+    run(tmp_path, body, real_threads=True)
 
 
 @pytest.mark.full

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 import timetier
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
+from servers.paired_gateway import start_paired
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.actors.monitoring.machine_notes import notes_on_disk_caches
 from timetier.cluster.blocks.link import horizon_key
@@ -87,7 +89,14 @@ class World:
         return await drive(script, self.tiers.store.carrier)
 
 
-def play(folder: Path, steps: Callable[[World], Awaitable[None]], memory: int = 10_000, **changed: Any) -> None:
+def play(
+    folder: Path,
+    steps: Callable[[World], Awaitable[None]],
+    memory: int = 10_000,
+    *,
+    real_threads: bool = False,
+    **changed: Any,
+) -> None:
     async def main() -> None:
         (folder / "ssd").mkdir()
         files = SegmentFiles(folder / "ssd", 0)
@@ -101,7 +110,7 @@ def play(folder: Path, steps: Callable[[World], Awaitable[None]], memory: int = 
             await steps(world)
         await wait_for(lambda: not world.open_files(), "the files to go with the node")
 
-    asyncio.run(main())
+    virtual_time.run(main(), real_threads=real_threads)
 
 
 @pytest.mark.parametrize("is_in_page_cache", [True, False])
@@ -165,7 +174,7 @@ def test_a_gateway_reads_from_it_too(tmp_path: Path) -> None:
     async def steps(world: World) -> None:
         token = await create_token(world.tiers.store, Rights(name="reader", tables=("t",), verbs=("read",)))
         gateway = Gateway(world.tiers.store, GatewayConfig(port=0))
-        await gateway.start()
+        await start_paired(gateway)
         await world.warm()
         before = world.totals["disk_hits"]
         async with await timetier.connect_async(gateway.url, token=token) as store:
@@ -327,7 +336,7 @@ def test_a_disk_that_hangs_makes_misses_and_no_purge_succeeds(tmp_path: Path, mo
         await wait_for(lambda: world.disk.purge(b"1"), "the purge")
         assert not world.has(b"secret")
 
-    play(tmp_path, steps)
+    play(tmp_path, steps, real_threads=True)
 
 
 def test_size_and_rate_of_writing_are_bounded(tmp_path: Path) -> None:

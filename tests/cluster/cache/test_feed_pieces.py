@@ -13,7 +13,7 @@ import pytest
 from clusters.storage_cluster import DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from fakes.client_model import FixedSource
-from support import fast_forward
+from support import virtual_time
 from support.client_settings import client_settings
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import priority, timeline_key
@@ -140,7 +140,7 @@ def test_feeds_are_what_sorting_the_model_gives(tmp_path: Path, seed: int) -> No
             assert total(tiers, "piece_requests") > 30 and not total(tiers, "bad_answers")
             assert not any(node.status()["counters"]["answer_bytes"] for node in tiers.storage.caches.values())
 
-    fast_forward.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -162,7 +162,7 @@ def test_a_first_feed_and_its_next_pages_take_no_strong_read(tmp_path: Path, cac
             assert [item.timestamp - NOW_US for item in found] == list(range(359, 304, -1))
             assert not total(tiers, "batch_items")
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -179,7 +179,7 @@ def test_a_partial_feed_misses_only_the_owners_whose_blocks_it_needs(tmp_path: P
                 assert ([item.owner for item in page.items], page.missing) == (["hot", "hot"], missing)
             await store.close()
 
-    fast_forward.run(main())
+    virtual_time.run(main())
 
 
 def first_replica(tiers: ThreeTiers, owner: bytes) -> str:
@@ -199,7 +199,7 @@ def test_the_head_of_a_replica_that_lags_is_not_believed(tmp_path: Path) -> None
             await tiers.table.put("a", 9, b"")
             assert [item.timestamp for item in (await tiers.table.feed(["a", "b"], limit=1)).items] == [9]
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -221,4 +221,4 @@ def test_a_piece_of_a_later_version_is_not_joined_to_a_proven_page(tmp_path: Pat
             network.register(node, write_first)
             assert [item.value for item in (await table.feed(["a"], limit=2)).items] == [b"new", b"new"]
 
-    fast_forward.run(main())
+    virtual_time.run(main())

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.read_answers import keys_of, travelled
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.keys import bucket_of, item_key
@@ -23,7 +24,15 @@ def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp
             timelines = [cluster.key("t", owner) for owner in OWNERS]
             await asyncio.gather(*(cluster.put(timeline, {item_key(1): b"old"}) for timeline in timelines))
             carrier = cluster.network.carrier("cache-0-0")
-            node = CacheService("cache-0-0", 0, cluster.topology, carrier, budget_bytes=1 << 24, page_items=64)
+            node = CacheService(
+                "cache-0-0",
+                0,
+                cluster.topology,
+                carrier,
+                budget_bytes=1 << 24,
+                page_items=64,
+                clock=virtual_time.clock(),
+            )
             await node.start()
 
             async def read() -> tuple[bytes, float]:
@@ -61,7 +70,7 @@ def test_pages_of_buckets_that_have_left_are_refused_at_once_and_others_stay(tmp
             assert node.status()["counters"]["hits"] == hits + expected.count(OK), "pages of its own buckets stay"
             await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -73,7 +82,13 @@ def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
             timeline = next(key for owner in OWNERS if bucket_of(key := cluster.key("t", owner)) in cluster.moving())
             await cluster.put(timeline, {item_key(1): b"old"})
             node = CacheService(
-                "cache-0-0", 0, cluster.topology, cluster.network.carrier("cache-0-0"), budget_bytes=0, page_items=64
+                "cache-0-0",
+                0,
+                cluster.topology,
+                cluster.network.carrier("cache-0-0"),
+                budget_bytes=0,
+                page_items=64,
+                clock=virtual_time.clock(),
             )
             await node.start()
             for replica in (0, 1):
@@ -88,7 +103,7 @@ def test_reads_in_progress_end_when_the_timeline_moves(tmp_path: Path) -> None:
             assert answer.outcomes == bytes((MISPLACED,))
             await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -99,7 +114,15 @@ def test_a_cache_node_of_a_removed_group_sends_its_readers_away(tmp_path: Path) 
             timeline = next(key for owner in OWNERS if bucket_of(key := cluster.key("t", owner)) in cluster.moving())
             await cluster.put(timeline, {item_key(1): b"value"})
             carrier = cluster.network.carrier("cache-1-0")
-            node = CacheService("cache-1-0", 1, cluster.topology, carrier, budget_bytes=1 << 24, page_items=64)
+            node = CacheService(
+                "cache-1-0",
+                1,
+                cluster.topology,
+                carrier,
+                budget_bytes=1 << 24,
+                page_items=64,
+                clock=virtual_time.clock(),
+            )
             question = ReadPages(1, [timeline], [b""], pack_u32([5]), 8_000)
             for _ in range(3):
                 answer = await node.handle(question)
@@ -114,4 +137,4 @@ def test_a_cache_node_of_a_removed_group_sends_its_readers_away(tmp_path: Path) 
             assert answer.outcomes == bytes((MISPLACED,))
             await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())

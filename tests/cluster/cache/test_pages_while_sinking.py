@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from clusters.storage_cluster import NUMBERS, POLICY
 from clusters.sync_tiers import SMALL_BLOCKS, OpenTiers, open_tiers
+from support import virtual_time
 from timetier.cluster.client.table import AsyncTable
 
 STEP = POLICY.window // 16
@@ -116,4 +117,4 @@ def test_a_walk_of_any_page_size_finds_every_item_once_while_rows_sink_and_other
             for owner in OWNERS:
                 await walk(writers, owner, 11)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from clusters.three_tiers import NOW_US, ThreeTiers
-from support import fast_forward
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.keys import priority, timeline_key
 
@@ -33,7 +33,7 @@ def test_the_remaining_replicas_prove_all_pages_without_a_strong_read(tmp_path: 
             assert await tiers.table.timelines(OWNERS) == pages
             assert tiers.cache.counters.totals["batches"] == batches
 
-    fast_forward.run(main())
+    virtual_time.run(main())
 
 
 def first_replica(tiers: ThreeTiers, owner: str) -> int:

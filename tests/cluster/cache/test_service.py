@@ -398,6 +398,7 @@ def test_reads_through_real_replicas_are_never_older_than_acknowledged_writes(
                 cluster.network.carrier("cache"),
                 budget_bytes=budget_bytes,
                 page_items=8,
+                clock=virtual_time.clock(),
             )
             rng = random.Random(7)
             timelines = [timeline_key(b"t", b"o%d" % n, CLUSTER_BUCKETS) for n in range(6)]
@@ -439,7 +440,7 @@ def test_reads_through_real_replicas_are_never_older_than_acknowledged_writes(
                 assert version >= acknowledged[timelines[index]] > 0
             await node.stop()
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.parametrize(("budget_bytes", "least"), [(1 << 20, BATCH), (0, 0), (50_000, 0)])

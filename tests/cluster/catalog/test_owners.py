@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
+from support import virtual_time
 from timetier.cluster.catalog.owner_pages import OwnerFacts
 from timetier.cluster.catalog.timeline_listing import list_timelines
 from timetier.cluster.client.table import AsyncTable
@@ -28,7 +29,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))
 
 
 async def listed(
@@ -160,7 +161,7 @@ def test_each_owner_is_listed_once_while_buckets_move(tmp_path: Path) -> None:
                 assert set(found) == names
                 await cluster.move(to)
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))
 
 
 def test_invalid_arguments_are_refused_before_anything_is_sent(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.catalog import table_changes
 from timetier.cluster.catalog.table_changes import changes_page
@@ -94,7 +95,7 @@ def run(tmp_path: Path, body: Callable[[Any, Follower], Awaitable[None]], kind: 
         async with kind(tmp_path) as cluster, asyncio.timeout(300):
             await body(cluster, Follower(cluster))
 
-    asyncio.run(work())
+    virtual_time.run(work())
 
 
 def owners(count: int) -> list[bytes]:

@@ -12,6 +12,7 @@ import pytest
 from clusters.storage_cluster import BUCKETS, DAY_US, topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from timetier.cluster.catalog import table_listing
 from timetier.cluster.catalog.table_listing import TableFacts, table_size
 from timetier.cluster.client import store as store_module
@@ -26,7 +27,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path, topology(tables={"t": POLICY, "empty": POLICY}, default_table=POLICY)) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))
 
 
 @pytest.mark.medium

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from clusters.sync_tiers import OpenTiers, open_tiers
+from support import virtual_time
 from support.read_answers import travelled
 from timetier.cluster.keys import timeline_key
 from timetier.cluster.messages import INVALID, OK, Message, ReadSpan, ReadSpans, SpanParts, pack_u32
@@ -53,7 +54,7 @@ def test_64_calls_take_two_messages(tmp_path: Path, is_cached: bool) -> None:
                 assert together[::9] == [await read(table, owner) for owner in OWNERS[::9]]
             assert together == [5] * len(OWNERS)
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_page_or_count_of_large_values_is_as_whole_in_a_batch_as_alone(tmp_path: Path) -> None:
@@ -66,7 +67,7 @@ def test_a_page_or_count_of_large_values_is_as_whole_in_a_batch_as_alone(tmp_pat
             assert [item.timestamp for item in page.items] == [4, 3, 2, 1] and page.next is None
             assert await asyncio.gather(*map(table.count, owners)) == [0] * len(OWNERS) + [5]
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 def test_a_malformed_span_does_not_fail_the_others(tmp_path: Path) -> None:
@@ -81,4 +82,4 @@ def test_a_malformed_span_does_not_fail_the_others(tmp_path: Path) -> None:
             parts = travelled(answer).parts
             assert [(part.outcome, len(part.items)) for part in parts] == [(INVALID, 0), (INVALID, 0), (OK, 1)]
 
-    asyncio.run(main())
+    virtual_time.run(main())

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, blocking_tiers
 from timetier.cluster.client.feeds import FeedItem
 from timetier.cluster.client.sync_store import Table
 from timetier.cluster.errors import InvalidRequest, VersionConflict
@@ -24,8 +24,8 @@ EARLIEST, LATEST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo
 
 
 @pytest.fixture
-def tiers(tmp_path: Path) -> Iterator[TiersInThread]:
-    with tiers_in_thread(tmp_path, tables={"t": TablePolicy(NS, 100 * NS, 3_600 * NS, 0)}) as tiers:
+def tiers(tmp_path: Path) -> Iterator[BlockingTiers]:
+    with blocking_tiers(tmp_path, tables={"t": TablePolicy(NS, 100 * NS, 3_600 * NS, 0)}) as tiers:
         yield tiers
 
 
@@ -33,7 +33,7 @@ def values(items: Any) -> bytes:
     return b"".join([item.value for item in items])
 
 
-def test_every_call_goes_on_behind_an_item(tiers: TiersInThread) -> None:
+def test_every_call_goes_on_behind_an_item(tiers: BlockingTiers) -> None:
     table = tiers.table()
     second = table.append_many([("alice", b"%d" % number) for number in range(1, 5)])[1]
     item = table.get("alice", second.timestamp, id=second.id)
@@ -89,7 +89,7 @@ def check_both_ends(table: Table, owners: list[str]) -> None:
 
 
 @pytest.mark.medium
-def test_a_feed_ends_exactly_at_its_bound_in_every_tier_and_without_cache_nodes(tiers: TiersInThread) -> None:
+def test_a_feed_ends_exactly_at_its_bound_in_every_tier_and_without_cache_nodes(tiers: BlockingTiers) -> None:
     table = tiers.table()
     owners = write_feed(table)
     tiers.sink_all(sum(table.count(owner, before=3) for owner in owners), before=3)
@@ -118,7 +118,7 @@ EVERYTHING: list[dict[str, Any]] = [
 ]
 
 
-def test_a_span_outside_of_all_timestamps_has_nothing_and_deleting_it_writes_nothing(tiers: TiersInThread) -> None:
+def test_a_span_outside_of_all_timestamps_has_nothing_and_deleting_it_writes_nothing(tiers: BlockingTiers) -> None:
     table = tiers.table()
     version = write_edges(table, "alice")
     for span in NOTHING:
@@ -133,7 +133,7 @@ def test_a_span_outside_of_all_timestamps_has_nothing_and_deleting_it_writes_not
 
 @pytest.mark.parametrize("cache", [True, False], ids=["cache node", "storage node"])
 @pytest.mark.medium
-def test_reads_up_to_the_edges_and_beyond_are_right(tiers: TiersInThread, cache: bool) -> None:
+def test_reads_up_to_the_edges_and_beyond_are_right(tiers: BlockingTiers, cache: bool) -> None:
     table = tiers.table()
     version = write_edges(table, "alice")
     if not cache:
@@ -148,7 +148,7 @@ def test_reads_up_to_the_edges_and_beyond_are_right(tiers: TiersInThread, cache:
             assert values(table.timelines(["alice"], **span)[0].items) == found, span
 
 
-def test_a_span_beyond_both_edges_deletes_everything(tiers: TiersInThread) -> None:
+def test_a_span_beyond_both_edges_deletes_everything(tiers: BlockingTiers) -> None:
     table = tiers.table()
     for owner, span in zip("abcd", EVERYTHING, strict=True):
         version = write_edges(table, owner)

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from typing import Any
 from unittest import mock
-from uuid import uuid4
 
 import pandas as pd
 import polars as pl
@@ -20,6 +19,7 @@ import pytest
 import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import ServedGateway, serve_gateway
+from support.seeds import new_uuid
 from support.waiting import TIMEOUT_S
 from timetier import InvalidRequest, OutcomeUnknown, Put, Table, TooLarge, Unavailable, WriteManyError
 from timetier.cluster.client import bulk_writes, frames, owner_sort
@@ -269,7 +269,9 @@ def sorting(table: Table, monkeypatch: pytest.MonkeyPatch) -> Table:
 
 
 @pytest.mark.parametrize("table", ["direct", "http"], indirect=True)
-def test_data_with_a_known_end_is_sorted_and_the_later_row_still_wins(sorting: Table) -> None:
+def test_data_with_a_known_end_is_sorted_and_the_later_row_still_wins(
+    sorting: Table, request: pytest.FixtureRequest
+) -> None:
     def frame(rows: list[Put]) -> pa.Table:
         return pa.Table.from_pylist([row._asdict() for row in rows])
 
@@ -281,10 +283,10 @@ def test_data_with_a_known_end_is_sorted_and_the_later_row_still_wins(sorting: T
         (iter, {}, False),
         (lambda rows: frame(rows).to_reader(), {}, False),
         (list, {"sort": False}, False),
-        (list, {"idempotency_key": uuid4()}, False),
+        (list, {"idempotency_key": new_uuid()}, False),
     ]
-    for make, options, is_sorted in ways:
-        prefix = uuid4().hex
+    for number, (make, options, is_sorted) in enumerate(ways):
+        prefix = f"{request.node.callspec.id}-{number}-"  # not drawn: three owners in one file are not told apart
         assert sorting.write(make(interleaved(prefix)), **options) == 24
         for page in sorting.timelines([f"{prefix}{owner}" for owner in range(4)]):
             assert [item.value for item in page.items] == [b"4", b"3", b"2", b"1", b"5"]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clusters.sync_tiers import tiers_in_thread
+from clusters.sync_tiers import blocking_tiers
 from fakes.client_model import FixedSource, ModelStore, make_topology
 from support import virtual_time
 from support.topologies import small_topology
@@ -42,7 +42,7 @@ def whole(table: Any, owners: list[str], limit: int) -> list[FeedItem]:
 def test_a_feed_has_every_item_once_and_in_order(tmp_path: Path) -> None:
     """Half of the items have sunk to the cold tier; at the end the cache node is gone."""
     rng = random.Random(1)
-    with tiers_in_thread(tmp_path) as tiers:
+    with blocking_tiers(tmp_path) as tiers:
         table = tiers.table()
         owners = [f"author {number}" for number in range(30)] + ["an author without items"]
         items = [
@@ -65,7 +65,7 @@ def test_a_feed_has_every_item_once_and_in_order(tmp_path: Path) -> None:
 
 
 def test_owners_are_returned_as_they_were_written(tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path) as tiers:
+    with blocking_tiers(tmp_path) as tiers:
         table = tiers.table()
         table.put_many([("ä", 1, b"1"), ("b", 2, b"2")])
         written: list[str | bytes] = ["ä", b"b", "ä", "ä".encode()]

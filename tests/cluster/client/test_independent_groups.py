@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow.compute as pc
 import pytest
 from clusters.many_groups import SUNK_BEFORE, ManyGroups, play
-from support import fast_forward
+from support import virtual_time
 from timetier import AsyncStore, AsyncTable, Batch, Store, Table, TimeTierError, Unavailable, WriteManyError
 from timetier.cluster.client.store_interface import TableStore
 from timetier.cluster.http.gateway.tokens import tokens_timeline
@@ -264,4 +264,4 @@ def test_datasets_need_the_groups_of_what_they_read(tmp_path: Path, group: str) 
                 with pytest.raises(Unavailable, match=group.replace(" group ", "( group |-)")):
                     await asyncio.to_thread((await cluster.table.cold_dataset()).to_table)
 
-    fast_forward.run(main())
+    virtual_time.run(main(), real_threads=True)

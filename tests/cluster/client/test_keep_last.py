@@ -14,7 +14,7 @@ import pytest
 from clusters.old_and_new_items import CUT_OFF, OLD, run
 from clusters.three_tiers import NOW_US, ThreeTiers
 from fakes.client_model import PATIENT, FixedSource
-from support import fast_forward
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
@@ -195,7 +195,7 @@ def test_a_long_count_ends_beside_writers_that_touch_all_of_it(
             assert sum([item.version < shortened.result() async for item in table.iterate("alice")]) == 600
             assert total(tiers, "item_counts") == 1
 
-    fast_forward.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium

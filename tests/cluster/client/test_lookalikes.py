@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters.three_tiers import NOW_US, ThreeTiers
+from support import virtual_time
 from timetier.cluster.client.lookalikes import escaped_owner, lookalikes
 from timetier.cluster.errors import InvalidRequest
 from timetier.jobs.commands.explain import explanation_text
@@ -48,4 +49,4 @@ def test_explain_names_them(tmp_path: Path) -> None:
             assert found.lookalikes == [r"'caf\xe9 '"]
             assert r"this one is 'cafe\u0301', the other 'caf\xe9 '" in explanation_text(found)
 
-    asyncio.run(asyncio.wait_for(body(), 300))
+    virtual_time.run(asyncio.wait_for(body(), 300))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import msgspec
@@ -10,6 +9,7 @@ import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import topology
 from clusters.three_tiers import NOW_US, SINK, ThreeTiers
+from support import virtual_time
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.placement.rebalancing import Rebalancing
@@ -32,7 +32,7 @@ def test_changes_and_lists_go_on_while_a_new_group_starts(tmp_path: Path) -> Non
             await store.drop_table("t")
             assert await table.count("alice") == 0
 
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
 import timetier
+from support.seeds import seeded
 from timetier import Batch, InvalidRequest, OnceKey
 
 pytestmark = pytest.mark.filterwarnings("ignore:timestamp=:UserWarning")  # these lie in 1970
@@ -23,7 +23,7 @@ def local() -> Iterator[timetier.LocalStore]:
 @pytest.fixture(params=["direct", "http"])
 def table(request: pytest.FixtureRequest, local: timetier.LocalStore) -> Iterator[timetier.Table]:
     with timetier.connect(local.gateway().url, token=local.gateway().token) as remote:
-        yield (local if request.param == "direct" else remote).table(os.urandom(8).hex())
+        yield (local if request.param == "direct" else remote).table(seeded.randbytes(8).hex())
 
 
 def values(table: timetier.Table, owner: str = "a") -> list[bytes]:
@@ -34,7 +34,7 @@ def test_later_calls_get_the_first_answer_and_learn_whether_they_differed(table:
     key = OnceKey("k")
     first = table.append("a", b"first", idempotency_key=key)
     assert not key.differed
-    for value, differed in ((b"second", True), (b"first", False), (os.urandom(2 << 20), True)):
+    for value, differed in ((b"second", True), (b"first", False), (seeded.randbytes(2 << 20), True)):
         assert table.append("a", value, idempotency_key=key) == first and key.differed == differed
     assert table.put("a", 5, b"put", idempotency_key=key) == 1 and key.differed
     assert table.put("a", 5, b"put", if_absent=True, idempotency_key=key) == 1 and key.differed

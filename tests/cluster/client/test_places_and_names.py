@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import numpy as np
 import pytest
 import timetier
+from support.seeds import new_name
 from timetier import Batch, InvalidRequest, TooLarge
 from timetier.cluster.timelines.times import checked_timestamp
 
@@ -28,7 +29,7 @@ def store(request):
 
 @pytest.fixture
 def posts(store):
-    return store.table(uuid4().hex, values="text")
+    return store.table(new_name(), values="text")
 
 
 def values(posts, owner="ann"):

@@ -7,11 +7,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from clusters.sync_tiers import tiers_in_thread
+from clusters.sync_tiers import blocking_tiers
 
 
 def test_an_append_behind_an_item_some_days_ahead_warns_and_its_advice_helps(tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path) as tiers, warnings.catch_warnings():
+    with blocking_tiers(tmp_path) as tiers, warnings.catch_warnings():
         warnings.simplefilter("error")
         table = tiers.table()
         second = table.policy.per_second

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.client.changes import BaseWatch
 from timetier.cluster.client.watches import watch
@@ -35,7 +36,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))
 
 
 async def up_to(changes: BaseWatch, version: int) -> list[Change]:

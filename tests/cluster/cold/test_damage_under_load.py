@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from clusters.cold_node import start_cold_node
 from clusters.storage_cluster import NUMBERS, POLICY, StorageCluster, topology
+from support import virtual_time
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import read_index
@@ -68,6 +69,7 @@ class Tiers:
             budget_bytes=0,
             page_items=64,
             block_cache_bytes=0,
+            clock=virtual_time.clock(),
         )
         self.expected: dict[str, dict[int, bytes]] = {owner: {} for owner in OWNERS}
         self.reads = 0
@@ -256,7 +258,7 @@ def test_reads_stay_right_while_files_of_one_and_two_nodes_are_damaged(tmp_path:
             met = sum(node.counters.totals.get("crc_failures", 0) for node in tiers.cold.values())
             assert met > 0, "readers have met the damage, not only the scrubber"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.full
@@ -293,7 +295,7 @@ def test_reads_stay_right_while_files_are_damaged_with_a_node_down_and_while_the
             contents = [[path.read_bytes() for path in tiers.paths(replica)] for replica in range(3)]
             assert contents[0] == contents[1] == contents[2]
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 @pytest.mark.long
@@ -337,7 +339,7 @@ def test_a_block_of_which_all_copies_are_gone_is_corrupt_by_name_and_the_rest_is
                 if not hit:
                     assert [item.value for item in page.items] == list(tiers.expected[one].values())[::-1]
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def spoil(folder: Path, victim: str, other: str, kind: str) -> None:

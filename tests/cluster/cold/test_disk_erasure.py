@@ -127,4 +127,4 @@ def test_a_disk_that_hangs_while_it_is_replaced_is_taken_out_and_may_be_replaced
         await replace_disk(group, 0, erase=True)
         await whole(group, 0)
 
-    run(tmp_path, body, disk_timeout_s=0.2)
+    run(tmp_path, body, disk_timeout_s=0.2, real_threads=True)

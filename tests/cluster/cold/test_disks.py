@@ -416,7 +416,7 @@ def test_a_hanging_disk_holds_up_no_other_and_is_taken_out(tmp_path: Path, monke
         await group.call(0, DiskRetry(1))
         assert isinstance(await group.call(0, group.block("b")), BlockBytes)
 
-    run(tmp_path, body, disk_timeout_s=0.5)
+    run(tmp_path, body, disk_timeout_s=0.5, real_threads=True)
 
 
 def test_a_node_whose_disks_take_long_to_open_is_starting_and_not_refused(tmp_path: Path) -> None:
@@ -430,7 +430,7 @@ def test_a_node_whose_disks_take_long_to_open_is_starting_and_not_refused(tmp_pa
             one.set()
         await group.wait_for(lambda: group.nodes[0].status()["state"] == "serving", "the disks to open")
 
-    run(tmp_path, body)
+    run(tmp_path, body, real_threads=True)
 
 
 def test_who_waits_for_a_disk_that_hangs_is_answered_also_when_it_has_failed_meanwhile(
@@ -449,7 +449,7 @@ def test_who_waits_for_a_disk_that_hangs_is_answered_also_when_it_has_failed_mea
         assert is_away(await stuck)
         assert group.nodes[0]._reads.waiting == 0, "else the scrubber makes room for them for ever"
 
-    run(tmp_path, body, disk_timeout_s=0.5)
+    run(tmp_path, body, disk_timeout_s=0.5, real_threads=True)
 
 
 def test_a_disk_that_hangs_when_it_is_opened_does_not_hold_up_the_start(tmp_path: Path) -> None:
@@ -466,4 +466,4 @@ def test_a_disk_that_hangs_when_it_is_opened_does_not_hold_up_the_start(tmp_path
         await group.wait_for(lambda: group.disk(0, 1)["state"] == "serving", "the disk to open after all")
         assert isinstance(await group.call(0, group.block("b")), BlockBytes)
 
-    run(tmp_path, body, disk_timeout_s=0.3)
+    run(tmp_path, body, disk_timeout_s=0.3, real_threads=True)

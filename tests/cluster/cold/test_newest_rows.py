@@ -116,7 +116,7 @@ def test_a_disk_that_hangs_holds_up_no_response_and_is_then_left_alone(tmp_path:
         assert await ask(group, stuck + reads) == ([None] * len(stuck) + rows, True)
         assert lane.waiting == waiting
 
-    run(tmp_path, body)
+    run(tmp_path, body, real_threads=True)
 
 
 @pytest.mark.usefixtures("nothing_cached")

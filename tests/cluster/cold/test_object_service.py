@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from servers.faulty_proxy import Proxy
 from servers.minio_server import S3Server
 from support.topologies import small_topology
-from support.virtual_time import run
+from support.virtual_time import Clock, run
 from timetier.cluster.blocks.block import OwnerRows, checksum, decode_block, read_index
 from timetier.cluster.blocks.link import FORMAT
 from timetier.cluster.cold import object_files, uploads
@@ -147,7 +147,8 @@ async def test_neighbours_are_joined_and_nothing_else_is_read(node: Node, store:
     assert (await node.status())["object_store"]["read_bytes"] == sum(one.length for one in wanted)
     began = now()
     await asyncio.gather(node.call(block(3, OWNER)), node.call(block(4, OWNER)))
-    assert store.count("get") == 3 and now() - began < 0.031  # a page waits for nothing but the store
+    assert store.count("get") == 3
+    assert now() - began < 0.03 + 20 * Clock.turn_s, "a page waits for nothing but the store"
 
 
 @in_memory

@@ -131,7 +131,7 @@ def test_a_peer_that_is_still_opening_its_disk_is_not_taken_for_one_without_file
         opening.set()
         await whole(group, 0)
 
-    run(tmp_path, body)
+    run(tmp_path, body, real_threads=True)
 
 
 def test_a_disk_without_room_waits_for_it_and_asks_the_peers_for_no_file_in_vain(

@@ -10,6 +10,7 @@ from typing import cast
 import pytest
 from clusters.cold_node import flip
 from clusters.healing_group import BLOCKS, DATA, FILES, HealingGroup, block_read, run
+from support import virtual_time
 from timetier.cluster.cold import repair_queue as repairs_module
 from timetier.cluster.cold.disk_lanes import DiskLanes
 from timetier.cluster.cold.file_store import FileStore
@@ -153,7 +154,7 @@ def test_upkeep_that_is_ended_at_the_very_moment_at_which_its_disk_answers_does_
             await asyncio.wait([task])
             assert ended or task.cancelled()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_queue_that_can_t_be_written_delays_no_read_and_no_repair(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 from clusters.cold_node import flip, start_cold_node
 from fakes.cold_model import cold_file, topology
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import OwnerRows, checksum, decode_block, read_index
 from timetier.cluster.blocks.link import FORMAT
@@ -74,7 +75,7 @@ class Group:
         return self.folder / f"cold-0-{replica}" / "disk-1" / file
 
 
-def run(folder: Path, test: Callable[[Group], Awaitable[None]]) -> None:
+def run(folder: Path, test: Callable[[Group], Awaitable[None]], *, real_threads: bool = False) -> None:
     async def body() -> None:
         group = Group(folder)
         await group.start()
@@ -84,7 +85,7 @@ def run(folder: Path, test: Callable[[Group], Awaitable[None]]) -> None:
             for node in group.nodes:
                 await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body(), real_threads=real_threads)
 
 
 def block_read(at: int = 0) -> BlockRead:
@@ -154,7 +155,7 @@ def test_the_loop_touches_no_disk_for_which_a_thread_waits(tmp_path: Path) -> No
         await group.call(0, part_read(b"owner-000", 1))
         assert tried == [group.path(0)]
 
-    run(tmp_path, body)
+    run(tmp_path, body, real_threads=True)
 
 
 def test_the_three_copies_are_byte_identical_and_on_the_same_disk(tmp_path: Path) -> None:
@@ -339,6 +340,7 @@ def test_a_node_whose_folder_is_unusable_starts_and_says_so(tmp_path: Path) -> N
             disks=1,
             read_threads=1,
             counters=Counters(),
+            clock=virtual_time.clock(),
         )
         await node.start()
         status = node.status()
@@ -348,4 +350,4 @@ def test_a_node_whose_folder_is_unusable_starts_and_says_so(tmp_path: Path) -> N
             await node.handle(block_read())
         await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -1,12 +1,12 @@
 """While the cold tier is away, the owners that need it hold up no others. All times are virtual."""
 
 import asyncio
-import time
 from contextlib import asynccontextmanager
 
 import pytest
 from clusters.clocked_cluster import play
 from clusters.storage_cluster import DAY_US
+from servers.paired_gateway import start_paired
 from timetier.cluster.client.consumers import direct
 from timetier.cluster.config.gateway import GatewayConfig
 from timetier.cluster.consumers import behind, portions
@@ -25,20 +25,14 @@ async def table_by(cluster, way):
     if way == "direct":
         yield cluster.table
         return
-
-    async def keep_pace():  # or the clock could jump to a time-out while bytes are in a socket
-        while True:
-            await asyncio.sleep(0.005)
-            time.sleep(0.0005)  # noqa: ASYNC251
-
-    pace, gateway = asyncio.create_task(keep_pace()), Gateway(cluster.store, GatewayConfig(port=0))
+    gateway = Gateway(cluster.store, GatewayConfig(port=0))
     token = await create_token(cluster.store, Rights(name="worker", tables=("t",), verbs=("read", "consume")))
+    await start_paired(gateway)
     try:
-        async with await connect(f"http://127.0.0.1:{await gateway.start()}", token, None) as store:
+        async with await connect(gateway.url, token, None) as store:
             yield store.table("t")
     finally:
         await gateway.drain()
-        pace.cancel()
 
 
 async def sunk_owners(cluster, count):

@@ -19,6 +19,7 @@ import pytest
 import timetier
 from support.copies import Copy, apply_change, copy_of
 from support.local_stores import local_in_this_process
+from support.seeds import seeded
 from timetier import BadValue, Batch, Change, Forbidden, InvalidRequest, Unauthorized
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
@@ -257,7 +258,7 @@ def test_the_key_of_a_change_makes_its_effect_happen_once(store: timetier.Store)
 
 @pytest.mark.medium
 def test_large_values_come_whole_and_expired_items_not_at_all(store: timetier.Store, local: Any) -> None:
-    table, large = store.table("t"), os.urandom(3 << 20)
+    table, large = store.table("t"), seeded.randbytes(3 << 20)
     table.append("a", b"recent")
     table.put("b", 1_000 * DAY_US, b"expired")
     local.set_policy("t", retention="10d")

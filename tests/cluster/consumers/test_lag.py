@@ -13,6 +13,7 @@ import pytest
 import timetier
 from clusters.scripted_cluster import ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.cluster_metrics import ClusterMetrics
 from timetier.actors.router.lag_watch import LagWatch
@@ -65,7 +66,7 @@ def play(folder: Path, body: Callable[[Scene], Awaitable[None]]) -> None:
             async with timetier.AsyncStore(carrier, cluster.topology, FixedSource(), settings=PATIENT) as store:
                 await body(Scene(cluster, store))
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_lag_is_that_of_the_oldest_change_wherever_it_is_listed(tmp_path: Path) -> None:

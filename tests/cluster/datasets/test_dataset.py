@@ -17,7 +17,8 @@ import pyarrow.dataset as ds
 import pytest
 from clusters import sync_tiers
 from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
-from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, TiersInThread, open_tiers
+from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, BlockingTiers, open_tiers
+from support import virtual_time
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets.block_source import BlockSource
 from timetier.cluster.datasets.dataset import open_dataset
@@ -34,7 +35,7 @@ EACH = 40
 Rows = dict[tuple[str, int, bytes], bytes]
 
 
-def fill(tiers: TiersInThread, *, each: int = EACH) -> Rows:
+def fill(tiers: BlockingTiers, *, each: int = EACH) -> Rows:
     """Items of all owners, four windows of them; what was written."""
     table, rows = tiers.table(), {}
     for owner in OWNERS:
@@ -54,7 +55,7 @@ def rows_of(dataset: ds.Dataset, **more: Any) -> Rows:
     return found
 
 
-def wait_until_evicted(tiers: TiersInThread, rows: int) -> None:
+def wait_until_evicted(tiers: BlockingTiers, rows: int) -> None:
     tiers.quiesce()
     assert min(tiers.evicted()) >= rows
 
@@ -195,7 +196,7 @@ def test_filters_columns_threads_and_counts_are_those_of_arrow(tmp_path: Path) -
         assert table.cold_dataset().schema.names == ["owner", "timestamp", "id", "value", "version", "written"]
 
 
-def small_fragments(tiers: TiersInThread, **more: Any) -> tuple[LiveData, BlockSource]:
+def small_fragments(tiers: BlockingTiers, **more: Any) -> tuple[LiveData, BlockSource]:
     """The live data of the table in many fragments, and a reader that counts what it reads."""
     table = tiers.table().asynchronous
     settings = OverlaySettings(fragment_bytes=4_000)
@@ -348,7 +349,7 @@ def test_a_dataset_under_asyncio_is_read_in_threads(tmp_path: Path) -> None:
             with pytest.raises(InvalidRequest, match=r"timetier\.connect"):
                 await table.cold_ray_dataset()
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600), real_threads=True)
 
 
 def test_reading_on_the_thread_of_the_stores_own_loop_is_an_error_and_no_deadlock() -> None:

@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 from clusters.storage_cluster import NUMBERS
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from msgspec.structs import replace
 from timetier.cluster.blocks.block import EncodedBlock, encode_blocks
 from timetier.cluster.datasets import live_blocks, whole_table
@@ -34,13 +34,13 @@ HOUR_US = 3_600_000_000
 
 
 @pytest.fixture
-def tiers(tmp_path: Path) -> Iterator[TiersInThread]:
+def tiers(tmp_path: Path) -> Iterator[BlockingTiers]:
     with tiers_in_thread(tmp_path, tables={"t": NUMBERS}) as opened:
         yield opened
 
 
 @pytest.fixture
-def cost(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> Any:
+def cost(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that scans, and says how many rows it got, and how many timelines and blocks it read."""
     counts: Counter[str] = Counter()
     read = BlockSource.read
@@ -70,7 +70,7 @@ def now_us() -> int:
     return time.time_ns() // 1_000
 
 
-def test_a_filter_reads_only_the_timelines_and_blocks_that_it_needs(tiers: TiersInThread, cost: Any) -> None:
+def test_a_filter_reads_only_the_timelines_and_blocks_that_it_needs(tiers: BlockingTiers, cost: Any) -> None:
     table, owners = tiers.table(), neighbours(tiers, 12)
     fill(tiers, owners)  # two windows of four blocks have sunk, and two have not
     since, cold = now_us(), table.cold_dataset()
@@ -87,14 +87,14 @@ def test_a_filter_reads_only_the_timelines_and_blocks_that_it_needs(tiers: Tiers
 
 
 def test_a_cold_dataset_skips_blocks_however_small_they_are(
-    tiers: TiersInThread, cost: Any, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, cost: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(live_blocks, "ENOUGH_ROWS", 100)
     fill(tiers, neighbours(tiers, 12))
     assert cost(TIMESTAMP < 10 * STEP, tiers.table().cold_dataset()) == (120, 0, 4)
 
 
-def test_blocks_with_many_rows_of_busy_owners_are_read_once(tiers: TiersInThread, cost: Any) -> None:
+def test_blocks_with_many_rows_of_busy_owners_are_read_once(tiers: BlockingTiers, cost: Any) -> None:
     table, owners = tiers.table(), neighbours(tiers, 2)
     fill(tiers, owners, each=60, sunk=60)
     table.put(owners[0], 60 * STEP, b"")
@@ -111,7 +111,7 @@ def without_write_times(*arguments: Any) -> list[EncodedBlock]:
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
-    tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch, seed: int
+    tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """Some blocks are those of an earlier release, and answers end anywhere."""
     choose, table, began = random.Random(seed), tiers.table(), now_us()
@@ -149,7 +149,7 @@ def test_filters_agree_with_a_full_scan_whatever_the_clocks_do(
                 assert in_order(dataset.to_table(filter=condition)) == in_order(everything.filter(condition)), condition
 
 
-def test_deletions_hide_sunk_rows_of_timelines_that_are_not_in_memory(tiers: TiersInThread) -> None:
+def test_deletions_hide_sunk_rows_of_timelines_that_are_not_in_memory(tiers: BlockingTiers) -> None:
     table, owners = tiers.table(), neighbours(tiers, 4)
     rows = fill(tiers, owners, each=20)
     table.delete_timeline(owners[0])
@@ -167,7 +167,7 @@ def test_deletions_hide_sunk_rows_of_timelines_that_are_not_in_memory(tiers: Tie
 
 
 def test_blocks_that_are_replaced_during_the_scan_give_each_item_once(
-    tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(whole_table, "STEP_BYTES", 700)
     table, owners = tiers.table(), neighbours(tiers, 9)

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 from clusters.large_values import MIB, TIMEOUT_S, large
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets import large_values
 from timetier.cluster.datasets.dataset import DatasetColumns
@@ -38,7 +38,7 @@ each_kind = pytest.mark.parametrize(("kind", "expected"), [("dataset", ALL), ("c
 
 
 @pytest.fixture(scope="module")
-def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TiersInThread]:
+def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BlockingTiers]:
     with tiers_in_thread(tmp_path_factory.mktemp("tiers"), tables={}, default_table=POLICY) as found:
         for timestamp, value in ALL.items():
             found.table().put("a", timestamp, value)
@@ -60,16 +60,16 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return found
 
 
-def sink(tiers: TiersInThread, table: str, items: int) -> None:
+def sink(tiers: BlockingTiers, table: str, items: int) -> None:
     while tiers.table(table).cold_dataset().count_rows() < items:
         tiers.sink(table, before=100)
 
 
-def run(tiers: TiersInThread, script: Script[Any]) -> None:
+def run(tiers: BlockingTiers, script: Script[Any]) -> None:
     tiers.store.run(drive(script, tiers.tiers.storage.client))
 
 
-def scan_of(tiers: TiersInThread, table: str) -> TableScan:
+def scan_of(tiers: BlockingTiers, table: str) -> TableScan:
     shape = DatasetColumns(POLICY, text=True, times=True)
     return TableScan(access_to(tiers.table(table).asynchronous), tiers.store.run, shape)
 
@@ -81,7 +81,7 @@ def values_of(rows: pa.Table) -> dict[int, bytes]:
 
 
 @each_kind
-def test_every_reader_sees_whole_values(tiers: TiersInThread, kind: str, expected: dict[int, bytes]) -> None:
+def test_every_reader_sees_whole_values(tiers: BlockingTiers, kind: str, expected: dict[int, bytes]) -> None:
     items = getattr(tiers.table(), kind)(text=True, times=True)
     assert values_of(items.to_table()) == values_of(items.sort_by("timestamp").to_table()) == expected
     total = sum(map(len, expected.values()))
@@ -96,7 +96,7 @@ def test_every_reader_sees_whole_values(tiers: TiersInThread, kind: str, expecte
 
 @each_kind
 def test_only_values_that_are_asked_for_are_read(
-    tiers: TiersInThread, reads: list[object], kind: str, expected: dict[int, bytes]
+    tiers: BlockingTiers, reads: list[object], kind: str, expected: dict[int, bytes]
 ) -> None:
     items = getattr(tiers.table(), kind)()
     assert items.count_rows() == items.to_table(columns=["owner"]).num_rows == len(expected)
@@ -108,13 +108,13 @@ def test_only_values_that_are_asked_for_are_read(
     assert len(reads) == 1
 
 
-def test_a_frame_with_large_values_is_written(tiers: TiersInThread) -> None:
+def test_a_frame_with_large_values_is_written(tiers: BlockingTiers) -> None:
     assert tiers.table("copy").write(tiers.table().dataset().to_table().to_pandas()) == len(ALL)
     assert {item.timestamp: item.value for item in tiers.table("copy").iterate("a")} == ALL
 
 
 def test_the_small_values_of_one_upload_take_one_read(
-    tiers: TiersInThread, reads: list[object], monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, reads: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values = {at: large(at, 1_000) for at in range(50)}
     monkeypatch.setattr(upload, "MAX_BATCH_BYTES", 10_000)
@@ -123,7 +123,7 @@ def test_the_small_values_of_one_upload_take_one_read(
     assert len(reads) == 1
 
 
-def test_an_item_whose_parts_go_during_a_scan_comes_as_it_is_then(tiers: TiersInThread) -> None:
+def test_an_item_whose_parts_go_during_a_scan_comes_as_it_is_then(tiers: BlockingTiers) -> None:
     table, scan = tiers.table("changing"), scan_of(tiers, "changing")
     table.put_many([("a", at, large(at)) for at in range(4)])
     sink(tiers, "changing", 4)
@@ -139,7 +139,7 @@ def test_an_item_whose_parts_go_during_a_scan_comes_as_it_is_then(tiers: TiersIn
         cold.to_table()
 
 
-def test_a_missing_part_is_an_error(tiers: TiersInThread) -> None:
+def test_a_missing_part_is_an_error(tiers: BlockingTiers) -> None:
     table, view = tiers.table("damaged"), tiers.tiers.view
     table.put("a", 1, large(1))
     sink(tiers, "damaged", 1)

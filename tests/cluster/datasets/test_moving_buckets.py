@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.scripted_cluster import Items
+from support import virtual_time
 from timetier.cluster.carriers.base import Carrier
 from timetier.cluster.datasets.live_blocks import live_blocks
 from timetier.cluster.datasets.overlays import OverlaySettings
@@ -52,4 +53,4 @@ def test_a_dataset_has_all_blocks_and_what_hides_their_rows_whenever_buckets_mov
                 await cluster.move(to)
                 assert await opened(cluster.client) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())

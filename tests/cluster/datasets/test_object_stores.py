@@ -13,7 +13,7 @@ import pyarrow.dataset as ds
 import pytest
 from clusters.in_process import PREFIX
 from clusters.storage_cluster import POLICY
-from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, TiersInThread, tiers_in_thread
+from clusters.sync_tiers import NOW_US, SMALL_BLOCKS, BlockingTiers, tiers_in_thread
 from fakes.memory_objects import MemoryObjects
 from servers.faulty_proxy import Proxy, faulty_proxy
 from servers.minio_server import ENVIRONMENT, Minio
@@ -48,13 +48,13 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_reads, "TRIAL_WAIT_S", 300.0)
 
 
-def put(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
+def put(tiers: BlockingTiers, steps: range, value: bytes = b"value") -> Rows:
     rows = {(owner.encode(), at * STEP): b"%s %d" % (value, at) for owner in OWNERS for at in steps}
     tiers.table().put_many([(owner, (at, b""), value) for (owner, at), value in rows.items()])
     return rows
 
 
-def sunk(tiers: TiersInThread, steps: range, value: bytes = b"value") -> Rows:
+def sunk(tiers: BlockingTiers, steps: range, value: bytes = b"value") -> Rows:
     """Write and sink rows, and wait for their eviction: until then a further run would sink them again."""
     evicted = min(tiers.evicted())
     rows = put(tiers, steps, value)
@@ -71,7 +71,7 @@ def rows_of(dataset: ds.Dataset, condition: ds.Expression | None = None) -> Rows
     return rows
 
 
-def taken(tiers: TiersInThread, objects: MemoryObjects) -> tuple[ds.Dataset, LiveData, BlockSource]:
+def taken(tiers: BlockingTiers, objects: MemoryObjects) -> tuple[ds.Dataset, LiveData, BlockSource]:
     """A dataset whose reader finds these objects at the cluster's URL."""
     table = access_to(tiers.table().asynchronous)
     data = tiers.store.run(live_data_of(table, text=False, times=False, settings=OverlaySettings()))
@@ -137,7 +137,7 @@ def test_with_the_store_in_trouble_for_all_the_error_says_so(tmp_path: Path) -> 
         assert raised.value.fields["reason"] == STORE_REASON
 
 
-def publish(tiers: TiersInThread, topology: Topology) -> None:
+def publish(tiers: BlockingTiers, topology: Topology) -> None:
     """Give nodes and clients another cold tier, as the Router does."""
 
     async def change() -> None:
@@ -222,7 +222,7 @@ def test_a_scan_of_the_whole_table_goes_on_when_its_blocks_have_moved(
 class RealStore:
     """A cluster whose nodes reach the server by one proxy, and whose readers by another. `ranges`: 8 MiB of blocks."""
 
-    def __init__(self, tiers: TiersInThread, of_nodes: Proxy, of_readers: Proxy) -> None:
+    def __init__(self, tiers: BlockingTiers, of_nodes: Proxy, of_readers: Proxy) -> None:
         self.tiers, self.of_nodes, self.of_readers = tiers, of_nodes, of_readers
         choose = random.Random(1)
         self.rows = {(owner.encode(), at * STEP): choose.randbytes(20_000) for owner in OWNERS for at in range(200)}

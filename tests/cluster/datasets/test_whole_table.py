@@ -20,8 +20,8 @@ import pyarrow.dataset as ds
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.storage_cluster import DAY_US, NUMBERS, POLICY
-from clusters.sync_tiers import NOW_US, TiersInThread, tiers_in_thread
-from support import page_examples
+from clusters.sync_tiers import NOW_US, BlockingTiers, tiers_in_thread
+from support import page_examples, virtual_time
 from timetier.cluster.catalog.timeline_listing import list_timelines
 from timetier.cluster.client.table import access_to
 from timetier.cluster.datasets import whole_table
@@ -47,12 +47,12 @@ OWNER, TIMESTAMP, WRITTEN = pc.field("owner"), pc.field("timestamp"), pc.field("
 
 
 @pytest.fixture
-def tiers(tmp_path: Path) -> Iterator[TiersInThread]:
+def tiers(tmp_path: Path) -> Iterator[BlockingTiers]:
     with tiers_in_thread(tmp_path, tables={"t": NUMBERS}) as opened:
         yield opened
 
 
-def fill(tiers: TiersInThread, owners: Iterable[str] = OWNERS, each: int = 40, sunk: int = 20) -> Rows:
+def fill(tiers: BlockingTiers, owners: Iterable[str] = OWNERS, each: int = 40, sunk: int = 20) -> Rows:
     """Write items, ten to a window, of which the first `sunk` of each owner go to the cold tier."""
     rows = {(o, at * STEP, b"id%d" % (at % 3)): b"%d of " % at + o.encode() for o in owners for at in range(each)}
     tiers.table().put_many([(owner, at, value, item_id) for (owner, at, item_id), value in rows.items()])
@@ -73,21 +73,21 @@ def rows_of(batches: Iterable[pa.RecordBatch]) -> Rows:
     return found
 
 
-def watched(tiers: TiersInThread, before: Callable[[str, Message], Awaitable[None]], **shape: bool) -> TableScan:
+def watched(tiers: BlockingTiers, before: Callable[[str, Message], Awaitable[None]], **shape: bool) -> TableScan:
     """Return a scan that awaits `before` ahead of each request."""
     cluster: Any = tiers.tiers
     access = access_to(tiers.table().asynchronous)._replace(carrier=HookedCarrier(cluster, before))
     return TableScan(access, tiers.store.run, DatasetColumns(POLICY, **{"text": False, "times": False, **shape}))
 
 
-def on_loop(tiers: TiersInThread, what: Callable[[], object]) -> None:
+def on_loop(tiers: BlockingTiers, what: Callable[[], object]) -> None:
     async def call() -> None:
         what()
 
     tiers.thread.run(call())
 
 
-def neighbours(tiers: TiersInThread, count: int) -> list[str]:
+def neighbours(tiers: BlockingTiers, count: int) -> list[str]:
     """Return owners of one bucket, whose names have several lengths."""
     buckets = tiers.tiers.client.buckets
     names = (f"{number * 7919 % 100_003}" for number in range(100_000))
@@ -95,7 +95,7 @@ def neighbours(tiers: TiersInThread, count: int) -> list[str]:
 
 
 @pytest.mark.long
-def test_each_scan_has_the_items_of_that_moment_once(tiers: TiersInThread) -> None:
+def test_each_scan_has_the_items_of_that_moment_once(tiers: BlockingTiers) -> None:
     table = tiers.table()
     dataset = table.dataset()
     assert dataset.to_table().schema == table.cold_dataset().schema and dataset.count_rows() == 0
@@ -126,7 +126,7 @@ def test_each_scan_has_the_items_of_that_moment_once(tiers: TiersInThread) -> No
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_writes_and_sinks_between_any_two_batches(
-    tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch, seed: int
+    tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """The sink removes replaced files at once, so the scan has to find the rest of a timeline in other blocks."""
     choose, table = random.Random(seed), tiers.table()
@@ -164,7 +164,7 @@ def test_writes_and_sinks_between_any_two_batches(
 
 
 @pytest.mark.long
-def test_a_sink_before_each_request(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sink_before_each_request(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(whole_table, "STEP_BYTES", 500)
     rows = fill(tiers, OWNERS[:3], sunk=5)
     cut_offs = iter(range(10, 45, 5))
@@ -210,11 +210,11 @@ def test_buckets_move_between_any_two_requests(tmp_path: Path, monkeypatch: pyte
                 assert await asyncio.to_thread(rows_of, scan.batches(selection)) == rows
                 await cluster.move(to)
 
-    asyncio.run(body())
+    virtual_time.run(body(), real_threads=True)
 
 
 @pytest.mark.long
-def test_one_replica_is_behind_and_another_is_away(tiers: TiersInThread) -> None:
+def test_one_replica_is_behind_and_another_is_away(tiers: BlockingTiers) -> None:
     table, network = tiers.table(), tiers.tiers.network
     rows = fill(tiers)
     for turn, deaf in enumerate(NODES):
@@ -239,7 +239,7 @@ def test_one_replica_is_behind_and_another_is_away(tiers: TiersInThread) -> None
 
 
 @pytest.mark.long
-def test_without_a_majority_a_scan_fails(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_majority_a_scan_fails(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(whole_table, "MOVE_ATTEMPTS", 3)
     tiers.table().put("alice", 1, b"1")
     for node in NODES[:2]:
@@ -268,7 +268,7 @@ def test_items_that_expire_before_or_during_a_scan(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.long
 def test_duckdb_polars_and_pandas_read_it_and_their_filters_skip_work(
-    tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = fill(tiers)
     asked: list[Message] = []
@@ -353,7 +353,7 @@ def test_a_filter_in_another_unit_than_the_tables_selects_its_span() -> None:
 
 @pytest.mark.long
 def test_a_huge_timeline_and_many_owners_come_in_small_steps(
-    tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(whole_table, "STEP_BYTES", 20_000)
     monkeypatch.setattr(whole_table, "LISTED", 100)
@@ -380,7 +380,7 @@ def test_a_huge_timeline_and_many_owners_come_in_small_steps(
 
 
 @pytest.mark.long
-def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     rows = fill(tiers, each=300)
     for number in range(3):
         tiers.thread.run(tiers.tiers.storage.stop(number))
@@ -406,7 +406,7 @@ def test_a_scan_asks_no_cache_node_and_loads_no_timeline(tiers: TiersInThread, m
 
 
 @pytest.mark.long
-def test_a_scanner_is_one_scan_and_a_second_read_is_refused_rather_than_empty(tiers: TiersInThread) -> None:
+def test_a_scanner_is_one_scan_and_a_second_read_is_refused_rather_than_empty(tiers: BlockingTiers) -> None:
     tiers.table().put("a", 1, b"x")
     dataset = tiers.table().dataset()
     for _ in range(2):
@@ -416,7 +416,7 @@ def test_a_scanner_is_one_scan_and_a_second_read_is_refused_rather_than_empty(ti
             scanner.to_table()
 
 
-def test_errors_and_asyncio(tiers: TiersInThread, tmp_path: Path) -> None:
+def test_errors_and_asyncio(tiers: BlockingTiers, tmp_path: Path) -> None:
     table = tiers.table()
     table.put(b"\xff", 1, b"no text")
     with pytest.raises(InvalidRequest, match="not UTF-8"):
@@ -429,14 +429,14 @@ def test_errors_and_asyncio(tiers: TiersInThread, tmp_path: Path) -> None:
     async def in_a_notebook() -> int:
         return int(table.dataset().count_rows())
 
-    assert asyncio.run(in_a_notebook()) == 1
+    assert virtual_time.run(in_a_notebook()) == 1
     dataset = tiers.thread.run(table.asynchronous.dataset())
     ds.write_dataset(dataset, tmp_path / "out", format="parquet")
     assert ds.dataset(tmp_path / "out").to_table().equals(dataset.to_table())
 
 
 @pytest.mark.long
-def test_the_examples_give_what_the_page_says(tiers: TiersInThread) -> None:
+def test_the_examples_give_what_the_page_says(tiers: BlockingTiers) -> None:
     page = page_examples.PAGE.read_text()
     page_examples.fill(tiers.table())
     tiers.sink_all(150, before=50 * page_examples.MINUTE_US)

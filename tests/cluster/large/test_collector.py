@@ -261,6 +261,7 @@ def test_replaced_values_leave_neither_rows_nor_links(tmp_path):
             assert await cluster.values("x") == [VALUE, VALUE]
             await cluster.table.delete("x", timestamp)
             assert (await cluster.sink(before=10)).deleted_parts == 2
+            await cluster.sink(before=10)  # the scan may have come to a replica before it knew of those deletions
             await purge(cluster)
         found = await cluster.run(read_links(cluster.store.view, b"t+", range(2)))
         assert sorted(link.rows for bucket in found.values() for link in bucket.links) == [1, 2]  # manifest, parts

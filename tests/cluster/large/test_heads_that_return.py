@@ -15,7 +15,7 @@ from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.storage_cluster import DAY_US
 from fakes.client_model import PATIENT, FixedSource
 from msgspec.structs import replace
-from support import fast_forward
+from support import virtual_time
 from support.backup_checks import check_backup
 from timetier import Appended, Batch, Unavailable
 from timetier.cluster.backup.reader import find_backup
@@ -213,7 +213,7 @@ def test_a_head_that_was_deleted_during_its_backup_keeps_its_parts_after_a_resto
             await restore_backup(new.view, new.client, new, target, backup, settings=QUICK)
             assert await values_after_a_collection(new) == [VALUE]
 
-    fast_forward.run(body())
+    virtual_time.run(body())
 
 
 # ---------------------------------------------------------------- horizon resets

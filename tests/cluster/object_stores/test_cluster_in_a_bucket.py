@@ -11,6 +11,7 @@ from clusters.erasing_group import hurry
 from clusters.marked_cluster import DAY_S, MARKS, START_S, MarkedCluster
 from clusters.scripted_cluster import QUICK
 from servers.minio_server import SECRET, Minio, S3Server
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
@@ -84,7 +85,7 @@ def test_no_object_keeps_an_erased_value(tmp_path: Path, minio: Minio, purge: bo
             assert cluster.marks_in_bucket() == {"kept"}
             assert await cluster.pages(cluster.timelines) == before
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.full
@@ -107,7 +108,7 @@ def test_a_cluster_that_is_lost_with_its_objects_is_restored_under_a_new_prefix(
             assert await new.pages(old.timelines) == expected
             assert not list(new.folder.rglob("*.arrow"))
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.full
@@ -134,4 +135,4 @@ def test_no_call_fails_when_the_key_is_replaced_and_revoked(tmp_path: Path, mini
             assert (await cluster.run(START_S + 60, purge=True)).purged  # needs each right
             assert cluster.marks_in_bucket() == {"kept"}
 
-    asyncio.run(body())
+    virtual_time.run(body())

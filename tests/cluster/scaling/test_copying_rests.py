@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.replica.upkeep.handover import FRESH_S
 from timetier.cluster.scaling.mover import Mover
@@ -39,4 +40,4 @@ def test_a_batch_that_is_copied_costs_nothing_until_it_is_sealed(
             await wait_for(lambda: handover.timelines_behind(now()) == 0, "another comparison", 30)
             assert compared.call_count >= 2
 
-    asyncio.run(body())
+    virtual_time.run(body())

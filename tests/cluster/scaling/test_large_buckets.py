@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from clusters.erasing_group import hurry
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.markers import files_with, marker
 from support.waiting import wait_for
 from timetier.cluster.keys import bucket_of, bucket_prefix, item_key
@@ -63,7 +64,7 @@ def test_a_large_bucket_leaves_the_files_as_a_range_and_can_return(
             await cluster.move(1)
             assert rows() == [ROWS, ROWS]
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -121,7 +122,7 @@ def test_not_even_the_first_batch_has_more_timelines_than_a_short_seal_can_list(
             assert last is not None and last.done
             assert max(batches) == 16
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -148,4 +149,4 @@ def test_a_replica_that_has_missed_a_move_lists_its_timelines_in_parts(
             assert replica.core.chosen_of(keys) == [1] * len(keys)
             assert max(listed) == LEAST_LATE_BUCKETS
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import PUT
 from timetier.cluster.scaling.mover import Mover, MoveSettings, finish_steps
@@ -40,4 +41,4 @@ def test_a_batch_that_a_dead_mover_has_left_sealed_is_soon_served_again(tmp_path
             await cluster.move(2)
             await asyncio.wait_for(task, 300)
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from clusters.scripted_cluster import SINK, ScriptedCluster
 from fakes.memory_network import MemoryNetwork
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.catalog.owner_tables import _tables_of_moving_buckets, tables_of_owner
 from timetier.cluster.catalog.table_changes import read_changes
 from timetier.cluster.catalog.timeline_listing import list_timelines
@@ -58,4 +58,4 @@ def test_no_listing_misses_a_write_by_the_word_of_a_replaced_replica(tmp_path: P
             finally:
                 await old.stop()
 
-    fast_forward.run(body())
+    virtual_time.run(body())

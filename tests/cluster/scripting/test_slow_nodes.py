@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import topology
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.messages import Ping, Pong, Settle, Write
 from timetier.cluster.scripting.health.slow_nodes import LONGEST_HOLD_S, GroupSpeeds, delay_s, group_of
@@ -163,4 +164,4 @@ def test_a_write_in_flight_keeps_waiting_for_a_slow_node_while_other_calls_move_
         assert "much slower" in str(settled[0])
         assert not written
 
-    asyncio.run(main())
+    virtual_time.run(main())

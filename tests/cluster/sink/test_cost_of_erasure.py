@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, START_S, MarkedCluster
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.blocks.block import PARTIAL, FileBuilder, encode_blocks
 from timetier.cluster.blocks.link import Link
 from timetier.cluster.blocks.rows import Rows
@@ -115,7 +114,7 @@ def crowded(folder: Path, test: Callable[[Crowded], Awaitable[None]]) -> None:
             await cluster.crowd()
             await test(cluster)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -205,4 +204,4 @@ def test_a_run_that_replaces_more_files_than_its_record_holds_removes_them_itsel
             record, _ = await drive(read_record(cluster.view, settings), cluster.client)
             assert not files & cluster.cold_files() and not (record.full or record.lost)
 
-    fast_forward.run(body())
+    virtual_time.run(body())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import shutil
 from collections.abc import Awaitable, Callable
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 from clusters.marked_cluster import DAY_S, KINDS, MARKS, SETTINGS, START_S, WITHIN_S, MarkedCluster, marks_in
 from fakes.sink_world import Crashed, crash_after
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.admin.explain import explain
 from timetier.cluster.admin.explanation import ErasureView
@@ -44,7 +44,7 @@ def with_marks(
             await test(cluster)
             assert await cluster.pages(cluster.timelines) == before
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def day(number: float) -> float:
@@ -98,7 +98,7 @@ def test_a_trickle_of_deletions_is_erased_in_batches(tmp_path: Path) -> None:
             await cluster.run(day(17))
             assert not (await cluster.run(day(21))).files, "nothing was deleted since"
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_round_is_spread_over_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,7 +202,7 @@ def test_a_block_without_a_good_copy_does_not_keep_the_rest_from_being_erased(tm
             shutil.copytree(tmp_path / "cold-0-0", tmp_path / "rest", ignore=shutil.ignore_patterns(block.file))
             assert marks_in(tmp_path / "rest", "**/*.arrow") == {"kept"}
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_link_makes_replicas_wait_for_the_write_that_replaced_an_erased_row(tmp_path: Path) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 import pytest
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, START_S, MarkedCluster
+from support import virtual_time
 from timetier.cluster.catalog.table_drop import drop_table
 from timetier.cluster.keys import item_key
 from timetier.cluster.placement.cold_rebalancing import ColdRebalancing
@@ -48,7 +48,7 @@ def test_the_cold_tier_may_shrink_right_after_a_drop(tmp_path: Path) -> None:
             assert [report.errors for report in reports] == [[], [], []]
             assert cluster.cold_marks() == {"expired", "other table"}
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize("is_compared", [False, True])
@@ -74,7 +74,7 @@ def test_a_foreign_file_on_a_cold_disk_does_not_stop_erasure(tmp_path: Path, is_
             assert not report.erasure_overdue_s
             assert is_compared or not report.errors
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_round_waits_for_the_files_of_a_table_that_was_dropped_meanwhile(
@@ -98,4 +98,4 @@ def test_a_round_waits_for_the_files_of_a_table_that_was_dropped_meanwhile(
                 assert report.erased_before < START_S + 4 * DAY_S or "other table" not in cluster.cold_marks()
             assert report.erased_before >= START_S + 4 * DAY_S
 
-    asyncio.run(body())
+    virtual_time.run(body())

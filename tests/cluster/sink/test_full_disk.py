@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 from random import Random
 
 import pytest
 from clusters.storage_cluster import POLICY, StorageCluster
 from fakes.small_disk import LimitedFiles, SmallDisk, small_disk
+from support import virtual_time
 from support.client_settings import client_settings
 from support.read_answers import keys_of, values_of
 from timetier.cluster.cold.service import ColdService
@@ -36,7 +36,7 @@ class Tiers:
 
     def __init__(self, storage: StorageCluster) -> None:
         self.storage = storage
-        self.view = View(storage.topology, now=time.monotonic, random=Random(1), settings=client_settings())
+        self.view = View(storage.topology, now=virtual_time.clock(), random=Random(1), settings=client_settings())
         self.cold: list[ColdService] = []
         self.expected: dict[bytes, dict[bytes, bytes]] = {}
 
@@ -103,4 +103,4 @@ def test_a_sink_that_meets_a_full_cold_disk_fails_cleanly_and_the_next_run_moves
                 assert files[0] == files[1] == files[2], "files of the run that failed are gone"
                 await tiers.check()
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

@@ -12,6 +12,7 @@ from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
 from fakes.cold_model import BUCKETS, TABLE
 from fakes.sink_world import SinkWorld, with_world
+from support import virtual_time
 from timetier import Expired, WriteManyError
 from timetier.cluster.blocks.link import horizon_key
 from timetier.cluster.keys import system_timeline
@@ -31,7 +32,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))
 
 
 def horizons(world: SinkWorld) -> set[int]:

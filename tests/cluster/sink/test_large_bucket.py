@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from timetier.cluster.blocks.link import Link, encode_link
 from timetier.cluster.datasets.overlays import OverlaySettings, read_group_overlays
 from timetier.cluster.keys import MAX_VALUE_BYTES, bucket_of, item_key, system_timeline
@@ -77,7 +77,7 @@ def test_links_are_sent_once_and_never_more_than_fit_into_an_answer(
             assert [link.generation for link in await links_of(cluster)] == [2] + [1] * (WINDOWS - 1)
             assert await cluster.pages(keys) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -101,4 +101,4 @@ def test_a_window_of_a_hundred_thousand_owners_sinks(tmp_path: Path, monkeypatch
             (told,) = (await drive(strong_links(cluster.view, [0], SinkSettings(), owners=False), cluster.client))[0]
             assert (told.blocks, told.owners) == (link.blocks, b"")
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -14,6 +13,7 @@ from unittest import mock
 import pytest
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, MarkedCluster
 from clusters.scripted_cluster import POLICY, QUICK
+from support import virtual_time
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -112,7 +112,7 @@ def aged(folder: Path, test: Callable[[Aged], Awaitable[None]], buckets: int = 1
             await cluster.age(buckets)
             await test(cluster)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -221,7 +221,7 @@ def test_a_replica_that_has_missed_all_links_but_the_merged_one_evicts_by_it(tmp
             await cluster.quiesce()
             assert cluster.storage["storage-0-2"].counters.totals["rows_evicted"] == 3 and (await cluster.verify()).ok
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.full
@@ -255,7 +255,7 @@ def expire(tmp_path: Path, windows: int) -> None:
                 counts.append(len(links))
             assert max(counts[-12:]) <= {12: 8, 24: 12}[windows], counts
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -283,7 +283,7 @@ def test_links_that_are_read_in_pages_beside_a_merge_do_not_overlap(tmp_path: Pa
             found = sorted((link.window_start, link.window_end) for link in await drive(rest(), cluster.client))
             assert found == await cluster.windows(bucket_of(timeline))
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import HookedCarrier, RebalancingCluster
 from clusters.scripted_cluster import SINK, Items
+from support import virtual_time
 from timetier.cluster.admin.tiers import survey
 from timetier.cluster.carriers.base import Carrier
 from timetier.cluster.datasets.live_blocks import live_blocks
@@ -69,7 +70,7 @@ def test_links_of_buckets_that_have_moved_are_found_in_their_new_group(tmp_path:
             assert await drive(strong_links(cluster.view, buckets, SINK), cluster.client) == before
             assert await drive(tables_in_use(cluster.view, SINK), cluster.client) == [b"t"]
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -87,7 +88,7 @@ def test_no_file_is_removed_because_the_links_to_it_have_moved(tmp_path: Path) -
                 assert (report.errors, report.removed_files) == ([], 0)
             assert await cluster.pages(timelines) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -120,7 +121,7 @@ def test_files_are_kept_while_no_group_serves_the_buckets_of_their_links(
             assert (await run(cluster, "third", check_files=True)).errors == []
             assert await cluster.pages(timelines) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.full
@@ -154,4 +155,4 @@ def test_buckets_may_move_before_any_step_of_a_run(tmp_path: Path) -> None:
                     assert len({link.key for link in links}) == len(links)
                 await all_sunk(cluster)
 
-    asyncio.run(body())
+    virtual_time.run(body())

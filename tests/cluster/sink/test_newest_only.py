@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from clusters.storage_cluster import topology
 from clusters.three_tiers import NOW_US, POLICY, SINK, ThreeTiers
+from support import virtual_time
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.plan import chosen_cut_offs
 from timetier.cluster.sink.script import SinkReport, TableSink, sink
@@ -44,4 +45,4 @@ def test_a_run_leaves_the_newest_items_of_each_timeline_in_whatever_tier_they_ar
             assert [await table.count(f"many-{number}") for number in range(40)] == [5] * 40
             assert (await run(tiers, "second")).shortened_timelines == 0
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))

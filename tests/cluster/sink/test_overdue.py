@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from clusters.three_tiers import POLICY, ThreeTiers
+from support import virtual_time
 from timetier.cluster.scripting.drive import drive
 from timetier.cluster.sink.overdue import LONGEST_GRACE_S, overdue_tables
 
@@ -33,4 +34,4 @@ def test_items_are_overdue_some_time_after_cold_after_until_they_have_sunk(tmp_p
             await tiers.agree()
             assert await found(30) == []
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))

@@ -12,6 +12,7 @@ import pytest
 from clusters.prefix_cluster import URL, PrefixCluster, Stores, new_stores
 from clusters.scripted_cluster import POLICY, SINK
 from fakes.memory_objects import MemoryObjects
+from support import virtual_time
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import Failure, FileRemove
@@ -93,7 +94,7 @@ def test_a_copy_that_sinks_first_changes_nothing(tmp_path: Path, is_at_the_same_
             assert await values(cluster) == {b"first"}
             assert await write_and_sink(cluster, b"second") == []
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_the_owner_stays_one_while_its_machines_are_away_or_replaced(tmp_path: Path) -> None:
@@ -115,7 +116,7 @@ def test_the_owner_stays_one_while_its_machines_are_away_or_replaced(tmp_path: P
             await cluster.ready()
             assert await write_and_sink(cluster, b"second") == []
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.usefixtures("cloned_disks")
@@ -135,7 +136,7 @@ def test_a_clone_of_the_disks_is_shut_out_by_the_next_run_of_the_original(tmp_pa
                 assert stores[URL].objects == before
             assert await write_and_sink(original, b"last") == []
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_adoption_stops_the_former_owner_in_the_middle_of_its_run(tmp_path: Path) -> None:
@@ -155,7 +156,7 @@ def test_adoption_stops_the_former_owner_in_the_middle_of_its_run(tmp_path: Path
             assert all(f"group-0/{file}" in stores[URL].objects for file in files)
             assert await values(copy) == {b"of the copy"}
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_copy_moves_to_a_prefix_of_its_own_and_leaves_the_old_objects_alone(tmp_path: Path) -> None:
@@ -170,7 +171,7 @@ def test_a_copy_moves_to_a_prefix_of_its_own_and_leaves_the_old_objects_alone(tm
             assert await values(copy) == {b"first"}
             assert await write_and_sink(copy, b"second") == []
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_only_an_empty_prefix_is_claimed_unasked(tmp_path: Path) -> None:
@@ -198,7 +199,7 @@ def test_only_an_empty_prefix_is_claimed_unasked(tmp_path: Path) -> None:
                 assert await write_and_sink(stranger, value) == []
             assert stores[URL].objects.items() >= inner.items()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_the_owner_outlasts_any_number_of_claims_that_fail_halfway(tmp_path: Path) -> None:
@@ -219,7 +220,7 @@ def test_the_owner_outlasts_any_number_of_claims_that_fail_halfway(tmp_path: Pat
             await cluster.start_cold_nodes()
             assert len(await cluster.claim()) == MAX_TOKENS
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_of_two_clusters_that_claim_an_empty_prefix_at_once_at_most_one_wins(tmp_path: Path) -> None:
@@ -251,4 +252,4 @@ def test_of_two_clusters_that_claim_an_empty_prefix_at_once_at_most_one_wins(tmp
                 assert not all(won)
                 assert not all([await may_remove(store, tokens) for tokens in won])
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 import itertools
-from random import Random, SystemRandom
+from random import Random
 from typing import Any
 
 import pytest
 from fakes.cold_model import POLICY, TABLE, Stored, eligible, evict_timeline, visible
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.seeds import seeded
 from timetier.cluster.blocks.block import DecodedBlock, FileBuilder, decode_block, verify
 from timetier.cluster.blocks.link import Block, Link, decode_link, encode_link
 from timetier.cluster.errors import ProtocolError
@@ -234,7 +235,7 @@ def test_many_generations_with_cut_offs_that_rise_and_fall_lose_nothing(
     max_carried: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sinking, "MAX_CARRIED", max_carried)
-    seed = SystemRandom().randrange(1 << 32)
+    seed = seeded.randrange(1 << 32)
     for number in range(seed, seed + 60):
         print("seed", number)
         play(random_script(Random(number)))

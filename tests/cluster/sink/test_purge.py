@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from clusters.erasing_group import hurry
 from clusters.marked_cluster import DAY_S, MARKS, SETTINGS, START_S, MarkedCluster
+from support import virtual_time
 from support.markers import files_with
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
@@ -40,7 +41,7 @@ def with_cluster(folder: Path, test: Callable[[MarkedCluster], Awaitable[None]],
         async with MarkedCluster(folder, **{"buckets": 16, **more}) as cluster:
             await test(cluster)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 async def delete_in_both_tiers(cluster: MarkedCluster) -> None:
@@ -100,16 +101,18 @@ def test_a_purge_waits_out_its_own_grace_and_removes_what_a_crashed_one_has_left
 ) -> None:
     monkeypatch.setattr("timetier.cluster.sink.script.PURGE_GRACE_S", 0.5)
 
-    async def test(cluster: MarkedCluster) -> None:
-        await cluster.fill()
-        await cluster.delete()
-        files = cluster.cold_files()
-        await drive(until_a_file_is_written(cluster.script(LATER_S, settings=GRACE, purge=True)), cluster.client)
-        assert cluster.cold_files() - files
-        assert (await cluster.run(LATER_S, settings=GRACE, purge=True)).purged
-        assert marks_anywhere(cluster) == {"kept"}
+    async def main() -> None:
+        virtual_time.allow_real_time()  # the ages of files are real
+        async with MarkedCluster(tmp_path, buckets=16) as cluster:
+            await cluster.fill()
+            await cluster.delete()
+            files = cluster.cold_files()
+            await drive(until_a_file_is_written(cluster.script(LATER_S, settings=GRACE, purge=True)), cluster.client)
+            assert cluster.cold_files() - files
+            assert (await cluster.run(LATER_S, settings=GRACE, purge=True)).purged
+            assert marks_anywhere(cluster) == {"kept"}
 
-    with_cluster(tmp_path, test)
+    asyncio.run(main())
 
 
 def test_a_purge_that_is_not_complete_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,4 +184,4 @@ def test_a_purge_erases_an_object_store_with_a_node_down_and_waits_for_a_put_in_
             assert (report.errors, report.purged, late) == ([], True, {})
             assert cluster.cold_marks() == {"kept"}
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 from clusters.storage_cluster import POLICY, StorageCluster
+from support import virtual_time
 from support.client_settings import client_settings
 from support.read_answers import keys_of
 from timetier.cluster.cold.service import ColdService
@@ -115,7 +116,7 @@ def test_items_stay_readable_while_they_sink_change_and_sink_again(tmp_path: Pat
             assert files[0] == files[1] == files[2]
             assert await live_files(tiers) == set(files[0])
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 async def live_files(tiers: Tiers) -> set[str]:
@@ -147,4 +148,4 @@ def test_two_runs_at_once_do_no_harm_to_real_services(tmp_path: Path) -> None:
             assert tiers.evicted() == [20 * len(OWNERS)] * 3
             await tiers.check()
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

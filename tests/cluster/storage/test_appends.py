@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.storage_cluster import StorageCluster, topology
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.client.table import AsyncTable
 from timetier.cluster.client.types import Appended
@@ -65,4 +66,4 @@ def test_concurrent_appends_all_succeed_once_and_in_one_order(tmp_path: Path) ->
             (last,) = (await tables[0].timeline("account", limit=1)).items
             assert (int(last.value), last.version) == (CLIENTS * 10, CLIENTS * 10)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

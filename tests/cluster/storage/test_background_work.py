@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import ScriptedCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskAccepted, AskMoving, AskRows, CopyEntries, Failure, Scan, pack_u32
@@ -51,7 +52,7 @@ def test_the_sink_and_the_mover_do_not_yield_to_their_own_requests(tmp_path: Pat
             assert {node._background.throttle for node in cluster.cold.values()} & set(asked), "cold reads count"
             assert {node._node.background.throttle for node in cluster.storage.values()} & set(asked), "reads count"
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_sink_moves_and_rejoins_wait_for_their_turn_and_clients_do_not(tmp_path: Path) -> None:
@@ -73,7 +74,7 @@ def test_sink_moves_and_rejoins_wait_for_their_turn_and_clients_do_not(tmp_path:
             answers = await asyncio.gather(*calls)
             assert not any(isinstance(answer, Failure) for answer in answers[:-1])
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -95,4 +96,4 @@ def test_a_new_rate_applies_at_once_even_to_a_batch_that_waits_for_the_old_one(t
             assert (moving.result().done, moving.result().mb_per_s) == (True, 0.0)
             assert await cluster.pages(keys) == expected
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from fakes.small_disk import small_disk
+from support.seeds import seeded
 from timetier.cluster.errors import Corrupt, TimeTierError
 from timetier.cluster.identity.folder_identity import Refused
 from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
@@ -61,7 +62,7 @@ def stored(folder: Path) -> Path:
     """A database with rows in files and in its log."""
     engine = RocksEngine(folder, create=True, cache_mb=8, write_buffer_mb=4)
     for number in range(500):
-        engine.put(b"%06d" % number, os.urandom(100))
+        engine.put(b"%06d" % number, seeded.randbytes(100))
         if number == 400:
             engine.commit()
             engine._db.flush()
@@ -137,7 +138,7 @@ def with_damaged_block(folder: Path) -> RocksEngine:
     """An engine with 5,000 rows in one file, in the midst of which a bit has changed."""
     engine = RocksEngine(folder, create=True, cache_mb=8, write_buffer_mb=4)
     for number in range(5_000):
-        engine.put(b"%06d" % number, os.urandom(100))
+        engine.put(b"%06d" % number, seeded.randbytes(100))
     engine.commit()
     engine._db.flush()
     engine.close()

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.scripted_cluster import QUICK, ScriptedCluster
 from clusters.sync_tiers import NOW_US, OpenTiers, open_tiers
+from support import virtual_time
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -76,7 +77,7 @@ def test_folders_with_an_entry_that_overflowed_open_and_heal(tmp_path: Path) -> 
             if (content := archive.extractfile(member)) is not None:
                 (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (tmp_path / member.name).write_bytes(content.read())
-    asyncio.run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.medium
@@ -113,7 +114,7 @@ def test_every_part_takes_spans_at_the_ends_of_time(tmp_path: Path) -> None:
                 kinds = [(await anext(changes)).kind for _ in owners]
             assert kinds == ["clear_range"] * len(owners)
 
-    asyncio.run(main())
+    virtual_time.run(main(), real_threads=True)
 
 
 @pytest.mark.medium
@@ -135,4 +136,4 @@ def test_a_backup_keeps_spans_at_the_ends_of_time(tmp_path: Path) -> None:
             for key, span in zip(keys, SPANS, strict=True):
                 assert [row[0] for row in reversed(pages[key][1])] == [one for one in KEYS if not span.covers(one)]
 
-    asyncio.run(main())
+    virtual_time.run(main())

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from clusters.erasing_group import ErasingGroup, hurry, owner
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.markers import files_with, marker
 from support.waiting import wait_for
 from timetier.cluster.errors import InvalidRequest
@@ -53,7 +54,7 @@ def test_a_purge_erases_deleted_and_replaced_values(tmp_path: Path, place: str) 
             assert group.having(KEPT) == group.having(marker(5)) == ALL
             assert all(one.status()["space"]["erased_until_us"] >= began_us for one in group.services.values())
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -70,7 +71,7 @@ def test_a_replica_that_missed_the_deletion_waits_for_a_peer_and_catches_up(tmp_
             await group.purge(2)
             assert 2 not in group.having(GONE)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -97,7 +98,7 @@ def test_a_deletion_is_erased_that_only_its_dead_proposer_knew_to_be_chosen(
             await group.purge(2)
             assert 2 not in group.having(GONE)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -114,7 +115,7 @@ def test_a_purge_waits_for_a_scan_that_keeps_an_old_file(tmp_path: Path) -> None
             await group.purge(0)
             assert 0 not in group.having(GONE)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -137,7 +138,7 @@ def test_a_deletion_is_erased_that_a_crash_kept_out_of_the_ledger(tmp_path: Path
             await group.purge(0)
             assert 0 not in group.having(GONE)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -156,7 +157,7 @@ def test_a_purge_removes_a_database_that_was_set_aside(tmp_path: Path) -> None:
             await group.purge(2)
             assert group.having(GONE) == []
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -179,7 +180,7 @@ def test_a_purge_waits_for_the_end_of_a_move_and_erases_its_leftovers(tmp_path: 
             having = {path.relative_to(tmp_path).parts[0] for path in files_with(tmp_path, KEPT)}
             assert having == {f"storage-1-{number}" for number in ALL}
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -197,7 +198,7 @@ def test_nodes_erase_by_themselves_and_then_compact_no_more(tmp_path: Path) -> N
             await wait_for(lambda: min(group.count("purges")) > rounds + 2, "more rounds")
             assert group.count("compactions") == compactions
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -213,7 +214,7 @@ def test_restarts_do_not_put_off_the_erasure(tmp_path: Path) -> None:
             await wait_for(lambda: 0 not in group.having(GONE), "the round that is due")
             assert group.count("purges")[:2] == [0, 0], "the others have time"
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 def test_a_ticket_needs_a_round_that_began_after_it_and_tickets_are_bounded() -> None:
@@ -240,4 +241,4 @@ def test_a_ticket_needs_a_round_that_began_after_it_and_tickets_are_bounded() ->
                 rounds.ask(ticket)
         await tasks.stop()
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import shutil
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.rejoining_group import MARKER, A, B, C, RejoiningGroup, play
+from support.seeds import seeded
 from support.waiting import wait_for
 from timetier.cluster.admin.verify import VerifySettings, verify_replicas
 from timetier.cluster.errors import InvalidRequest, ProtocolError
@@ -353,7 +353,7 @@ def test_a_checkpoint_is_whole_although_a_compaction_replaces_its_files(
     def link_and_compact(source: Path, target: Path) -> None:
         link(source, target)
         if (number := next(calls)) < 4:
-            rows[b"R%d" % number] = random.randbytes(100)
+            rows[b"R%d" % number] = seeded.randbytes(100)
             engine.put_all(rows, rows.values())
             engine.commit()
             engine.space.compact(KeyRange(b"", END))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
 from collections import Counter
 from pathlib import Path
@@ -11,6 +10,8 @@ import numpy as np
 import pytest
 from clusters.storage_cluster import StorageCluster
 from groups.replica_group import write_message
+from support import virtual_time
+from support.seeds import new_uuid
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FORMAT, RECORDS_AT, Block, Link, encode_link
 from timetier.cluster.config.model import StorageConfig
@@ -35,7 +36,7 @@ def core_of(cluster: StorageCluster, number: int) -> Core:
 
 
 async def write(cluster: StorageCluster, timeline: bytes, kind: int, key: bytes, value: bytes = b"") -> None:
-    request_id = b"\0" + uuid.uuid4().bytes[1:]  # a random start may be that of a keyed write, whose receipt stays
+    request_id = b"\0" + new_uuid().bytes[1:]  # a random start may be that of a keyed write, whose receipt stays
     message = write_message(timeline, request_id, [(0, b"", value)], kinds=bytes((kind,)), timeout_ms=60_000)
     message.keys, message.seen = [key], pack_i64([core_of(cluster, 0).timeline(timeline).chosen])
     answer = await cluster.client.call("storage-0-0", message, 120.0)
@@ -91,4 +92,4 @@ def test_a_replica_keeps_at_most_200_bytes_of_a_timeline_without_items(tmp_path:
 
             await wait_for(lambda: all(map(is_flat, range(3))), "flat replicas", 120.0)
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

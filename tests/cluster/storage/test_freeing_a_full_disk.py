@@ -18,6 +18,7 @@ from clusters.clocked_cluster import ClockedCluster
 from clusters.erasing_group import hurry
 from clusters.marked_cluster import START_S, MarkedCluster
 from fakes.small_disk import SmallDisk, engines_on, small_disk
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.catalog.table_drop import drop_table
 from timetier.cluster.cold.file_system import FilesBesideStorage
@@ -112,7 +113,7 @@ def with_cluster(folder: Path, test: Step) -> None:
                 await cluster.load()
                 await test(cluster)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 async def drop(cluster: FullCluster) -> None:
@@ -214,7 +215,7 @@ def test_a_quarter_of_a_replica_is_freed_in_steps_although_the_reserve_is_far_sm
                     await store.table("t").put("owner", 1, b"fits")
                     assert node.status()["boot"] == 1, "its engine has never met a full disk"
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_replica_that_was_full_first_and_has_missed_writes_is_freed_too(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import statistics
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster, topology
 from fakes.small_disk import ENGINE_NEEDS_BYTES, SmallDisk, engines_on, small_disk
+from support import virtual_time
 from support.client_settings import client_settings
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
@@ -68,7 +68,7 @@ class Writer:
     def __init__(self, cluster: StorageCluster, attempt_timeout_s: float = 1.0) -> None:
         self.cluster = cluster
         settings = client_settings(attempt_timeout_s=attempt_timeout_s)
-        self.view = View(topology(), now=time.monotonic, random=Random(1), settings=settings)
+        self.view = View(topology(), now=virtual_time.clock(), random=Random(1), settings=settings)
         self.acknowledged: dict[bytes, bytes] = {}
         self.unknown: dict[bytes, bytes] = {}
         self.number = 0
@@ -109,7 +109,7 @@ class Writer:
 
 
 def run(body: Awaitable[None]) -> None:
-    asyncio.run(asyncio.wait_for(body, 600))
+    virtual_time.run(asyncio.wait_for(body, 600))
 
 
 async def until_full(cluster: StorageCluster, *replicas: int) -> None:
@@ -139,9 +139,9 @@ def test_one_full_replica_costs_its_group_nothing_and_catches_up_when_there_is_r
                 before = {n: dict(cluster.services[n].counters.totals) for n in (1, 2)}
                 times = []
                 for number in range(30):
-                    began = time.monotonic()
+                    began = asyncio.get_running_loop().time()
                     assert await writer.write(first=number % 3) == 1
-                    times.append(time.monotonic() - began)
+                    times.append(asyncio.get_running_loop().time() - began)
                 assert statistics.median(times) < 1.0, "nobody waited for the full one"
                 for number, then in before.items():
                     resends = cluster.services[number].counters.totals.get("resends", 0) - then.get("resends", 0)
@@ -196,9 +196,9 @@ def test_on_full_disks_writes_are_refused_reads_go_on_and_writes_come_back(tmp_p
                 await asyncio.gather(*(keep_writing() for _ in range(20)))
                 assert [str(refusal) for refusal in refusals if type(refusal) is not Unavailable] == []
                 await until_full(cluster, 0, 1, 2)
-                began = time.monotonic()
+                began = asyncio.get_running_loop().time()
                 result = await writer.write(timeout_s=1.0)
-                assert time.monotonic() - began < 10
+                assert asyncio.get_running_loop().time() - began < 10
                 assert type(result) is Unavailable
                 assert "disk" in str(result)
                 assert "disk_reserve_mb" in str(result)

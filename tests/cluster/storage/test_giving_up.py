@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
-from support import fast_forward
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Corrupt, TimeTierError
@@ -73,7 +73,7 @@ def test_an_error_at_opening_that_passes_costs_no_data(tmp_path: Path, error: Ti
             assert service.status()["incarnation"] == 1
             assert service.status()["boot"] == 2, "attempts that nobody heard of are no lives"
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -89,7 +89,7 @@ def test_a_start_with_damage_that_passes_costs_no_data(tmp_path: Path) -> None:
             await cluster.ready()
             assert service.status()["incarnation"] == 1
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -115,7 +115,7 @@ def test_data_that_look_damaged_are_kept_while_another_replica_has_lost_its_own(
             assert (tired.status()["incarnation"], lost.status()["incarnation"]) == (1, 2)
             assert (await cluster.put(1, ALICE, rid(2), [(item_key(2), b"x")], seen=1)) == (OK, 2)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -134,7 +134,7 @@ def test_damage_that_stays_is_replaced_by_what_the_peers_have(tmp_path: Path) ->
             await wait_for(lambda: service.status()["state"] == "voting", "the replica to have everything", 30)
             assert service.status()["incarnation"] == 2
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -148,7 +148,7 @@ def test_a_row_that_can_be_read_again_costs_a_life_and_no_data(tmp_path: Path) -
             await cluster.ready()
             assert service.status()["incarnation"] == 1
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -175,7 +175,7 @@ def test_an_error_while_peers_are_asked_keeps_damaged_data_and_the_node_reopens(
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
             assert service.status()["incarnation"] == 1
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -195,7 +195,7 @@ def test_an_error_in_the_middle_of_a_scan_does_not_keep_the_database_locked(tmp_
                 service._life.end_after_error(error)
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -215,7 +215,7 @@ def test_an_engine_that_fails_to_close_does_not_keep_the_next_life_from_beginnin
             await wait_for(lambda: service.status()["state"] == "voting", "the next life", 20)
             assert service.status()["boot"] == 2
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -249,4 +249,4 @@ def test_an_unexpected_error_ends_neither_a_rejoin_nor_the_comparisons(
                 20,
             )
 
-    fast_forward.run(run())
+    virtual_time.run(run())

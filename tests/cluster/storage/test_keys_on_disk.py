@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 import time
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 from clusters.erasing_group import ErasingGroup, hurry
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
 from support.markers import marker
 from support.waiting import wait_for
 from timetier.cluster.client.store import AsyncStore
@@ -46,7 +46,7 @@ def test_keys_outlast_the_loss_of_every_folder_in_turn(tmp_path: Path) -> None:
             with pytest.raises(KeyReused):
                 await table.append("alice", b"y", idempotency_key="k")
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 def test_only_a_purge_that_was_asked_for_erases_a_young_popped_value(tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def test_only_a_purge_that_was_asked_for_erases_a_young_popped_value(tmp_path: P
                 await table.pop("alice", 1, idempotency_key="k")
             assert await table.count("alice") == 1
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 def test_a_popped_value_is_erased_by_itself_long_before_its_key_expires(tmp_path: Path) -> None:
@@ -80,4 +80,4 @@ def test_a_popped_value_is_erased_by_itself_long_before_its_key_expires(tmp_path
             assert await store.table("t").pop("alice", 1, idempotency_key="k")
             await wait_for(lambda: not group.having(GONE), "no file has the value")
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

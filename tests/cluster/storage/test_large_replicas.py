@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import resource
 from contextlib import closing
@@ -14,6 +13,7 @@ from unittest import mock
 import pytest
 from clusters.erasing_group import ErasingGroup, owner
 from clusters.in_process import small_config
+from support import virtual_time
 from timetier.actors.monitoring.alarms import alarms_of
 from timetier.actors.monitoring.group_sizes import notes_on_sizes
 from timetier.cluster.replica.state.rows import TimelineMeta, meta_key
@@ -173,7 +173,7 @@ def test_a_node_estimates_its_owners_and_raises_alarms_while_its_caches_are_too_
             assert await advised() == ["version_cache_mb"]
             assert await advised() == []
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 def test_the_status_notes_each_group_that_has_outgrown_its_size() -> None:

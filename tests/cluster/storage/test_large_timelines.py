@@ -8,6 +8,7 @@ import pytest
 from clusters import in_process
 from clusters.large_values import MIB, large
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from timetier.cluster.config.hot_tiers import StorageConfig
 from timetier.cluster.keys import bucket_of, item_key, parts_timeline
 
@@ -63,4 +64,4 @@ def test_it_arrives_whole(tmp_path, monkeypatch, way):
             rows = enumerate(core.engine.scan(b"R" + key, b"R" + key + b"\xff"))
             assert [row.endswith(PART if at < PARTS else LATER_PART) for at, (_, row) in rows] == [True] * version
 
-    asyncio.run(main())
+    virtual_time.run(main())

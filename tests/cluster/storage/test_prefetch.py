@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.errors import InvalidRequest, Unavailable
 from timetier.cluster.keys import MAX_TIMESTAMP, bucket_of, item_key, system_timeline, timeline_key
@@ -139,7 +140,7 @@ def run(folder: Path, test: Callable[[Node, Disk], Awaitable[None]]) -> None:
         async with slow_node(folder) as (node, disk):
             await test(node, disk)
 
-    asyncio.run(main())
+    virtual_time.run(main(), real_threads=True)
 
 
 def rid(number: int) -> bytes:
@@ -474,7 +475,7 @@ def test_a_replica_finds_nearly_all_blocks_cached_in_a_tree_that_is_being_writte
         print(found)
         assert all(left < without / 8 for left, without in found.values()), found
 
-    asyncio.run(main())
+    virtual_time.run(main(), real_threads=True)
 
 
 # ------------------------------------------------------------ the secondary instance

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any
 import pytest
 from clusters.clocked_cluster import ClockedCluster, play
 from clusters.storage_cluster import BUCKETS, StorageCluster
-from support import fast_forward
+from support import virtual_time
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.errors import Unavailable
@@ -149,7 +148,7 @@ def test_a_wiped_replica_copies_everything_from_its_peers_and_votes_again(tmp_pa
             await rejoins(cluster, writer, incarnation=3)
             assert [p.name for p in (tmp_path / f"storage-0-{LOST}").glob("engine*")] == ["engine-3"]
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -173,7 +172,7 @@ def test_an_old_folder_put_back_is_found_out_and_replaced(tmp_path: Path, furthe
             shutil.move(tmp_path / "old", folder)
             await rejoins(cluster, writer, incarnation=2)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.full
@@ -202,7 +201,7 @@ def test_a_damaged_database_is_noticed_and_what_is_lost_is_copied(tmp_path: Path
                 path.write_bytes(content)
             await rejoins(cluster, writer, incarnation=2 if kind == "log" else 1)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -230,7 +229,7 @@ def test_a_learner_is_in_no_quorum_and_goes_on_where_it_stopped(tmp_path: Path) 
             assert again.status()["boot"] == 2
             await all_are_equal(cluster)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 def waits_for_votes(service: StorageService) -> bool:
@@ -254,7 +253,7 @@ def test_two_replicas_that_lost_their_data_do_not_vote(tmp_path: Path) -> None:
                 assert status["state"] == "learning"
                 assert status["incarnation"] == 0
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.medium
@@ -290,7 +289,7 @@ def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path)
         count, limit, most = 4_000, 1_000, 0
         async with StorageCluster(tmp_path, CONFIG.model_copy(update={"timelines_in_memory": limit})) as cluster:
             timelines = [timeline_key(b"t", b"%d" % number, BUCKETS) for number in range(count)]
-            view = View(cluster.topology, now=time.monotonic, random=Random(1))
+            view = View(cluster.topology, now=virtual_time.clock(), random=Random(1))
             puts = PlainPuts(timelines, [item_key(1)] * count, [b"x"] * count)
             assert await drive(write(view, puts, TIMEOUT_S), cluster.client) == [1] * count
             await cluster.stop(LOST)
@@ -308,4 +307,4 @@ def test_a_replica_copies_more_timelines_than_it_keeps_in_memory(tmp_path: Path)
             await wait_for(votes, "the rejoin")
             assert most > 0
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
-from support import fast_forward
+from support import virtual_time
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import AskVersions, Versions, unpack_i64
 
@@ -28,4 +28,4 @@ def test_a_restarted_replica_answers_before_anything_is_written(tmp_path: Path) 
             assert isinstance(answer, Versions)
             assert unpack_i64(answer.chosen) == [1] * len(timelines)
 
-    fast_forward.run(body())
+    virtual_time.run(body())

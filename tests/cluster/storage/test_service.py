@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
-from support import fast_forward
+from support import virtual_time
 from support.read_answers import keys_of, values_of
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FENCE_KEY
@@ -69,7 +69,7 @@ def test_concurrent_writes_share_fsyncs(tmp_path: Path) -> None:
             assert all(outcome == OK for outcome, _ in await asyncio.gather(*writes))
             assert cluster.services[FIRST].counters.totals["fsyncs"] - before < len(mine) / 4
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.medium
@@ -83,7 +83,7 @@ def test_a_restarted_group_has_everything_that_was_acknowledged(tmp_path: Path) 
             expected = {item_key(n): b"%d" % n for n in [*range(30), 99]}
             assert await items_of(cluster, SECOND) == expected
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_replica_that_was_away_catches_up_without_being_asked(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_a_replica_that_was_away_catches_up_without_being_asked(tmp_path: Path) 
             await wait_for(lambda: replica.core.timeline(ALICE).chosen == 20, "the replica to catch up")
             assert len(await items_of(cluster, THIRD)) == 20
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_lost_data_folder_is_refused_unless_it_may_be_copied_from_the_peers(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_lost_data_folder_is_refused_unless_it_may_be_copied_from_the_peers(tm
                 await cluster.start(THIRD)
             assert (await cluster.put(FIRST, ALICE, rid(2), [(item_key(2), b"x")], seen=1))[0] == OK
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_another_replicas_database_is_refused(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_another_replicas_database_is_refused(tmp_path: Path) -> None:
             with pytest.raises(Refused, match="contains the database of"):
                 await cluster.start(THIRD)
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -159,7 +159,7 @@ def test_a_failing_disk_ends_the_life_and_the_next_one_serves_again(tmp_path: Pa
             assert (await cluster.put(FIRST, ALICE, rid(4), [(item_key(4), b"x")], seen=2))[0] == OK
             assert item_key(1) in await items_of(cluster, FIRST)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 def test_storage_nodes_answer_reads_when_there_is_no_cache_node(tmp_path: Path) -> None:
@@ -174,7 +174,7 @@ def test_storage_nodes_answer_reads_when_there_is_no_cache_node(tmp_path: Path) 
                 assert [values_of(page) for page in answer.items] == [[b"2", b"3", b"4"]]
                 assert unpack_i64(answer.timeline_versions) == [5]
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_fence_in_a_system_timeline_is_no_link(tmp_path: Path) -> None:
@@ -185,7 +185,7 @@ def test_a_fence_in_a_system_timeline_is_no_link(tmp_path: Path) -> None:
             await cluster.quiesce()
             assert all(s.status()["chores"] == 0 for s in cluster.services.values())
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_malformed_requests_are_refused_and_end_no_life(tmp_path: Path) -> None:
             assert service.status()["boot"] == 1
             assert "lives_ended_by_errors" not in service.counters.totals
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -249,7 +249,7 @@ def test_an_error_in_the_middle_of_a_step_ends_the_life_and_nothing_acknowledged
             assert (await cluster.put(FIRST, ALICE, rid(3), [(item_key(3), b"x")], seen=1)) == (OK, 2)
             assert set(await items_of(cluster, FIRST)) == {item_key(1), item_key(3)}
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -278,7 +278,7 @@ def test_on_a_nearly_full_disk_writes_are_refused_reads_go_on_and_writes_come_ba
             assert (await cluster.put(SECOND, ALICE, rid(2), [(item_key(2), b"x")], seen=1)) == (OK, 2)
             assert (await cluster.put(FIRST, ALICE, rid(3), [(item_key(3), b"x")], seen=2)) == (OK, 3)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 def test_a_disk_whose_free_space_cannot_be_read_leaves_the_other_figures_current(
@@ -295,7 +295,7 @@ def test_a_disk_whose_free_space_cannot_be_read_leaves_the_other_figures_current
             assert "disk_free_bytes" not in figures
             await asyncio.sleep(0.3)
 
-    fast_forward.run(run())
+    virtual_time.run(run())
     told = [record for record in caplog.records if "free space" in record.getMessage()]
     assert len(told) == 3, "one line for each node"
 
@@ -306,7 +306,7 @@ def test_a_storage_node_rejects_a_message_that_is_for_another_kind_of_node(tmp_p
             with pytest.raises(InvalidRequest, match="does not support BlockRead"):
                 await cluster.services[FIRST].handle(BlockRead("file", 0, 1, 0))
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -338,7 +338,7 @@ def test_an_engine_that_does_not_even_close_is_let_go_and_the_next_life_opens_it
             assert isinstance(answer, Pages), answer
             assert [keys_of(page) for page in answer.items] == [[item_key(1)]]
 
-    fast_forward.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -369,4 +369,4 @@ def test_a_life_that_fails_to_begin_keeps_no_later_one_out(
             assert service.status()["boot"] == 2, "nobody has heard of the lives that did not begin"
             assert (await cluster.put(FIRST, ALICE, rid(2), [(item_key(2), b"x")], seen=1))[0] == OK
 
-    fast_forward.run(run())
+    virtual_time.run(run())

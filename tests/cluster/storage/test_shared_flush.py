@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
 import pytest
 from clusters.in_process import small_config
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import virtual_time
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.keys import item_key, priority, timeline_key
 from timetier.cluster.messages import (
@@ -111,9 +112,9 @@ def test_further_calls_neither_prolong_the_wait_nor_fill_the_memory() -> None:
 class Caller:
     """Sends the parts of a client's calls one by one."""
 
-    def __init__(self, cluster: StorageCluster) -> None:
+    def __init__(self, cluster: StorageCluster, now: Callable[[], float]) -> None:
         self._cluster = cluster
-        self._view = View(cluster.topology, now=time.monotonic, random=Random(1))
+        self._view = View(cluster.topology, now=now, random=Random(1))
 
     def parts(self, timelines: list[bytes]) -> dict[str, Write]:
         puts = PlainPuts(timelines, [item_key(1)] * len(timelines), [b"x"] * len(timelines))
@@ -150,7 +151,7 @@ def flushes(cluster: StorageCluster) -> int:
 
 
 def test_only_small_calls_for_several_replicas_are_named(tmp_path: Path) -> None:
-    caller = Caller(StorageCluster(tmp_path))
+    caller = Caller(StorageCluster(tmp_path), lambda: 0.0)
     (call,) = {part.call for part in caller.parts(OF_REPLICA[0][:2] + OF_REPLICA[2][:1]).values()}
     assert call is not None
     assert call[1] == 0b101
@@ -165,7 +166,7 @@ def test_parts_that_arrive_one_after_the_other_share_a_flush(tmp_path: Path, mon
     async def run() -> None:
         never_resend = small_config().model_copy(update={"accept_timeout_ms": 60_000})
         async with StorageCluster(tmp_path, never_resend) as cluster:
-            caller, counts = Caller(cluster), []
+            caller, counts = Caller(cluster, virtual_time.clock()), []
             await caller.call(SPREAD)  # first entries are flushed before they are sent, so they must not wait
             for _ in range(10):
                 before = flushes(cluster)
@@ -173,7 +174,7 @@ def test_parts_that_arrive_one_after_the_other_share_a_flush(tmp_path: Path, mon
                 counts.append(flushes(cluster) - before)
             assert sorted(counts)[len(counts) // 2] <= 3, counts  # background work flushes now and then
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -183,7 +184,7 @@ def test_the_engine_batch_waits_with_the_flush(tmp_path: Path, monkeypatch: pyte
     async def run() -> None:
         never_resend = small_config().model_copy(update={"accept_timeout_ms": 60_000})
         async with StorageCluster(tmp_path, never_resend) as cluster:
-            caller, service, commits = Caller(cluster), cluster.services[0], []
+            caller, service, commits = Caller(cluster, virtual_time.clock()), cluster.services[0], []
             await caller.call(SPREAD)
             engine = service._life.engine
             assert engine is not None
@@ -196,7 +197,7 @@ def test_the_engine_batch_waits_with_the_flush(tmp_path: Path, monkeypatch: pyte
                 await asyncio.gather(*[caller.send(*part) for part in parts.items()])
             assert min(commits) == 0, commits  # background work commits now and then
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
@@ -206,7 +207,7 @@ def test_others_do_not_wait_for_a_missing_part(tmp_path: Path, monkeypatch: pyte
 
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
-            caller, single = Caller(cluster), OF_REPLICA[0][-1:]
+            caller, single = Caller(cluster, virtual_time.clock()), OF_REPLICA[0][-1:]
             await caller.call(SPREAD + single)
             service, part = cluster.services[0], caller.parts(SPREAD)["storage-0-0"]
             sent = await caller.begin("storage-0-0", part)
@@ -216,18 +217,18 @@ def test_others_do_not_wait_for_a_missing_part(tmp_path: Path, monkeypatch: pyte
             assert service._steps._flush_due == math.inf
             await sent
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 @pytest.mark.long
 def test_parts_are_answered_although_the_replica_of_another_is_dead(tmp_path: Path) -> None:
     async def run() -> None:
         async with StorageCluster(tmp_path) as cluster:
-            caller = Caller(cluster)
+            caller = Caller(cluster, virtual_time.clock())
             await caller.call(SPREAD)
             await cluster.stop(2)
             for _ in range(3):
                 parts = caller.parts(SPREAD)
                 await asyncio.gather(*[caller.send(name, parts[name]) for name in cluster.storage])
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from clusters.erasing_group import ErasingGroup, hurry, owner
+from support import virtual_time
 from support.markers import files_with, marker
 from support.waiting import wait_for
 from timetier.cluster.replica.state.engine import EngineDamaged, EngineFailed
@@ -90,7 +91,7 @@ def test_deletions_in_one_bucket_beside_writes_to_others_do_not_rewrite_the_data
     def is_idle() -> bool:
         return not (engine.space._figure("compaction-pending") or engine.space._figure("num-running-compactions"))
 
-    asyncio.run(wait_for(is_idle, "the end of RocksDB's compactions"))
+    virtual_time.run(wait_for(is_idle, "the end of RocksDB's compactions"))
     assert engine.space.waiting_bytes() > 0, "the ledger decides when this space is worth a compaction"
     engine.close()
     assert files < set(tmp_path.glob("*.sst"))
@@ -238,7 +239,7 @@ def test_deleted_timelines_leave_the_disks_of_an_idle_group(tmp_path: Path, plac
             assert group.having(marker(200, MIB // 16)) == [0, 1, 2]
             await wait_for(lambda: group.services[0].status()["space"]["waiting_bytes"] < MIB / 4, "the figure")
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.long
@@ -273,7 +274,7 @@ def test_replicas_compact_in_turns_also_with_a_peer_down(tmp_path: Path, monkeyp
             await wait_for(lambda: max(group.sizes()[1:]) < 1.5 * MIB, "the space to come back")
             assert most == [1]
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario(), real_threads=True)
 
 
 @pytest.mark.long
@@ -302,7 +303,7 @@ def test_a_compaction_waits_for_room_and_goes_on_after_a_restart(tmp_path: Path)
             await wait_for(lambda: all(group.engine(one).space.ledger.job is None for one in range(3)), "the jobs")
             assert max(group.sizes()) < 3.6 * MIB
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 @pytest.mark.medium
@@ -336,7 +337,7 @@ def test_a_purge_of_an_idle_node_ends_although_a_get_has_overlapped_its_compacti
             await asyncio.wait_for(group.purge(0), 60)
             assert 0 not in group.having(marker(1))
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario(), real_threads=True)
 
 
 @pytest.mark.long
@@ -357,4 +358,4 @@ def test_little_garbage_waits_until_its_compaction_is_affordable(
             monkeypatch.setattr(compactions, "SPARE_BYTES_PER_S", 100 * MIB)
             await wait_for(lambda: not group.having(marker(900, 300_000)), "the compaction")
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import ClassVar
@@ -10,6 +9,7 @@ from typing import ClassVar
 import pytest
 from clusters.storage_cluster import StorageCluster
 from fakes.counting_engine import CountedReads
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.config.model import StorageConfig
 from timetier.cluster.keys import item_key, priority, timeline_key
@@ -56,7 +56,7 @@ def rows_read_by_a_restart(folder: Path, timelines: int) -> tuple[int, int]:
                 service.status()
             return read, engine.rows_read - read
 
-    return asyncio.run(work())
+    return virtual_time.run(work())
 
 
 @pytest.mark.full

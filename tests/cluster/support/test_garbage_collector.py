@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from clusters.sync_tiers import open_tiers
+from support import virtual_time
 from timetier.cluster.support.garbage_collector import YOUNG_OBJECTS, collect_rarely
 
 
@@ -90,4 +91,4 @@ def test_requests_leave_nothing_to_the_collector(tmp_path: Path) -> None:
                     gc.enable()
                 assert found < 4 * rounds, f"{name} leaves {found / rounds:.0f} objects a call in cycles: {kinds}"
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -96,7 +96,11 @@ class Node:
 
 
 @pytest.mark.parametrize(("leave_at", "seconds"), [(0.0, 0.2), (1e9, 2.0)])
-def test_all_kinds_of_work_share_the_time_and_take_turns(leave_at: float, seconds: float) -> None:
+def test_all_kinds_of_work_share_the_time_and_take_turns(
+    leave_at: float, seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(virtual_time.Clock, "turn_s", 1e-6)  # only the work takes time
+
     async def body() -> None:
         node = Node(leave_at)
         assert await asyncio.gather(node.work(100), node.work(100)) == pytest.approx([seconds] * 2, rel=0.02)

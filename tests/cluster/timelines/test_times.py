@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import doctest
 import random
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -13,8 +12,9 @@ from typing import Any
 import msgspec
 import numpy as np
 import pytest
-from clusters.sync_tiers import tiers_in_thread
+from clusters.sync_tiers import blocking_tiers
 from fakes.client_model import POLICY, FixedSource, ModelStore, make_topology
+from support import virtual_time
 from support.client_settings import client_settings
 from timetier.cluster.client.bounds import after_key, before_key, since_key
 from timetier.cluster.client.store import AsyncStore
@@ -142,11 +142,11 @@ def test_every_call_takes_times_in_the_unit_of_its_table(per_second: int) -> Non
             with pytest.raises(InvalidRequest, match="item 1: timestamp is NaT"):
                 await table.put_many([("bob", days[0], b""), ("bob", pd.NaT, b"")])
 
-    asyncio.run(scenario())
+    virtual_time.run(scenario())
 
 
 def test_explain_takes_a_date(tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path, tables={"t": msgspec.structs.replace(POLICY, per_second=1_000)}) as tiers:
+    with blocking_tiers(tmp_path, tables={"t": msgspec.structs.replace(POLICY, per_second=1_000)}) as tiers:
         tiers.table().put("alice", DAY_S * 1_000, b"x")
         (item,) = tiers.table().explain("alice", "2024-01-15").items
         assert item.timestamp == DAY_S * 1_000 and item.rows

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -16,6 +15,7 @@ from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.storage_cluster import StorageCluster, topology
 from fakes.client_model import PATIENT, FixedSource
 from support import virtual_time
+from support.seeds import new_uuid
 from support.waiting import wait_for
 from timetier.cluster.client import arguments, bulk_writes
 from timetier.cluster.client.batches import Batch
@@ -104,7 +104,7 @@ def test_a_job_that_is_run_again_gets_the_same_answers_and_writes_nothing(tmp_pa
             assert await answers_of_all_writes(b) == answers
             assert await a.timeline("alice", limit=100) == page
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -123,14 +123,14 @@ def test_attempts_at_the_same_time_and_a_first_one_that_comes_last_are_applied_o
             cluster.network.heal()
             assert (await held, await b.count("alice")) == (version, 3 * KEPT)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
 def test_a_key_belongs_to_its_scope_and_counts_for_each_timeline(tmp_path: Path) -> None:
     async def body() -> None:
         async with two_stores(tmp_path) as (_, a, b):
-            key = uuid.uuid4()
+            key = new_uuid()
             assert await a.put("alice", 1, b"x", idempotency_key=key) == 1
             assert await b.put("alice", 1, b"x", idempotency_key=str(key)) == 1
             assert await b.put("alice", 1, b"y", idempotency_key=parse_key(str(key), "token")) == 2
@@ -143,7 +143,7 @@ def test_a_key_belongs_to_its_scope_and_counts_for_each_timeline(tmp_path: Path)
             assert (same, type(other), new) == ([1] * 99, KeyReused, 1)
             assert (await a.timeline("alice")).version == 2
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -159,7 +159,7 @@ def test_no_kind_of_write_is_applied_under_the_key_of_another(tmp_path: Path) ->
                         await call(idempotency_key="k")
             assert await a.timeline("alice") == before
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -174,7 +174,7 @@ def test_a_replica_that_lags_gives_no_conflict_in_the_place_of_the_first_answer(
             first = await a.append("alice", b"paid", if_version=1, idempotency_key="k")
             assert await b.append("alice", b"paid", if_version=0, idempotency_key="k") == first
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def leave_out_tags(patch: pytest.MonkeyPatch) -> None:
@@ -196,7 +196,7 @@ def test_receipts_without_tags_answer_the_same_calls(tmp_path: Path, monkeypatch
                 answers = await answers_through(first)
             assert await answers_through(second) == answers
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -211,7 +211,7 @@ def test_a_bulk_write_that_is_run_again_writes_what_is_missing(tmp_path: Path, m
             page = await b.timeline("alice")
             assert (page.version, page.items[0].value) == (3, b"a")
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -232,7 +232,7 @@ def test_a_condition_on_an_item_that_the_log_cannot_judge_is_refused_for_all_att
             request.by_item = True
             assert await a.store.write_one(request, IdempotencyKey("k")) == 3 * KEPT + 3, "the key is still free"
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -245,7 +245,7 @@ def test_a_timeline_with_too_many_keys_refuses_only_new_ones(tmp_path: Path) -> 
             assert [await b.put("alice", 1, b"x", idempotency_key=key) for key in ("k", None)] == [1, 4]
             assert await b.put("bob", 1, b"x", idempotency_key="m") == 1
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.long
@@ -270,7 +270,7 @@ def test_keys_move_with_their_buckets(tmp_path: Path) -> None:
                     with pytest.raises(KeyReused):
                         await store.table("t").append(owner, b"other", idempotency_key="k")
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize(
@@ -300,7 +300,7 @@ def test_after_a_conflict_that_is_not_final_no_error_says_that_nothing_was_appli
 
     request = arguments.delete_request(b"t", 64, ("alice", 1, b""), 1)
     with pytest.raises(OutcomeUnknown) as raised:
-        asyncio.run(write_one_once(write, write, topology(), request, parse_key("k;first", "")))
+        virtual_time.run(write_one_once(write, write, topology(), request, parse_key("k;first", "")))
     assert "not applied" not in raised.value.message
 
 
@@ -314,7 +314,7 @@ def test_attempts_that_share_only_an_alias_are_applied_once_from_one_message(tmp
             _, *places = await asyncio.gather(first, *calls)
             assert (len(set(places)), places[1], await a.count("alice")) == (3, places[2], 4)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize("key", ["", 7, b"k"])
@@ -325,7 +325,7 @@ def test_a_bad_key_is_refused(tmp_path: Path, key: Any) -> None:
                 with pytest.raises(InvalidRequest, match="idempotency_key="):
                     await write(store.table("t"))(idempotency_key=key)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from clusters.sync_tiers import open_tiers
 from fakes.client_model import open_store
+from support import virtual_time
 from timetier import Item, Page
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.keys import encode_token, item_key
@@ -30,7 +31,7 @@ def test_a_timeline_of_large_values_is_read_in_parts_and_as_a_whole(tmp_path: Pa
             items = await table.get_many([("alice", at) for at in range(14)])
             assert [item is not None and item.value[:2] for item in items] == [b"%02d" % at for at in range(14)]
 
-    asyncio.run(asyncio.wait_for(main(), 120))
+    virtual_time.run(asyncio.wait_for(main(), 120))
 
 
 def test_parts_of_two_versions_are_no_page(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from timetier.cluster.errors import OutcomeUnknown, Unavailable
 from timetier.cluster.keys import bucket_of, item_key
 from timetier.cluster.messages import PUT
@@ -70,7 +71,7 @@ def test_no_call_fails_while_its_bucket_moves(tmp_path: Path) -> None:
             await asyncio.gather(*tasks)
             assert min(calls.values()) > 10
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -96,7 +97,7 @@ def test_only_calls_to_a_sealed_batch_wait_and_those_that_time_out_write_nothing
             assert await patient == 1
             assert await put(sealed, 60) == 2
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 @pytest.mark.medium
@@ -127,4 +128,4 @@ def test_a_client_that_slept_through_a_move_reads_and_writes_with_its_first_map(
                 assert (page.version, len(page.items)) == (2 * version, 2 * version)
                 await put(cluster.view, 2 * version)
 
-    asyncio.run(body())
+    virtual_time.run(body())

@@ -7,7 +7,7 @@ import random
 from pathlib import Path
 
 import pytest
-from clusters.sync_tiers import tiers_in_thread
+from clusters.sync_tiers import blocking_tiers
 from timetier.cluster.errors import InvalidRequest
 
 HOUR_US = 3_600_000_000
@@ -17,7 +17,7 @@ START_US = 1_600_000_000_000_000
 @pytest.mark.medium
 def test_spans_from_either_end_across_the_tiers(tmp_path: Path) -> None:
     rng = random.Random(1)
-    with tiers_in_thread(tmp_path) as tiers:
+    with blocking_tiers(tmp_path) as tiers:
         table = tiers.table()
         times = sorted(START_US + rng.randrange(900) * HOUR_US for _ in range(300))
         table.put_many([("alice", time, b"%d" % at, b"%03d" % at) for at, time in enumerate(times)])
@@ -56,7 +56,7 @@ def test_spans_from_either_end_across_the_tiers(tmp_path: Path) -> None:
 
 
 def test_without_cache_nodes_storage_nodes_read_spans(tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path) as tiers:
+    with blocking_tiers(tmp_path) as tiers:
         table = tiers.table()
         table.put_many([("alice", number, b"") for number in range(30)])
         tiers.tiers.network.kill("cache-0-0")

@@ -203,4 +203,4 @@ def play(
             await cluster.start_cache_node("cache-0-0", clock=loop.time, seed=0)
             await steps(cluster)
 
-    virtual_time.run(main(), threads_in_place=True)
+    virtual_time.run(main())

@@ -12,6 +12,7 @@ from typing import Any
 
 from fakes.cold_model import cold_file, topology
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import checksum, read_index
 from timetier.cluster.cold.file_system import SystemFiles
@@ -129,7 +130,9 @@ class ColdGroup:
         await wait_for(condition, what, seconds, state=lambda: [node.status()["disks"] for node in self.nodes.values()])
 
 
-def run(folder: Path, test: Callable[[ColdGroup], Awaitable[None]], **settings: Any) -> None:
+def run(
+    folder: Path, test: Callable[[ColdGroup], Awaitable[None]], *, real_threads: bool = False, **settings: Any
+) -> None:
     """Run a test with three nodes."""
 
     async def body() -> None:
@@ -143,4 +146,4 @@ def run(folder: Path, test: Callable[[ColdGroup], Awaitable[None]], **settings: 
                     hanging.set()
             await group.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body(), real_threads=real_threads)

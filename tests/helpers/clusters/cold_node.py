@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from timetier.cluster.cold.service import ColdService
 from timetier.cluster.placement.topology import Topology
 from timetier.cluster.support.counters import Counters
@@ -16,7 +17,7 @@ async def start_cold_node(
 ) -> ColdService:
     """Start a replica of the first cold group, below `folder`. `settings`: further arguments of the service."""
     name = f"cold-0-{replica}"
-    usual = {"disks": topology.cold_disks, "read_threads": 2, "counters": Counters()}
+    usual = {"disks": topology.cold_disks, "read_threads": 2, "counters": Counters(), "clock": virtual_time.clock()}
     node = ColdService(name, 0, replica, folder / name, topology, network.carrier(name), **{**usual, **settings})
     await node.start()
     network.register(name, node.handle)

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from support import fast_forward
 from timetier.cluster.storage.service import StorageService
 
 DELAY_S = 0.15  # for the first replica; the others take two and three times as long, so that they differ meanwhile
 
 
 def delay_maintenance(patch: pytest.MonkeyPatch) -> None:
-    """Delay the storage nodes of this process. Those in virtual time have no races, and stay as they are."""
+    """Delay the storage nodes of this process."""
     maintain = StorageService._maintain
 
     async def delayed(self: StorageService) -> float:
         pause_s = await maintain(self)
-        if not pause_s or _has_chores(self) or self._node.now != fast_forward.clock():
+        if not pause_s or _has_chores(self):
             return pause_s
         await asyncio.sleep(pause_s)
         return DELAY_S * (1 + self._node.number) if _has_chores(self) else 0.0

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fakes.cold_model import cold_file, topology
 from fakes.memory_network import MemoryNetwork
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.block import checksum, read_index
 from timetier.cluster.cold.repair_log import LOG_NAME
@@ -89,7 +90,7 @@ def run(folder: Path, test: Callable[[HealingGroup], Awaitable[None]], scrub: Sc
             for node in list(group.nodes.values()):
                 await node.stop()
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def block_read(at: int = 0, file: str = "a.arrow") -> BlockRead:

@@ -10,7 +10,7 @@ from typing import Any, Self
 import msgspec
 from fakes.memory_network import MemoryNetwork
 from fakes.memory_objects import MemoryObjects
-from support import fast_forward
+from support import virtual_time
 from support.waiting import TIMEOUT_S, wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.carriers.base import Handler
@@ -274,7 +274,7 @@ def _background_work(node: StorageService) -> str:
 
 
 def _clock_option() -> dict[str, Any]:
-    return {"clock": fast_forward.clock()}
+    return {"clock": virtual_time.clock()}
 
 
 def _position(name: str) -> tuple[int, int]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
+from servers.paired_gateway import start_paired
 from support import virtual_time
 from timetier.cluster.carriers.base import Handler
 from timetier.cluster.client.store import AsyncStore
@@ -94,19 +95,12 @@ class ManyGroups(InProcessCluster):
     @asynccontextmanager
     async def gateway(self) -> AsyncIterator[tuple[Gateway, RemoteStore]]:
         """Yield a gateway with a client of its own, and a store that has all rights there."""
-
-        async def keep_pace() -> None:  # or the clock could jump to a time-out while bytes are in a socket
-            while True:
-                await asyncio.sleep(0.01)
-                time.sleep(0.0002)  # noqa: ASYNC251
-
         async with AsyncExitStack() as stack:
-            stack.callback(asyncio.create_task(keep_pace()).cancel)
             rights = Rights(name=f"app-{next(self._numbers)}", tables=(ALL_TABLES,), verbs=(*VERBS, "consume", "issue"))
             token, gateway = await create_token(self.store, rights), Gateway(self.connect(), GatewayConfig(port=0))
-            port = await gateway.start()
+            await start_paired(gateway)
             stack.push_async_callback(gateway.drain, 0.1)
-            yield gateway, await stack.enter_async_context(await connect(f"http://127.0.0.1:{port}", token, None))
+            yield gateway, await stack.enter_async_context(await connect(gateway.url, token, None))
 
     # ------------------------------------------------------------ where things are
 
@@ -211,4 +205,4 @@ def play(folder: Path, steps: Callable[[ManyGroups], Awaitable[None]], **shape: 
             await cluster.start()
             await steps(cluster)
 
-    virtual_time.run(main(), threads_in_place=True)
+    virtual_time.run(main())

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from support import virtual_time
+
 from clusters.three_tiers import NOW_US, ThreeTiers
 
 YEAR_US = 365 * 86_400_000_000
@@ -20,4 +22,4 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Self
 
 from fakes.memory_objects import MemoryObjects
+from support.seeds import new_name
 from timetier.cluster.cold_placement import ObjectPrefix
 from timetier.cluster.placement.cold_rebalancing import finished
 from timetier.cluster.placement.topology import Topology
@@ -42,7 +43,7 @@ class PrefixCluster(ScriptedCluster):
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         # A copy, or a second start, has the cluster's id, but must not repeat its request ids and tokens.
-        self.view = View(self.topology, now=self.view.now, random=Random(), settings=self.view.settings)
+        self.view = View(self.topology, now=self.view.now, random=Random(new_name()), settings=self.view.settings)
         return self
 
     async def put(self, timeline: bytes, items: Mapping[bytes, bytes | None], *, if_version: int = -1) -> int:

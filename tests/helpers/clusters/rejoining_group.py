@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import random
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from support import fast_forward
+from support import virtual_time
 from support.markers import files_with, marker
+from support.seeds import seeded
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import AskCheckpointPiece, Purge
@@ -57,7 +57,7 @@ class RejoiningGroup(ScriptedCluster):
     async def fill(self, times: range) -> list[bytes]:
         """Write items of some timelines, which `A` then has in a table of their own. Return the timelines."""
         keys = [self.key("t", b"owner-%d" % number) for number in range(10)]
-        await asyncio.gather(*(self.put(key, {item_key(at): random.randbytes(500) for at in times}) for key in keys))
+        await asyncio.gather(*(self.put(key, {item_key(at): seeded.randbytes(500) for at in times}) for key in keys))
         assert (await self.verify()).ok
         self.replica(A).core.engine.space.flush()
         return keys
@@ -93,7 +93,7 @@ class RejoiningGroup(ScriptedCluster):
         await self.start_storage_node(name)
 
     async def purge(self, name: str) -> None:
-        request = Purge(random.randbytes(8))
+        request = Purge(seeded.randbytes(8))
 
         async def is_done() -> Any:
             answer: Any = await self.client.call(name, request, 30)
@@ -119,4 +119,4 @@ def play(group: RejoiningGroup, scenario: Callable[[Any], Awaitable[None]]) -> N
         async with group:
             await scenario(group)
 
-    fast_forward.run(main())
+    virtual_time.run(main())

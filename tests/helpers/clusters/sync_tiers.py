@@ -1,8 +1,4 @@
-"""All three tiers in one process behind the synchronous store, for tests that read cold data through Arrow.
-
-The nodes run on the event loop of a thread, over the in-memory carrier; the test, Arrow's threads and DuckDB's call
-from outside, as in an application.
-"""
+"""All three tiers in one process, over the in-memory carrier, also behind the blocking store."""
 
 from __future__ import annotations
 
@@ -17,7 +13,10 @@ from typing import Any
 
 import msgspec
 from fakes.client_model import PATIENT, FixedSource
+from support import virtual_time
+from support.blocking_loop import BlockingLoop, NoThread
 from support.client_settings import client_settings
+from support.seeds import new_name
 from support.waiting import wait_for
 from timetier.cluster.cache.service import CacheService
 from timetier.cluster.client.loop_thread import LoopThread
@@ -81,7 +80,7 @@ class OpenTiers:
 
 def _client_random(folder: Path, seed: int) -> Random:
     """The seed decides the request ids, and nodes that have run before take a write with a used id for a retry."""
-    return Random() if any(folder.glob("storage-*")) else Random(seed)
+    return Random(new_name()) if any(folder.glob("storage-*")) else Random(seed)
 
 
 @asynccontextmanager
@@ -112,8 +111,8 @@ async def open_tiers(
             await tiers.client.close()
 
 
-class TiersInThread:
-    """`OpenTiers` on the loop of a thread, behind the synchronous store."""
+class BlockingTiers:
+    """`OpenTiers` behind the blocking store."""
 
     def __init__(self, tiers: OpenTiers, thread: LoopThread) -> None:
         self.tiers = tiers
@@ -161,13 +160,30 @@ class TiersInThread:
 
 
 @contextmanager
-def tiers_in_thread(folder: Path, **more: Any) -> Iterator[TiersInThread]:
-    """Run the tiers for a synchronous test."""
+def blocking_tiers(folder: Path, **more: Any) -> Iterator[BlockingTiers]:
+    """Run the tiers in virtual time, for a test that makes all calls from its own thread."""
+    loop, stack = BlockingLoop(), contextlib.AsyncExitStack()
+    try:
+        tiers = BlockingTiers(loop.run(stack.enter_async_context(open_tiers(folder, **more))), NoThread(loop))
+        with tiers.store:
+            yield tiers
+    finally:
+        loop.run(stack.aclose())
+        loop.end()
+
+
+@contextmanager
+def tiers_in_thread(folder: Path, **more: Any) -> Iterator[BlockingTiers]:
+    """Run the tiers in a thread and in real time, for sockets, and for callers in threads such as Arrow's."""
     thread = LoopThread()
     stack = contextlib.AsyncExitStack()
+
+    async def start() -> OpenTiers:
+        virtual_time.allow_real_time()
+        return await stack.enter_async_context(open_tiers(folder, **more))
+
     try:
-        tiers = thread.run(stack.enter_async_context(open_tiers(folder, **more)))
-        yield TiersInThread(tiers, thread)
+        yield BlockingTiers(thread.run(start()), thread)
     finally:
         thread.run(stack.aclose())
         thread.stop()

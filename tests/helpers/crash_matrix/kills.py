@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from servers.minio_server import Minio
+from support.seeds import seeded
 from timetier.benchmarks.harness.nodes import NodeProcesses, open_store
 from timetier.cluster.client.store import AsyncStore
 from timetier.cluster.config.model import Config
@@ -180,7 +181,7 @@ async def _start(folder: Path, config: Config, run: str, what: str, when: str) -
 async def _fill(store: AsyncStore, expected: dict[tuple[str, int], bytes], number: int) -> None:
     """Write late items into windows that have sunk, and items of one more window."""
     items = [
-        (f"owner-{owner}", day * 1_440 * _MINUTE_US + number * _MINUTE_US + owner, os.urandom(200))
+        (f"owner-{owner}", day * 1_440 * _MINUTE_US + number * _MINUTE_US + owner, seeded.randbytes(200))
         for owner in range(OWNERS)
         for day in (0, number)
     ]

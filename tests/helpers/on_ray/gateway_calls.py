@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import urllib.error
 import urllib.request
 from typing import Any
 
+from support.seeds import seeded
 from timetier.actors.client.connection import connect_async
 from timetier.cluster.http.gateway.rights import VERBS, Rights
 from timetier.cluster.http.gateway.tokens import create_token
@@ -20,7 +20,7 @@ def new_token(namespace: str, name: str = "") -> str:
 
     async def create() -> str:
         async with await connect_async(namespace=namespace) as store:
-            return await create_token(store, Rights(name=name or secrets.token_hex(4), tables=("*",), verbs=VERBS))
+            return await create_token(store, Rights(name=name or seeded.randbytes(4).hex(), tables=("*",), verbs=VERBS))
 
     return asyncio.run(create())
 
@@ -39,7 +39,7 @@ def open_stream(url: str, token: str) -> Any:
 def assert_serves(url: str, token: str) -> None:
     """Write an item through a gateway, and read it back."""
     opener = _opener(token)
-    value = secrets.token_hex(8).encode()
+    value = seeded.randbytes(8).hex().encode()
     opener.open(url + ITEMS, value, timeout=300).close()
     with opener.open(url + ITEMS, timeout=300) as page:
         assert value in page.read()

@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
-import secrets
+import secrets  # noqa: TID251 (for the token of a real Ray)
 import shutil
 import signal
 import subprocess

@@ -5,17 +5,17 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import random
 import sys
 import time
 from pathlib import Path
+from random import Random
 
 import timetier
 
 
 def write_forever(folder: str, log: Path) -> None:
     file, numbers = os.open(log, os.O_WRONLY | os.O_CREAT), itertools.count()
-    random.seed(log.name)
+    random = Random(log.name)
 
     def record(*event: object) -> None:
         os.write(file, json.dumps([time.monotonic(), *event]).encode() + b"\n")

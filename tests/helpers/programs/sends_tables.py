@@ -10,7 +10,6 @@ import json
 import sys
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import ray
 import timetier
@@ -36,13 +35,13 @@ def use(store: Any, plain: Any, typed: Any, async_plain: Any, async_typed: Any) 
 def main(address: str, namespace: str, folder: str, *with_ray_data: str) -> None:
     ray.init(address, runtime_env={"env_vars": {"PYTHONPATH": folder}}, log_to_driver=False)
     with timetier.connect(namespace=namespace) as store:
-        name = uuid4().hex
+        name = f"job-{ray.get_runtime_context().get_job_id()}"
         plain, typed = store.table(name), store.table(name, values=list[int])
         task: Any = ray.remote(num_cpus=0, max_retries=0)(use)
         found, returned = ray.get(task.remote(store, plain, typed, plain.asynchronous, typed.asynchronous))
         found |= {"program": timetier.__version__, "returned": repr(asyncio.run(returned.get("ann", 2)).value)}
         if with_ray_data:
-            copy = store.table(uuid4().hex)
+            copy = store.table(f"{name}-copy")
             plain.ray_dataset(parallelism=1).write_datasink(timetier.TableSink(copy))
             found["copied"] = copy.count("ann")
     print(json.dumps(found), flush=True)

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from fakes.client_model import PATIENT, FixedSource
 from support.waiting import TIMEOUT_S
 from timetier.cluster.client.store import AsyncStore
@@ -48,7 +48,7 @@ class ServedGateway:
     `token`: may do everything.
     """
 
-    def __init__(self, tiers: TiersInThread, store: AsyncStore, server: Gateway, port: int) -> None:
+    def __init__(self, tiers: BlockingTiers, store: AsyncStore, server: Gateway, port: int) -> None:
         self.tiers = tiers
         self.store = store
         self.server = server
@@ -88,7 +88,7 @@ class ServedGateway:
 
 
 @contextmanager
-def gateway_of(tiers: TiersInThread, **config: Any) -> Iterator[ServedGateway]:
+def gateway_of(tiers: BlockingTiers, **config: Any) -> Iterator[ServedGateway]:
     """Serve one more gateway of a cluster, on a free port. `config`: fields of `GatewayConfig`."""
 
     async def start() -> tuple[AsyncStore, Gateway, int]:

@@ -6,11 +6,11 @@ import hashlib
 import hmac
 import http.client
 import io
+import itertools
 import json
 import shutil
 import subprocess
 import time
-import uuid
 import zipfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,6 +19,8 @@ from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
 
 from .ports import reserve_port
+
+_numbers = itertools.count()  # of prefixes and keys
 
 BUCKET = "history"
 REGION = "test-1"
@@ -55,7 +57,7 @@ class S3Server:
 
     def new_url(self) -> str:
         """Return the URL of a prefix that nobody else uses."""
-        return f"s3://{BUCKET}/{uuid.uuid4().hex[:12]}"
+        return f"s3://{BUCKET}/{next(_numbers):012}"
 
     def objects(self, url: str) -> dict[str, int]:
         """Return the size of each object below a URL, by the rest of its key."""
@@ -129,7 +131,7 @@ class Minio(S3Server):
 
     def add_key(self) -> str:
         """Return the id of a new key with all rights, whose secret is `SECRET`."""
-        key_id, archive = uuid.uuid4().hex[:16], io.BytesIO()
+        key_id, archive = f"key{next(_numbers):013}", io.BytesIO()
         with zipfile.ZipFile(archive, "w") as files:  # unlike `add-user`, an import needs no encrypted body
             files.writestr("iam-assets/users.json", json.dumps({key_id: {"secretKey": SECRET, "status": "enabled"}}))
             files.writestr("iam-assets/user_mappings.json", json.dumps({key_id: {"version": 1, "policy": "readwrite"}}))

@@ -5,7 +5,6 @@ It uses nothing of `cluster/timelines/chunks.py`, so that a change of the form t
 
 from __future__ import annotations
 
-import secrets
 from typing import Any
 
 from timetier import Item, Table
@@ -16,6 +15,8 @@ from timetier.cluster.scripting.drive import drive
 from timetier.cluster.transport.single_calls import read_stored, write_one
 from timetier.cluster.transport.spans import TimelineSpan, read_span
 from timetier.cluster.transport.write_requests import WriteRequest
+
+from support.seeds import seeded
 
 MARKER = b"\x00timetier:large\x00"
 
@@ -28,7 +29,7 @@ class OldUpload:
     ) -> None:
         self.table, self.owner, self.timestamp, self.id = table, owner, timestamp, id
         pieces = [value[start : start + chunk_bytes] for start in range(0, len(value), chunk_bytes)]
-        self._name = b"%b%02x" % (secrets.token_hex(8).encode(), len(pieces))
+        self._name = b"%b%02x" % (seeded.randbytes(8).hex().encode(), len(pieces))
         prefix = id.ljust(224, b"\x00") + b"timetier:%02x%b" % (len(id), self._name)
         self.chunks = [(prefix + b"%02x" % number, piece) for number, piece in enumerate([b"", *pieces])]
 

@@ -70,7 +70,7 @@ def _rare_polls() -> dict[str, str]:
     source = Path(__file__).parents[1] / "on_ray/rare_polls.c"
     library = Path(f"{sys.pycache_prefix}/rare_polls-{_imp.source_hash(0, source.read_bytes()).hex()}.so")
     if not library.exists():
-        new = library.with_suffix(f".{os.urandom(4).hex()}")
+        new = library.with_suffix(f".{os.getpid()}")
         with contextlib.suppress(OSError):
             subprocess.run(["cc", "-shared", "-fPIC", "-o", new, source], capture_output=True, check=False)
             new.rename(library)

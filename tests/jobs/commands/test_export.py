@@ -19,7 +19,7 @@ import msgspec
 import pyarrow.parquet
 import pytest
 from clusters.storage_cluster import POLICY
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from support.old_chunks import OldUpload, put_in_chunks, reserve
 from timetier.cluster.client.sync_store import Store, Table
 from timetier.cluster.keys import MAX_TIMESTAMP, MAX_VALUE_BYTES, MIN_TIMESTAMP
@@ -41,7 +41,7 @@ TABLES |= dict.fromkeys(["seconds", "seconds-again"], msgspec.structs.replace(PO
 class Shell:
     """Runs commands on a cluster of this process, in an empty folder."""
 
-    def __init__(self, tiers: TiersInThread, folder: Path, capture: pytest.CaptureFixture[bytes]) -> None:
+    def __init__(self, tiers: BlockingTiers, folder: Path, capture: pytest.CaptureFixture[bytes]) -> None:
         self.tiers, self.folder, self._capture = tiers, folder, capture
         self.errors = ""
 

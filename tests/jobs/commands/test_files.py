@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import POLICY
-from clusters.sync_tiers import SMALL_BLOCKS, TiersInThread, tiers_in_thread
+from clusters.sync_tiers import SMALL_BLOCKS, BlockingTiers, blocking_tiers
 from servers.faulty_proxy import Proxy
 from servers.minio_server import Minio
 from support.page_examples import MINUTE_US, PAGE, fill
@@ -34,13 +34,13 @@ class Shell:
         self._monkeypatch, self._capsys = monkeypatch, capsys
         self.errors = ""
 
-    def files(self, tiers: TiersInThread, *arguments: str, status: int = 0) -> str:
+    def files(self, tiers: BlockingTiers, *arguments: str, status: int = 0) -> str:
         self._monkeypatch.setattr(ClusterOptions, "open", lambda _: contextlib.nullcontext(tiers.store))
         assert run_command(commands, ["files", *arguments]) == status
         printed, self.errors = self._capsys.readouterr()
         return printed
 
-    def blocks(self, tiers: TiersInThread) -> list[dict[str, Any]]:
+    def blocks(self, tiers: BlockingTiers) -> list[dict[str, Any]]:
         printed = self.files(tiers, "moments")
         Path("blocks.jsonl").write_text(printed)
         return [json.loads(line) for line in printed.splitlines()]
@@ -57,7 +57,7 @@ def _in_small_parts(view: Any, settings: overlays.OverlaySettings, usual: Any = 
     return usual(view, replace(settings, buckets=2))
 
 
-def fill_with_dead_blocks(tiers: TiersInThread) -> None:
+def fill_with_dead_blocks(tiers: BlockingTiers) -> None:
     moments = tiers.table("moments")
     tiers.sink_all(fill(moments), "moments")
     moments.put("bob", MINUTE_US, b"again")
@@ -74,7 +74,7 @@ def run_the_program_of_the_page(store: str) -> Any:
 
 @pytest.mark.long
 def test_blocks_on_disks_are_listed_as_lines_or_as_one_object(shell: Shell, tmp_path: Path) -> None:
-    with tiers_in_thread(tmp_path, tables=TABLES) as tiers:
+    with blocking_tiers(tmp_path, tables=TABLES) as tiers:
         assert shell.blocks(tiers) == [] and json.loads(shell.files(tiers, "moments", "--json")) == {"blocks": []}
         fill_with_dead_blocks(tiers)
         blocks = shell.blocks(tiers)
@@ -102,7 +102,7 @@ def test_pyarrow_and_duckdb_read_the_listed_blocks_from_a_real_server(
 ) -> None:
     prefix = ObjectPrefix(minio.new_url(), minio_proxy.endpoint, minio.region)
     store = open_store(prefix.url, prefix.endpoint, prefix.region)
-    with tiers_in_thread(tmp_path, tables=TABLES, store=store, prefix=prefix) as tiers:
+    with blocking_tiers(tmp_path, tables=TABLES, store=store, prefix=prefix) as tiers:
         fill_with_dead_blocks(tiers)
         minio_proxy.reset_counts()
         blocks = shell.blocks(tiers)

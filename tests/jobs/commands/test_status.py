@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters.storage_cluster import BUCKETS, StorageCluster
+from support import virtual_time
 from support.statuses import actor_status, alarm_about, assert_has_type, status_with
 from support.waiting import wait_for
 from timetier.actors.monitoring.alarms import alarms_of
@@ -50,11 +51,11 @@ def test_status_shows_a_learner_with_what_it_waits_for_and_how_far_it_is(tmp_pat
             while (status := learner.status())["state"] != "voting":
                 phases.add(status.get("rejoin", {}).get("phase"))
                 text_of(cluster)
-                await asyncio.sleep(0)
+                await asyncio.sleep(0 if phases & {"copying"} else 0.0005)  # verifying takes only a few turns
             assert {"copying", "verifying"} <= phases
             assert "learner" not in text_of(cluster)
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))
 
 
 def test_what_needs_a_look_comes_first_and_figures_only_on_request() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from timetier.actors.router.sink_jobs import SinkOptions
 from timetier.cluster.connection import sink_run
 from timetier.cluster.errors import InvalidRequest
@@ -30,7 +30,7 @@ Run = Callable[..., tuple[int, str, str]]
 
 
 @pytest.fixture
-def tiers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TiersInThread]:
+def tiers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingTiers]:
     """Real tiers, which are what the commands find."""
     tables = {name: TablePolicy(unit, 100 * unit, 3_600 * unit, 0) for name, unit in UNITS.items()}
     with tiers_in_thread(tmp_path, tables=tables) as tiers:
@@ -50,7 +50,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
     return run
 
 
-def test_commands_take_dates(tiers: TiersInThread, run: Run) -> None:
+def test_commands_take_dates(tiers: BlockingTiers, run: Run) -> None:
     for number, time in enumerate(["2024-01-15", "2024-01-16T01:00+01:00", "2024-01-17T00:00:00Z", "2024-01-18"]):
         assert run(f"put --table t alice {time} value-{number}")[0] == 0
     stamps = [(DAY_S + day * 86_400) * 1_000 for day in range(4)]
@@ -76,7 +76,7 @@ def test_what_is_no_time_is_an_error_of_usage(run: Run, line: str) -> None:
 
 
 @pytest.mark.parametrize("bound", [f"--before {DAY_S * 10**9}", f"--after {DAY_S}", f"--since {DAY_S}"])
-def test_delete_refuses_a_bound_in_another_unit(tiers: TiersInThread, run: Run, bound: str) -> None:
+def test_delete_refuses_a_bound_in_another_unit(tiers: BlockingTiers, run: Run, bound: str) -> None:
     tiers.table().put("alice", DAY_S * 1_000, b"x")
     ended, _, told = run(f"delete --table t alice {bound}", "y\n")
     assert (ended, tiers.table().count("alice")) == (1, 1)
@@ -85,7 +85,7 @@ def test_delete_refuses_a_bound_in_another_unit(tiers: TiersInThread, run: Run, 
     assert (ended, tiers.table().count("alice")) == (1, 1) and "pass it as `since`" in told
 
 
-def test_delete_takes_right_units_and_counters(tiers: TiersInThread, run: Run) -> None:
+def test_delete_takes_right_units_and_counters(tiers: BlockingTiers, run: Run) -> None:
     for version, before in enumerate((5, DAY_S * 1_000, MAX_TIMESTAMP), 1):
         status, result, told = run(f"delete --table t alice --before {before} --json")
         assert (status, json.loads(result)) == (0, {"version": version, "items": 0})
@@ -93,7 +93,7 @@ def test_delete_takes_right_units_and_counters(tiers: TiersInThread, run: Run) -
 
 
 def test_sink_refuses_a_cut_off_in_another_unit_than_a_table_to_sink(
-    tiers: TiersInThread, run: Run, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[SinkOptions] = []
 
@@ -125,7 +125,7 @@ def test_sink_refuses_a_cut_off_in_another_unit_than_a_table_to_sink(
     assert [options.before for options in started] == [before, before, "2024-01-15"]
 
 
-def test_the_sink_converts_a_date_to_the_unit_of_each_table(tiers: TiersInThread) -> None:
+def test_the_sink_converts_a_date_to_the_unit_of_each_table(tiers: BlockingTiers) -> None:
     def cut_offs(before: str) -> list[int]:
         arguments = SinkOptions(before).arguments("timetier", "run")[4:]
         given = sink_job.main.make_context("sink", arguments).params["before"]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from fakes.memory_table import MemoryTable, write_table
 from support.temporary_space import little_temporary_space
 from timetier import Table, TooLarge, Unavailable, WriteManyError
@@ -96,7 +96,7 @@ def test_questions_that_fail_end_no_load(path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.fixture(scope="module")
-def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TiersInThread]:
+def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BlockingTiers]:
     policy = TablePolicy(per_second=1, cold_after=1_000, window=100)
     with tiers_in_thread(tmp_path_factory.mktemp("tiers"), tables={}, default_table=policy) as found:
         yield found
@@ -127,7 +127,7 @@ def versions(table: Table) -> list[int]:
 
 @pytest.mark.long
 def test_an_empty_table_is_not_read_also_after_deletions(
-    tiers: TiersInThread, path: Path, compared: set[bytes]
+    tiers: BlockingTiers, path: Path, compared: set[bytes]
 ) -> None:
     table = tiers.table("deleted")
     assert (load(table, path).loaded, stored(table), versions(table)) == (200, ITEMS, [1] * 20)
@@ -142,7 +142,7 @@ def test_an_empty_table_is_not_read_also_after_deletions(
 
 
 @pytest.mark.long
-def test_items_that_are_only_in_the_cold_tier_are_compared(tiers: TiersInThread, path: Path) -> None:
+def test_items_that_are_only_in_the_cold_tier_are_compared(tiers: BlockingTiers, path: Path) -> None:
     table = tiers.table("cold")
     load(table, path)
     tiers.sink_all(len(ROWS), "cold")
@@ -153,7 +153,7 @@ def test_items_that_are_only_in_the_cold_tier_are_compared(tiers: TiersInThread,
 
 @pytest.mark.long
 def test_only_owners_that_were_written_before_are_compared(
-    tiers: TiersInThread, path: Path, compared: set[bytes], monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, path: Path, compared: set[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writes, "WRITERS", 1)
     table = tiers.table("others")
@@ -164,7 +164,7 @@ def test_only_owners_that_were_written_before_are_compared(
 
 @pytest.mark.long
 def test_a_load_that_ended_half_way_is_completed_and_writes_nothing_twice(
-    tiers: TiersInThread, path: Path, monkeypatch: pytest.MonkeyPatch
+    tiers: BlockingTiers, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writes, "WRITERS", 1)
     table = tiers.table("resumed")

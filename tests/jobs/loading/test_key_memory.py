@@ -6,6 +6,7 @@ import random
 
 import numpy as np
 import pytest
+from support.seeds import seeded
 from timetier.jobs.loading import key_memory
 from timetier.jobs.loading.key_memory import KeyMemory, key_digests, value_digests
 
@@ -18,7 +19,7 @@ def test_repeats_and_last_values_agree_with_a_dict(
     keys: int, mapped_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_memory, "MAPPED_BYTES", mapped_bytes)
-    seed = random.randrange(1 << 32)
+    seed = seeded.randrange(1 << 32)
     print("seed", seed)
     rng = random.Random(seed)
     memory = KeyMemory()

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import BUCKETS, DAY_US
 from clusters.three_tiers import NOW_US, POLICY, ThreeTiers
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.cache.pages import page as pages
 from timetier.cluster.cache.pages.page import TimelineRows
@@ -62,7 +63,7 @@ def run(tmp_path: Path, body: Callable[[ThreeTiers], Awaitable[None]]) -> None:
         async with ThreeTiers(tmp_path) as tiers:
             await body(tiers)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))
 
 
 async def sunk(tiers: ThreeTiers, stamps: Iterable[int]) -> None:

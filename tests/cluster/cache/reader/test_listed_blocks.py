@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from clusters.storage_cluster import DAY_US
 from clusters.three_tiers import NOW_US, ThreeTiers
+from support import virtual_time
 from timetier.cluster.keys import item_key
 from timetier.cluster.messages import LinkRef
 from timetier.cluster.replica.queries import reads
@@ -56,4 +57,4 @@ def test_reads_at_points_in_time_get_few_blocks_and_miss_no_item(
             for limit in (1, 1, 3, 3, 30):
                 await check(tiers, TIMES[:3] + TIMES[19:], limit)
 
-    asyncio.run(asyncio.wait_for(main(), 300))
+    virtual_time.run(asyncio.wait_for(main(), 300))

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
 import timetier
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
 from servers.nginx import default_nginx, nginx
+from support.seeds import new_uuid
 from support.waiting import TIMEOUT_S, until
 from timetier import Batch, Forbidden, OutcomeUnknown, Table, TooLarge, Unavailable, VersionConflict, WriteManyError
 from timetier.cluster.http.client import gateway as remote_gateway
@@ -59,7 +59,7 @@ def narrow(gateway: ServedGateway, tmp_path: Path) -> Iterator[Table]:
 
 
 def new_owners(count: int) -> list[str]:
-    return [str(uuid4()) for _ in range(count)]
+    return [str(new_uuid()) for _ in range(count)]
 
 
 def test_ordinary_calls_pass_the_defaults(usual: Table) -> None:

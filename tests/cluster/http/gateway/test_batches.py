@@ -9,11 +9,11 @@ from contextlib import closing, suppress
 from itertools import islice
 from threading import Event
 from typing import Any
-from uuid import uuid4
 
 import pytest
 import timetier
 from servers.gateway import ServedGateway, serve_gateway
+from support.seeds import new_name
 from timetier import Batch, InvalidRequest, ItemExists, Table, TooLarge, VersionConflict
 
 pytestmark = pytest.mark.long
@@ -36,7 +36,7 @@ def table(gateway: ServedGateway, request: pytest.FixtureRequest) -> Iterator[Ta
 
 @pytest.fixture
 def owner() -> str:
-    return uuid4().hex
+    return new_name()
 
 
 def values(table: Table, owner: str) -> list[bytes]:

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
-from uuid import uuid4
 
 import jwt
 import msgspec
@@ -19,6 +18,7 @@ import pytest
 import timetier
 from clusters.storage_cluster import POLICY
 from servers.gateway import Reply, ServedGateway, gateway_of, serve_gateway
+from support.seeds import new_name, new_uuid
 from support.waiting import TIMEOUT_S
 from timetier.cluster.errors import InvalidRequest
 from timetier.cluster.http.gateway import revocations, token_cache, tokens
@@ -45,7 +45,7 @@ def no_stale_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class Parent:
     def __init__(self, gateway: ServedGateway, name: str = "", **rights: Any) -> None:
-        self.gateway, self.name = gateway, name or uuid4().hex
+        self.gateway, self.name = gateway, name or new_name()
         self.token = gateway.new_token(**{"name": self.name, "verbs": (*VERBS, "issue"), **rights})
 
     def ask(self, **fields: Any) -> Reply:
@@ -131,9 +131,9 @@ def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent
             assert parent.ask(**fields).status == 400, fields
             with pytest.raises(timetier.InvalidRequest):
                 store.issue_token(**{"subject": "ann", "verbs": ["read"], **fields})
-        assert store.issue_token("ann", verbs=["read"], owners=[str(uuid4()) for _ in range(70)]).token
+        assert store.issue_token("ann", verbs=["read"], owners=[str(new_uuid()) for _ in range(70)]).token
         with pytest.raises(timetier.TooLarge, match="fewer owners"):
-            store.issue_token("ann", verbs=["read"], owners=[str(uuid4()) for _ in range(100)])
+            store.issue_token("ann", verbs=["read"], owners=[str(new_uuid()) for _ in range(100)])
     assert gateway.request("POST", "/v1/tokens/other/revoke", {"subject": "ann"}, token=parent.token).status == 404
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import timetier
 from servers.gateway import ServedGateway, gateway_of, serve_gateway
+from support.seeds import new_name
 from timetier.cluster.http.gateway.routes import ROUTES
 from timetier.cluster.http.gateway.tokens import revoke_token
 
@@ -40,7 +40,7 @@ def test_each_writing_route_is_applied_once_through_two_gateways(a: ServedGatewa
     assert len(requests) == sum(route.writes for route in ROUTES)
     with gateway_of(a.tiers) as b:
         for version, ((method, path), body) in enumerate(requests.items()):
-            headers = {"Idempotency-Key": uuid.uuid4().hex} | ({"If-Match": f'"{version}"'} if version % 2 == 0 else {})
+            headers = {"Idempotency-Key": new_name()} | ({"If-Match": f'"{version}"'} if version % 2 == 0 else {})
             first, again = (one.request(method, path, body, token=a.token, headers=headers) for one in (a, b))
             assert (first.status, again.status, again.json) == (200, 200, first.json)
             assert b.request("GET", f"{alice}/items").json["version"] == version + 1

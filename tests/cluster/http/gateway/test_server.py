@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from servers.gateway import Reply, ServedGateway, gateway_of
 from servers.tls_files import NAMED_PEM, TLS_PEM
 from support.waiting import TIMEOUT_S, until
@@ -133,14 +133,14 @@ Serve = Callable[..., Site]
 
 
 @pytest.fixture(scope="module")
-def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TiersInThread]:
+def tiers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BlockingTiers]:
     with tiers_in_thread(tmp_path_factory.mktemp("tiers")) as found:
         yield found
 
 
 @pytest.fixture
 def serve(
-    tiers: TiersInThread, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tiers: BlockingTiers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> Iterator[Serve]:
     """Start gateways. Whatever their clients do, the libraries log nothing, and no log has a token."""
     monkeypatch.setattr(connections, "TICK_S", 1e6)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from clusters.storage_cluster import POLICY
-from clusters.sync_tiers import TiersInThread, tiers_in_thread
+from clusters.sync_tiers import BlockingTiers, tiers_in_thread
 from servers.gateway import ServedGateway, gateway_of
 from support.waiting import until
 from timetier.cluster.errors import Unavailable
@@ -20,7 +20,7 @@ from timetier.cluster.timelines.internal import INTERNAL_TABLE
 
 
 @pytest.fixture
-def tiers(tmp_path: Path) -> Iterator[TiersInThread]:
+def tiers(tmp_path: Path) -> Iterator[BlockingTiers]:
     with tiers_in_thread(tmp_path, default_table=POLICY) as found:
         yield found
 
@@ -29,7 +29,7 @@ def write(gateway: ServedGateway, table: str) -> int:
     return gateway.request("POST", f"/v1/tables/{table}/owners/a/items", b"v").status
 
 
-def stored(tiers: TiersInThread, *only: bytes) -> list[set[bytes]]:
+def stored(tiers: BlockingTiers, *only: bytes) -> list[set[bytes]]:
     """Return the tables that each replica names, but for the internal one."""
     storage, found = tiers.tiers.storage, []
     for node in tiers.tiers.view.routing.storage_nodes(0):
@@ -42,14 +42,14 @@ def stored(tiers: TiersInThread, *only: bytes) -> list[set[bytes]]:
     return found
 
 
-def fill(tiers: TiersInThread, *names: str) -> None:
+def fill(tiers: BlockingTiers, *names: str) -> None:
     for name in names:
         tiers.table(name).put_many([(f"owner-{n}", 1, b"v") for n in range(100)])
     until(lambda: all(len(its) == len(names) for its in stored(tiers)))
 
 
 @pytest.mark.medium
-def test_gateways_that_race_create_no_more_than_the_limit(tiers: TiersInThread) -> None:
+def test_gateways_that_race_create_no_more_than_the_limit(tiers: BlockingTiers) -> None:
     with gateway_of(tiers, max_tables=5) as a, gateway_of(tiers, max_tables=5) as b, ThreadPoolExecutor(16) as pool:
         names = [f"new-{n}" for n in range(16)]
         statuses = list(pool.map(write, [a, b] * 8, names))
@@ -62,13 +62,13 @@ def test_gateways_that_race_create_no_more_than_the_limit(tiers: TiersInThread) 
     assert len(set[bytes]().union(*stored(tiers))) == 6
 
 
-def test_a_cluster_that_has_more_keeps_them_all(tiers: TiersInThread) -> None:
+def test_a_cluster_that_has_more_keeps_them_all(tiers: BlockingTiers) -> None:
     fill(tiers, "a", "b", "c")
     with gateway_of(tiers, max_tables=2) as gateway:
         assert [write(gateway, name) for name in "dabcd"] == [413, 200, 200, 200, 413]
 
 
-def test_a_dropped_table_makes_room(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dropped_table_makes_room(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table_limit, "RESERVATION_GRACE_S", 1e6)
     with gateway_of(tiers, max_tables=1) as gateway:
         assert write(gateway, "old") == 200
@@ -81,7 +81,7 @@ def test_a_dropped_table_makes_room(tiers: TiersInThread, monkeypatch: pytest.Mo
         assert write(gateway, "old") == 413
 
 
-def test_without_a_listing_the_reservations_decide(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_listing_the_reservations_decide(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(view: object) -> None:
         raise Unavailable("another storage group does not answer")
 
@@ -95,7 +95,7 @@ def test_reservations_lie_in_the_bucket_of_the_tokens() -> None:
     assert len({bucket_of(timeline_key(INTERNAL_TABLE, owner, 131_072)) for owner in owners}) == 1
 
 
-def test_a_listing_asks_only_about_its_own_tables(tiers: TiersInThread, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listing_asks_only_about_its_own_tables(tiers: BlockingTiers, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(tiers, "a", "b", "c", "aa", "ab", "ac", "long")
     assert stored(tiers, b"ab", b"b", b"none") == [{b"ab", b"b"}] * 3
     with gateway_of(tiers) as gateway:

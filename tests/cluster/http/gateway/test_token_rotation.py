@@ -8,10 +8,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from types import SimpleNamespace
-from uuid import uuid4
 
 import pytest
 from servers.gateway import ServedGateway, serve_gateway
+from support.seeds import new_name
 from support.waiting import TIMEOUT_S
 from timetier.cluster.errors import InvalidRequest, TooLarge
 from timetier.cluster.http.gateway import token_cache, tokens
@@ -41,7 +41,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 class Token:
     def __init__(self, gateway, **rights):
-        self.gateway, self.name = gateway, uuid4().hex
+        self.gateway, self.name = gateway, new_name()
         self.first = gateway.new_token(name=self.name, verbs=(*VERBS, "issue"), **rights)
 
     def rotate(self, grace_s=HOUR_S, expires=None):
@@ -134,7 +134,7 @@ def test_a_later_expiry_is_for_the_new_secret_alone(gateway, clock):
 
 @pytest.mark.parametrize("verbs", [VERBS, (*VERBS, "issue")])
 def test_a_rotation_does_not_revive_a_token_that_is_revoked_meanwhile(gateway, monkeypatch, verbs):
-    name, find = uuid4().hex, tokens._find
+    name, find = new_name(), tokens._find
     gateway.new_token(name=name, verbs=verbs)
 
     async def find_and_revoke(store, name):

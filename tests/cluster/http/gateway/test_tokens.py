@@ -16,6 +16,7 @@ from clusters.rebalancing_cluster import RebalancingCluster
 from clusters.scripted_cluster import POLICY, QUICK, ScriptedCluster
 from fakes.client_model import PATIENT, FixedSource
 from servers.gateway import serve_gateway
+from support import virtual_time
 from timetier.cluster.backup.reader import find_backup
 from timetier.cluster.backup.restore import restore_backup
 from timetier.cluster.backup.take import take_backup
@@ -97,7 +98,7 @@ def test_names_are_unique_and_the_number_is_bounded(tmp_path: Path, monkeypatch:
             assert not await works(store, second)
             await revoke_token(store, "a")
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_restore_revives_no_token_and_keeps_those_of_its_cluster(tmp_path: Path) -> None:
@@ -116,7 +117,7 @@ def test_a_restore_revives_no_token_and_keeps_those_of_its_cluster(tmp_path: Pat
             assert await store.table("t").count("alice") == 1
             assert await names(store) == ["own"] and await works(store, own) and not await works(store, revoked)
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_tokens_move_with_their_bucket_and_are_no_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +138,7 @@ def test_tokens_move_with_their_bucket_and_are_no_table(tmp_path: Path, monkeypa
             await store.drop_table("t")
             assert await works(store, token)
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_listings_and_errors_name_nothing_of_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,7 +188,7 @@ def test_listings_and_errors_name_nothing_of_others(tmp_path: Path, monkeypatch:
             with pytest.raises(InvalidRequest, match="did you mean 'kept'"):
                 await scoped.drop_table(store, rights(tables=("*",)), "kepts")
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_old_and_new_tokens_work_after_a_restart_within_one_second(

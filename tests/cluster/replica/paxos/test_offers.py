@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from clusters.storage_cluster import StorageCluster
 from groups.replica_group import key_of
 from groups.scripted_group import ALICE, FIRST, SECOND, THIRD, ScriptedGroup, rid
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import (
@@ -195,4 +194,4 @@ def test_a_node_offers_once_it_has_caught_up(tmp_path):
             await wait_for(lambda: node.status()["catch_up"]["is_caught_up"])
             assert (while_alone, core.makes_offers) == (False, True)
 
-    asyncio.run(run())
+    virtual_time.run(run())

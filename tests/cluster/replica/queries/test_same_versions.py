@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import shutil
@@ -27,6 +26,7 @@ from groups.scripted_group import (
     rid,
     state_of,
 )
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import RECORDS_AT
 from timetier.cluster.errors import InvalidRequest, Unavailable
@@ -414,7 +414,7 @@ def test_a_node_whose_cache_fails_in_the_middle_of_a_move_begins_another_life_wi
             assert not knows(cluster, FIRST, 1)
             assert service.status()["versions"]["warm"] < cache.entries
 
-    asyncio.run(run())
+    virtual_time.run(run())
 
 
 def test_a_node_is_warm_after_it_was_killed_and_empty_after_it_was_wiped(tmp_path: Path) -> None:
@@ -441,4 +441,4 @@ def test_a_node_is_warm_after_it_was_killed_and_empty_after_it_was_wiped(tmp_pat
             assert await others_of(cluster, FIRST, 2) == [0]
         assert list((tmp_path / "shared").iterdir()) == [], "nodes that stop in order leave nothing behind"
 
-    asyncio.run(run())
+    virtual_time.run(run())

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from clusters.storage_cluster import StorageCluster
 from groups.replica_group import ReplicaGroup, key_of, write_message
+from support import virtual_time
 from timetier.cluster.blocks.link import FORMAT, Block, Link, decode_link, encode_link
 from timetier.cluster.keys import bucket_of, item_key, priority, split_item_key, system_timeline, timeline_hash
 from timetier.cluster.messages import (
@@ -343,4 +344,4 @@ def test_a_storage_node_answers_others_between_the_slices_of_a_long_scan(tmp_pat
             assert len(found.keys) == 8_000, "all rows of one timeline in one answer"
             assert answered >= 8, "who asks small things meanwhile does not wait for the whole scan"
 
-    asyncio.run(asyncio.wait_for(body(), 600))
+    virtual_time.run(asyncio.wait_for(body(), 600))

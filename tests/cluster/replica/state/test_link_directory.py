@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -16,6 +15,7 @@ import pytest
 from clusters.scripted_cluster import ScriptedCluster
 from groups.cold_links import ALICE, BUCKET, FIRST, SYSTEM, link_of, rid
 from groups.replica_group import ReplicaGroup, write_message
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.blocks.link import FENCE_KEY, Block, Carried, Link, encode_link
 from timetier.cluster.errors import Unavailable
@@ -187,4 +187,4 @@ def test_after_a_restart_a_read_loads_only_the_links_that_it_needs(tmp_path: Pat
             await cluster.pages([other])
             await wait_for(lambda: counted("links_parsed") == 9, "the links to be read into the room that they have")
 
-    asyncio.run(body())
+    virtual_time.run(body())

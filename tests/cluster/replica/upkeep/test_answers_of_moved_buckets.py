@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from clusters.rebalancing_cluster import RebalancingCluster
+from support import virtual_time
 from support.waiting import wait_for
 from timetier.cluster.errors import Unavailable
 from timetier.cluster.keys import item_key
@@ -34,4 +35,4 @@ def test_an_answer_fails_if_what_it_is_about_was_deleted_meanwhile(tmp_path: Pat
                 while True:
                     next(answer)
 
-    asyncio.run(body())
+    virtual_time.run(body())

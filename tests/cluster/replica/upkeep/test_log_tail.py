@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from groups.replica_group import ReplicaGroup, key_of
+from support.seeds import seeded
 from timetier.cluster.keys import item_key, priority
 from timetier.cluster.messages import OK, Check, Checked, pack_i64, pack_u32
 from timetier.cluster.replica.state.rows import decode_record, log_key, rows_prefix
@@ -113,7 +114,7 @@ def test_bytes_of_the_tail_survive_restarts_and_a_memory_that_holds_few_timeline
 
 
 def test_random_sizes_and_crashes_keep_the_tail_bounded_and_the_newest_values_readable() -> None:
-    seed = random.randrange(1 << 30)
+    seed = seeded.randrange(1 << 30)
     print(f"seed {seed}")
     rng = random.Random(seed)
     group = ReplicaGroup(seed, settings=SETTINGS)

@@ -12,6 +12,7 @@ from clusters.scripted_cluster import POLICY, ScriptedCluster
 from clusters.storage_cluster import StorageCluster
 from fakes.client_model import PATIENT, FixedSource
 from msgspec.structs import replace
+from support import virtual_time
 from support.topologies import small_topology
 from timetier import Batch, InvalidRequest, WriteManyError
 from timetier.cluster.backup.reader import find_backup
@@ -92,7 +93,7 @@ def test_every_call_that_writes_is_held_to_the_bounds(tmp_path: Path) -> None:
             page = await table.timeline("room")
             assert (len(page.items), page.version) == (2, 1)
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_deletions_retries_and_the_stores_own_times_are_not_refused(tmp_path: Path) -> None:
@@ -112,7 +113,7 @@ def test_deletions_retries_and_the_stores_own_times_are_not_refused(tmp_path: Pa
             await table.delete_range("room", after=far - 1)
             assert await table.count("room") == 0
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_a_client_that_does_not_know_the_new_unit_stores_nothing(tmp_path: Path) -> None:
@@ -130,7 +131,7 @@ def test_a_client_that_does_not_know_the_new_unit_stores_nothing(tmp_path: Path)
             assert await table.put("room", day, b"") == 2
             assert [item.timestamp async for item in table.iterate("room")] == [1_699_920_000_000, 1]
 
-    asyncio.run(body())
+    virtual_time.run(body())
 
 
 def test_an_append_of_the_earlier_release_shows_its_unit() -> None:
@@ -152,4 +153,4 @@ def test_a_restore_brings_back_items_of_any_time(tmp_path: Path) -> None:
             manifest, choice = find_backup(target, None), TableChoice("t", into="copy")
             assert (await restore_table(cluster.view, cluster.client, target, manifest, choice)).items == 2
 
-    asyncio.run(body())
+    virtual_time.run(body())
