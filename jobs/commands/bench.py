@@ -13,9 +13,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option(
-    "--table", default="bench", show_default=True, envvar="TIMETIER_TABLE", help="Table that the run writes to."
-)
+@click.option("--table", default="bench", show_default=True, help="Table that the run writes to.")
 @click.option(
     "--items",
     type=click.IntRange(25, 10_000_000),
