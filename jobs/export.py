@@ -41,7 +41,9 @@ ROW_GROUP_BYTES = 16 << 20
 # loader's limit on a line would not allow for. The loader joins the parts of an id with 0x1F.
 _CONTROLS = rb"\x00-\x08\x0b\x0c\x0e-\x1e\x7f"
 _NO_TEXT = {"owner": rb"[%s\x1f]" % _CONTROLS, "id": rb"[%s]" % _CONTROLS, "value": rb"[%s\x1f]" % _CONTROLS}
-_FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # some spreadsheets take the wide forms too
+_PLAIN_NUMBER = r"[+-](?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?\Z"
+_SIGNS = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"  # some spreadsheets take the wide forms too
+_FORMULA = re.compile(rf"(?!{_PLAIN_NUMBER})(?:[\t\r\n]|\s*{_SIGNS})")
 
 
 class Tally:

@@ -88,7 +88,16 @@ def test_text_stays_readable_and_other_bytes_are_base64() -> None:
     )
 
 
-@pytest.mark.parametrize("text", [b"=1+1", b"+1", b"-1", b"@SUM(A1)", b"\t=1", b"\r=1", b" =1", b"\xf8"])
+@pytest.mark.parametrize("text", ["+1", "-1", "-12.50", "-.5", "-1.5e-07"])
+def test_a_plain_number_stays_a_number_in_a_csv_file(text: str) -> None:
+    items = {(text.encode(), 1, text.encode()): text.encode()}
+    assert exported(items, "csv").decode().splitlines()[1] == f"{text},1,{text},{text},,,"
+    assert out_and_in(items, "csv") == items
+
+
+@pytest.mark.parametrize(
+    "text", [b"=1+1", b"+A1", b"-1+1", b"-1\n", b"-e1", b"-", b"@SUM(A1)", b"\t=1", b"\r=1", b" =1", b"\xf8"]
+)
 def test_no_cell_of_a_csv_file_is_a_formula(text: bytes) -> None:
     items = {(text, 1, text): text}
     (row,) = csv.DictReader(io.StringIO(exported(items, "csv").decode(), newline=""))
