@@ -8,9 +8,9 @@ from __future__ import annotations
 import importlib
 import sys
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["has_numpy", "is_numpy", "np", "npt"]
+__all__ = ["has_numpy", "is_numpy", "np", "npt", "python_number"]
 
 if TYPE_CHECKING:
     import numpy as np
@@ -40,3 +40,12 @@ def has_numpy() -> bool:
 def is_numpy(value: object, kind: str) -> bool:
     """Return whether a value is of NumPy's type `kind`. It can't be unless somebody has imported NumPy."""
     return isinstance(value, getattr(sys.modules.get("numpy"), kind, ()))
+
+
+def python_number(value: Any) -> bool | int | float | None:
+    """Return a scalar of NumPy as Python's number; None for anything else, also for a duration or a complex number."""
+    if is_numpy(value, "floating"):
+        return float(value)
+    if is_numpy(value, "integer") and not is_numpy(value, "timedelta64"):
+        return int(value)
+    return bool(value) if is_numpy(value, "bool_") else None

@@ -13,7 +13,8 @@ import msgspec
 
 from ...errors import BadValue, InvalidRequest
 from ...keys import Identifier
-from .pydantic_models import dump_model, is_model, load_model
+from ...support.lazy_numpy import python_number
+from .pydantic_models import dump_other, is_model, load_model
 from .unordered import unordered_form
 
 _ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
@@ -97,13 +98,13 @@ def _json(name: str, kind: Any) -> Encoding:
 
 def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
     """Encode a value and read it back: msgspec checks types only when it decodes, and writes NaN as null."""
-    stored = msgspec.json.encode(value, enc_hook=dump_model)
+    stored = msgspec.json.encode(value, enc_hook=dump_other)
     back = decode(stored)
     if b"null" in stored and not _is_finite(value):
         raise ValueError("JSON has no NaN or infinity")
     kind: Any = type(value)
     if type(back) is type(value) and kind.__eq__ is object.__eq__:  # a class that can't compare its instances
-        back, value = msgspec.to_builtins(back, enc_hook=dump_model), msgspec.to_builtins(value, enc_hook=dump_model)
+        back, value = msgspec.to_builtins(back, enc_hook=dump_other), msgspec.to_builtins(value, enc_hook=dump_other)
     if back != value and _comparable(back) != _comparable(value):
         raise ValueError(
             "it would be read back as another value. JSON has no NaN or infinity; tuples, sets, bytes, dates, objects "
@@ -114,7 +115,7 @@ def _faithful_json(decode: Callable[[bytes], Any], value: Any) -> bytes:
 
 def _is_finite(value: Any) -> bool:
     """Return whether all floats in a value are finite, also those in fields that its `==` does not compare."""
-    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=lambda _: None)  # Pydantic compares all fields
+    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=python_number)  # Pydantic compares all fields
     try:
         json.dumps(plain, allow_nan=False)
     except ValueError:

@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 
+from ...support.lazy_numpy import python_number
+
 
 def is_model(kind: Any) -> bool:
     """Return whether a class is a model of Pydantic 2."""
@@ -20,7 +22,14 @@ def dump_model(value: Any) -> Any:
     if not is_model(type(value)):
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
     # By the names of fields, since a field may be read by another alias than it is written by.
-    return msgspec.json.decode(value.model_dump_json(by_alias=False, round_trip=True, warnings=False))
+    dumped = value.model_dump_json(by_alias=False, round_trip=True, warnings=False, fallback=dump_other)
+    return msgspec.json.decode(dumped)
+
+
+def dump_other(value: Any) -> Any:
+    """Return a scalar of NumPy as the number that it is, and else what `dump_model` returns."""
+    number = python_number(value)
+    return dump_model(value) if number is None else number
 
 
 def load_model(kind: Any, decoded: Any) -> Any:
