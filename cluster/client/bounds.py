@@ -24,6 +24,7 @@ from ..keys import (
     Identifier,
     check_id,
     decode_token,
+    is_forward_token,
     item_key,
     owner_bytes,
     timestamp_floor,
@@ -136,6 +137,10 @@ def before_key(before: Bound | None, per_second: int) -> bytes:
         return b""
     resolved = _key_or_timestamp("before", before, per_second, round_up=True)
     if isinstance(resolved, bytes):
+        if isinstance(before, str) and is_forward_token(str.__str__(before)):
+            raise InvalidRequest(
+                f"before={before!r} is the `next` of a page that was read oldest first: pass it as `after`"
+            )
         return resolved
     return b"" if resolved > MAX_TIMESTAMP else timestamp_floor(resolved)
 

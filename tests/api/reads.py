@@ -51,6 +51,9 @@ class Reads(BadValues):
             self._check_page(table, owner, page, keys, limit)
             if page.next is None:
                 return
+            if options.get("oldest_first"):
+                with pytest.raises(InvalidRequest, match="pass it as `after`"):
+                    self._reader(table).timeline(owner, before=page.next, oldest_first=True)
             keys = keys[len(page.items) :]
             options["after" if options.get("oldest_first") else "before"] = page.next
 
