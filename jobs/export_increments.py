@@ -19,7 +19,9 @@ from ..cluster.scripting.clocks import MAX_STEP_US, cluster_time
 from ..cluster.scripting.effects import Script
 from ..cluster.scripting.view import View
 from ..cluster.support import formatting
-from ..cluster.support.iso_times import iso_ns
+from ..cluster.support.iso_times import EXAMPLES, iso_ns
+from ..cluster.timelines.times import MICROSECONDS
+from ..cluster.transport.table_unit import is_compact_date
 
 OVERLAP_US = 2 * MAX_STEP_US  # a step back that the clocks follow, and as much again for a write that is under way
 
@@ -42,6 +44,8 @@ def written_span(since: int | str | None, clocks: Sequence[ClockReading]) -> tup
     """Return `Selection.written`, given microseconds or a valid ISO time. Raises InvalidRequest."""
     if since is None:
         return None
+    if isinstance(since, int) and is_compact_date(since, MICROSECONDS):
+        raise InvalidRequest(f"--written-since {since} reads as a date: pass an ISO date such as {EXAMPLES}")
     since_us = since if isinstance(since, int) else -(-(iso_ns(since, "--written-since") or 0) // 1_000)
     now_us = max(clock.now_us for clock in clocks)
     if since_us > now_us:

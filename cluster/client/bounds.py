@@ -111,6 +111,7 @@ def span_to_delete(
             message = f"{given}: a range to delete takes no digits as text. Pass {TIMES}"
             raise InvalidRequest(message, reason="not a bound", given=given)
     low, high = span_to_read(unit, since, after, before)
+    unit.check_no_dates(**bounds)
     if is_bare_date(after):
         raise InvalidRequest(
             f"after={after!r} is a date without a time of day: pass it as `since` to delete from the start of that "

@@ -34,7 +34,7 @@ from ..status.job_states import FAILED, RUNNING, SUCCEEDED
 from ..status.sink_runs import SinkRun
 from ..support import formatting
 from ..timelines.times import timestamp_of
-from ..transport.table_unit import TableUnit, other_unit
+from ..transport.table_unit import TableUnit, is_compact_date, other_unit
 from .cluster_store import ClusterStore
 
 _REPORT_PERIOD_S = 0.5
@@ -147,17 +147,21 @@ def _instant(before: int | str, per_second: int) -> int:
 
 
 async def check_cut_off(store: AsyncStore, table: str | None, before: int) -> None:
-    """Raise InvalidRequest if the cut-off of a run is in another unit than one of its tables.
+    """Raise InvalidRequest if the cut-off of a run is in another unit than one of its tables, or reads as a date.
 
     `table`: None for all tables with data. Raises Unavailable.
     """
     topology = store.view.routing.topology
     names: tuple[str, ...] = () if table is None else (table,)
     policies = [policy for policy in (*topology.tables.values(), topology.default_table) if policy is not None]
-    if table is None and any(other_unit(before, policy.per_second) for policy in policies):  # else spare the search
+    is_suspect = any(other_unit(before, one.per_second) or is_compact_date(before, one.per_second) for one in policies)
+    if table is None and is_suspect:  # else spare the search
         absent = await drive(find_absent(store.view, SinkSettings()), store.carrier)
         names = await _tables_with_data(store, logger.warning, absent)
     _check_units(topology, names, before)
+    for name in names:
+        if (policy := topology.policy(name)) is not None:
+            TableUnit.of(name, policy).check_no_dates(before=before)
 
 
 def _check_units(topology: Topology, names: tuple[str, ...], before: int | str | None) -> None:

@@ -98,15 +98,22 @@ def is_bare_date(time: Any) -> bool:
     return is_numpy(time, "datetime64") and np.datetime_data(time.dtype)[0] in ("Y", "M", "W", "D")
 
 
-def _number_in(digits: str, per_second: int, name: str) -> int:
-    """Raises InvalidRequest if the digits may mean a date."""
+def reads_as_date(digits: str, per_second: int) -> bool:
+    """Return whether digits may mean a year or a date, such as 2024 or 20240115, in a table of this unit."""
     is_seconds = per_second == 1 and len(digits) == len("YYYYMMDDHH")  # after 2030 one timestamp in a hundred fits it
     for form in () if is_seconds else _DATE_FORMS.get(len(digits), ()):
         with suppress(ValueError):
             if 1900 <= datetime.datetime.strptime(digits[:14], form).year < 2200:
-                given = f"{name}={digits!r}"
-                message = f"{given} could be a date or a timestamp: pass the int {digits}, or an ISO date such as"
-                raise InvalidRequest(f"{message} {EXAMPLES}", reason="not a time", given=given)
+                return True
+    return False
+
+
+def _number_in(digits: str, per_second: int, name: str) -> int:
+    """Raises InvalidRequest if the digits may mean a date."""
+    if reads_as_date(digits, per_second):
+        given = f"{name}={digits!r}"
+        message = f"{given} could be a date or a timestamp: pass the int {digits}, or an ISO date such as"
+        raise InvalidRequest(f"{message} {EXAMPLES}", reason="not a time", given=given)
     return int(digits)
 
 

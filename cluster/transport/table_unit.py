@@ -13,11 +13,13 @@ from __future__ import annotations
 import operator
 from bisect import bisect
 from datetime import UTC, datetime, timedelta
+from numbers import Integral
 from typing import Any, NamedTuple, Protocol
 
 from ..errors import InvalidRequest
 from ..placement.topology import TablePolicy
-from ..timelines.times import is_digits
+from ..support.iso_times import EXAMPLES
+from ..timelines.times import is_digits, reads_as_date
 
 _FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
 _UNITS = {1: "seconds", 1_000: "milliseconds", 1_000_000: "microseconds", 1_000_000_000: "nanoseconds"}
@@ -70,6 +72,16 @@ class TableUnit(NamedTuple):
         if (refusal := self.refusal(name, given)) is not None:
             raise refusal
 
+    def check_no_dates(self, **bounds: Any) -> None:
+        """Raise InvalidRequest for a bound that is a bare number, but reads as a year or a date, such as 20240115."""
+        for name, given in bounds.items():
+            if self.is_checked and isinstance(given, Integral) and is_compact_date(int(given), self.per_second):
+                raise InvalidRequest(
+                    f"{name}={given} reads as a date, but as a timestamp it is {_date(int(given) / self.per_second)} "
+                    f"in table {self.table!r}: pass an ISO date such as {EXAMPLES}. If the table's timestamps are no "
+                    f"times, run `timetier tables set {self.table} --timestamps numbers`"
+                )
+
     def _error(self, name: str, number: int, meant: int) -> InvalidRequest:
         own = self.per_second
         return InvalidRequest(
@@ -93,6 +105,11 @@ def other_unit(timestamp: int, own: int) -> int | None:
     """Return the unit that a timestamp seems to be in, unless that is `own`. Units are given as counts per second."""
     meant = _BETWEEN_EDGES[bisect(_EDGES, timestamp)]
     return None if meant == own or own not in _UNITS else meant
+
+
+def is_compact_date(timestamp: int, own: int) -> bool:
+    """Return whether a number reads as a year or a date, and is no time from 2001 to 2099 in the unit `own`."""
+    return not _FIRST_S * own <= timestamp < _END_S * own and reads_as_date(str(timestamp), own)
 
 
 def are_plain(least: int, greatest: int, own: int) -> bool:

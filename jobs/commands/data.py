@@ -133,7 +133,8 @@ def timeline(
     """
     with cluster.open() as store:
         opened = store.table(table)
-        page = opened.timeline(os.fsencode(owner), limit=_PAGE_ITEMS if everything else limit, before=_bound(before))
+        bounds = _bounds(opened, before=before)
+        page = opened.timeline(os.fsencode(owner), limit=_PAGE_ITEMS if everything else limit, **bounds)
         if everything:
             page = _rest(opened, os.fsencode(owner), page)
     items = [_item_fields(item) for item in page.items]
@@ -185,7 +186,7 @@ def delete(
         )
     with cluster.open() as store:
         opened, name = store.table(table), os.fsencode(owner)
-        bounds: dict[str, Any] = {"since": _bound(since), "after": _bound(after), "before": _bound(before)}
+        bounds = _bounds(opened, since=since, after=after, before=before)
         if timestamp is None:
             found = store.run(if_quick(opened.asynchronous.count(name, **bounds)))
             if found is None and must_exist:  # there are many, or this raises the cause
@@ -236,6 +237,15 @@ def _item_fields(item: Item) -> dict[str, Any]:
 
 def _cell(value: bytes) -> str:
     return one_line(bytes_text(value).replace("\\", "\\\\"))
+
+
+def _bounds(opened: Table, **given: str | None) -> dict[str, Any]:
+    """Parse the options that bound a span. Raises InvalidRequest."""
+    from ...cluster.client.table import unit_of
+
+    bounds = {name: _bound(text) for name, text in given.items()}
+    unit_of(opened.asynchronous).check_no_dates(**bounds)
+    return bounds
 
 
 def _bound(before: str | None) -> str | int | None:

@@ -143,7 +143,9 @@ def _selection(table: Table, owners: tuple[str, ...], *bounds: int | str | None)
     from ...cluster.keys import owner_bytes
     from ...cluster.timelines.deleted_spans import DeletedSpan
 
-    low, high = span_to_read(unit_of(table.asynchronous), *bounds)
+    unit = unit_of(table.asynchronous)
+    low, high = span_to_read(unit, *bounds)
+    unit.check_no_dates(**dict(zip(("since", "after", "before"), bounds, strict=True)))
     if lies_outside(low, high) or b"" < high <= low:
         raise click.UsageError("no time lies within these bounds, of which only --since is included")
     oldest, newest = DeletedSpan(low, high, 0).instants

@@ -22,7 +22,7 @@ from timetier.cluster.keys import MAX_VALUE_BYTES
 pytestmark = pytest.mark.long
 
 AT_ONCE_S = 0.5
-NEW = 2 * SUNK_BEFORE  # a timestamp in the storage tier
+NEW = 3 * SUNK_BEFORE  # a timestamp in the storage tier, which reads as no year
 OWNERS = [f"o{number}" for number in range(40)]
 STORAGE = [f"storage group {number}" for number in range(4)]
 COLD = [f"cold group {number}" for number in range(2)]

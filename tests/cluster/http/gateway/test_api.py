@@ -348,3 +348,7 @@ def test_token_tables_owners_and_dropping(gateway: ServedGateway) -> None:
     assert ([table["name"] for table in tables], tables[1]["owners"]) == (["t", "u"], 2)
     assert gateway.request("DELETE", "/v1/tables/u").json == {"timelines": 2, "expired_before": None}
     assert gateway.tiers.table("u").count("b") == 0
+
+
+def test_digits_that_read_as_a_date_bound_no_deletion(gateway: ServedGateway) -> None:
+    assert gateway.request("DELETE", f"{T}/owners/dated/items?since=20240115").error == INVALID
