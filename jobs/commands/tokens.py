@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ANY = "any"
-# A token for one owner is likely to be an end user's. A day is more than clocks differ, even in a wrong time zone.
-_MAX_AHEAD_OF_ONE_OWNER = "1d"
+# A token for some owners is likely to be a customer's. A day is more than clocks differ, even in a wrong time zone.
+_MAX_AHEAD_OF_SOME_OWNERS = "1d"
 
 _without_ray_option = click.option(
     "--without-ray", is_flag=True, help="Don't try Ray first: ask the nodes that run in --data-dir."
@@ -52,7 +52,8 @@ def token() -> None:
 @click.option(
     "--max-ahead",
     metavar="DURATION",
-    help=f"May not write items further in the future.  [default: any; with --owner {_MAX_AHEAD_OF_ONE_OWNER}]",
+    help="May not write items further in the future.  "
+    f"[default: any; with --owner or --prefix {_MAX_AHEAD_OF_SOME_OWNERS}]",
 )
 @click.option("--max-behind", metavar="DURATION", help="May not write items further in the past.  [default: any]")
 @cluster_options
@@ -83,8 +84,8 @@ def create(
     writes = verbs["write"] or verbs["append"]
     if not writes and (max_ahead is not None or max_behind is not None):
         raise click.UsageError("--max-ahead and --max-behind need --write or --append: they limit nothing else")
-    if writes and owner is not None and max_ahead is None:
-        max_ahead = _MAX_AHEAD_OF_ONE_OWNER
+    if writes and (owner or prefix) and max_ahead is None:
+        max_ahead = _MAX_AHEAD_OF_SOME_OWNERS
     max_ahead_s, max_behind_s = _bound_s("--max-ahead", max_ahead), _bound_s("--max-behind", max_behind)
     from ...cluster.http.gateway.rights import EVERY_VERB, Rights
     from ...cluster.http.gateway.tokens import create_token

@@ -180,7 +180,7 @@ def test_a_token_is_printed_once_listed_and_revoked(shell: Shell, ray_folder: Pa
     assert token("list").stdout == b"there is no token yet\n"
 
     for given, bounds, listed in (
-        ("--prefix acme/", (None, None), "any any"),
+        ("--prefix acme/", (86_400, None), "1 day any"),
         ("--owner room", (86_400, None), "1 day any"),
         ("--owner room --max-ahead any", (None, None), "any any"),
         ("--max-ahead 5m --max-behind 1h", (300, 3_600), "5 minutes 1 hour"),
