@@ -439,7 +439,7 @@ _OF_HTTP, _OF_LOCAL = frozenset({HTTP}), frozenset({LOCAL})
 
 @case("Store.issue_token", Input("owners", {1: 20, 20: 20}), _OF_HTTP)
 async def _issue_token(c: Caller, size: int) -> None:
-    await c.time(partial(c.store.issue_token, "user", verbs=["read"], owners=c.owners(size)), items=size)
+    await c.time(partial(c.store.issue_token, "user", verbs=["read"], tables=["*"], owners=c.owners(size)), items=size)
 
 
 case("Store.issue_link", NONE, _OF_HTTP)(lambda c, _: c.time(partial(c.store.issue_link, HOT), lambda: c.keys(1)[0]))

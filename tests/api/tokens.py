@@ -24,12 +24,15 @@ class Tokens(Session):
     def issue_token(self, subject: str) -> None:
         if self.store is self.direct:
             with pytest.raises(InvalidRequest, match="gateway"):
-                self.store.issue_token(subject, verbs=["read"], owners=[subject])
+                self.store.issue_token(subject, verbs=["read"], tables=["plain"], owners=[subject])
             return
-        token, expires = self.store.issue_token(subject, verbs=["read"], owners=[subject])
+        with pytest.raises(InvalidRequest, match="pass `tables`"):
+            self.store.issue_token(subject, verbs=["read"], owners=[subject])
+        token, expires = self.store.issue_token(subject, verbs=["read"], tables=["plain"], owners=[subject])
         rights = verify(token, {RIGHTS.name: RIGHTS})
         assert rights is not None
         assert (rights.subject, rights.owners, rights.expires) == (subject, (subject.encode(),), expires)
+        assert rights.tables == ("plain",)
         self._is_revoked[rights] = False
         self._check_tokens()
 

@@ -177,7 +177,8 @@ def use(store):
     store.sink()
     url, token = store.gateway()
     with timetier.connect(url, token=token) as remote:
-        with timetier.connect(url, token=remote.issue_token("ann", verbs=["read"], owners=["a"]).token) as ann:
+        issued = remote.issue_token("ann", verbs=["read"], tables=["t"], owners=["a"])
+        with timetier.connect(url, token=issued.token) as ann:
             print(ann.table("t").count("a"))
 async def use_async():
     try:

@@ -124,7 +124,7 @@ def test_the_gateway_issues_tokens_and_its_own_outlives_a_stop(tmp_path: Path) -
         url, token = store.gateway()
         assert store.gateway() == (url, token)
         with timetier.connect(url, token=token) as back_end:
-            issued = back_end.issue_token("ann", verbs=["append"], owners=["a"]).token
+            issued = back_end.issue_token("ann", verbs=["append"], tables=["*"], owners=["a"]).token
         with timetier.local() as other, pytest.raises(ConfigError, match="another program has it"):
             other.gateway(int(url.rpartition(":")[2]))
     assert (tmp_path / "gateway-token").stat().st_mode & 0o077 == 0
@@ -156,7 +156,8 @@ def test_a_store_with_a_gateway_issues_links_and_tokens_itself() -> None:
         url = store.gateway().url
         link = store.issue_link("t", "a", item.timestamp, id=item.id, subject="ann")
         assert (link.url, fetch(link.url)) == (url + link.path, b"picture")
-        with timetier.connect(url, token=store.issue_token("ann", verbs=["read"], owners=["a"]).token) as ann:
+        issued = store.issue_token("ann", verbs=["read"], tables=["t"], owners=["a"])
+        with timetier.connect(url, token=issued.token) as ann:
             assert ann.table("t").count("a") == 1
             with pytest.raises(timetier.Forbidden):
                 ann.table("t").count("b")

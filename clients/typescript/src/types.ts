@@ -125,6 +125,7 @@ export interface Link {
 export type TokenOptions = CallOptions &
   Rates & {
     verbs: readonly Verb[];
+    /** Required unless the store's own token is for a single table. `["*"]` means all. */
     tables?: readonly string[];
     expiresInS?: number;
     maxAheadS?: number | null;

@@ -72,6 +72,7 @@ test("a source that fails writes nothing, and says so", async () => {
   // @ts-expect-error
   await assert.rejects(store.table("t").append("no", new Blob([small])), { code: "invalid_request" });
   const issued = await store.issueToken("ann", {
+    tables: ["t"],
     verbs: ["append"],
     owners: ["no"],
     maxValueBytes: 4,

@@ -158,7 +158,7 @@ test("warnings are passed on", async () => {
 });
 
 test("an issued token has the rights that were asked for", async () => {
-  const issued = await store.issueToken("ann", { verbs: ["append"], prefix: "ann/", authorField: "by" });
+  const issued = await store.issueToken("ann", { tables: ["t"], verbs: ["append"], prefix: "ann/", authorField: "by" });
   assert.equal(issued.expires > new Date(), true);
   const own = connect(url, issued).table("t", json());
   await own.append("ann/notes", { by: "ann" });
@@ -205,7 +205,7 @@ test("results can be turned into JSON and back", async () => {
     await raw.get(owner, 1_700_000_000_000_001n, { id: owner }),
     await all(raw.owners({ prefix: owner })),
     await take(watch, 3).finally(watch.close),
-    await store.issueToken("ann", { verbs: ["read"], owners: [] }),
+    await store.issueToken("ann", { tables: ["t"], verbs: ["read"], owners: [] }),
   ];
   const text = JSON.stringify(results);
   assert.deepEqual(fromJSON(JSON.parse(text)), results);
@@ -217,7 +217,8 @@ test("results can be turned into JSON and back", async () => {
 test("a new room works at once, and a new user is not served as the former one", async () => {
   let [user, asked] = ["first", 0];
   const rooms: Record<string, string[]> = { first: [], second: ["room/both"] };
-  const renew = async () => (asked++, (await store.issueToken(user, { verbs: ["read"], owners: rooms[user]! })).token);
+  const renew = async () =>
+    (asked++, (await store.issueToken(user, { tables: ["t"], verbs: ["read"], owners: rooms[user]! })).token);
   const own = connect(url, { token: renew, retryMs: 0 });
   const mine = own.table("t");
   await assert.rejects(mine.count("room/own"), { code: "forbidden", message: /no owner/ });
@@ -256,7 +257,12 @@ test("a write does not fail by its warning, nor by text that was cut within an e
   };
   await store.table("t").put("warned", new Date(Date.now() + 3 * 86_400_000), "a");
   assert.equal((await connect(url, { token, onWarning }).table("t").append("warned", "b")).version, 2);
-  const issued = await store.issueToken("ann", { verbs: ["append", "read"], owners: ["emoji"], authorField: "by" });
+  const issued = await store.issueToken("ann", {
+    tables: ["t"],
+    verbs: ["append", "read"],
+    owners: ["emoji"],
+    authorField: "by",
+  });
   const [own, value] = [connect(url, issued).table("t", json()), { by: "ann", text: "hi 😀".slice(0, 4) }];
   await own.append("emoji", value);
   assert.deepEqual(valuesOf((await own.timeline("emoji")).items), [value]);

@@ -39,7 +39,7 @@ test("a watch survives a 502 and a renewed token", async (context) => {
   const [tokens, statuses]: [string[], unknown[]] = [[], []];
   const renew = async () => {
     if (tokens.length) await table.append("busy", "without a token");
-    tokens.push((await store.issueToken("viewer", { verbs: ["read"], owners })).token);
+    tokens.push((await store.issueToken("viewer", { tables: ["t"], verbs: ["read"], owners })).token);
     return tokens.at(-1)!;
   };
   const front = await proxy(context, [], { token: renew, retryMs: 0 });

@@ -119,7 +119,7 @@ test("a write that reached nobody says so, and why", async (context) => {
 
 test("a write over its limit is refused, unless an attempt may have been applied", async (context) => {
   const user = "hasty user";
-  const issued = await store.issueToken(user, { verbs: ["append"], owners: [user], requestsPerS: 0.01 });
+  const issued = await store.issueToken(user, { tables: ["t"], verbs: ["append"], owners: [user], requestsPerS: 0.01 });
   const { table, faults } = await proxy(context, [], { token: issued.token, retryMs: 20_000 });
   const refusal = async () => {
     const error = await table.append(user, "b").catch((error) => error);
@@ -142,7 +142,8 @@ test("the success of another server is not taken for a write's", async (context)
 
 test("a write in doubt is not repeated as another user", async (context) => {
   let user = "former";
-  const renew = async () => (await store.issueToken(user, { verbs: ["append"], owners: ["user"] })).token;
+  const renew = async () =>
+    (await store.issueToken(user, { tables: ["t"], verbs: ["append"], owners: ["user"] })).token;
   const signIn: Fault = (incoming, outgoing) => {
     user = "next";
     front.store.renewToken();

@@ -26,6 +26,11 @@ async def issue_token(request: Request) -> types.IssuedToken:
     check_subject(asked.subject)
     if (asked.author_field or "").endswith("\n"):  # the `$` in the field's pattern accepts a trailing newline
         raise InvalidRequest("`author_field` ends with a line break")
+    if asked.tables is UNSET and (len(parent.tables) > 1 or ALL_TABLES in parent.tables):
+        raise InvalidRequest(
+            f"pass `tables`: your token is for several ({', '.join(parent.tables)}), and the new one would reach its "
+            "owners in each of them"
+        )
     tables = parent.tables if asked.tables is UNSET else tuple(dict.fromkeys(asked.tables))
     verbs = tuple(dict.fromkeys(asked.verbs))
     for table in tables:

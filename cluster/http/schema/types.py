@@ -286,8 +286,8 @@ class IssueBody(Rates):
     """The rights of a new token, which cannot exceed the rights of your own token.
 
     Pass exactly one of `owners`, `prefix` (or `prefix_base64`) and `all_owners`. `all_owners` grants every owner that
-    your token can access, and an empty list of `owners` none. `tables` defaults to your token's tables. A prefix must
-    not end in a letter or digit.
+    your token can access, and an empty list of `owners` none. `tables` is required unless your token is for a single
+    table; `*` means all. A prefix must not end in a letter or digit.
 
     `max_ahead_s` and `max_behind_s` limit how far from now the timestamp of a written item may be. Pass null to inherit
     your token's limit. Both limits and `expires_in_s` are capped at those of your token.

@@ -36,7 +36,7 @@ def connections(context: Context) -> None:
 def derived_tokens(context: Context) -> None:
     """A derived token reads its owner alone, until its subject is revoked. One that is issued after that works."""
     store, subject = context.store, context.name()
-    issue = partial(store.issue_token, subject, verbs=["read"], owners=[subject])
+    issue = partial(store.issue_token, subject, verbs=["read"], tables=[PRIVATE], owners=[subject])
     if not context.over_http:
         expect_error(InvalidRequest, issue, "issue_token without a gateway")
         expect_error(InvalidRequest, lambda: store.issue_link(PRIVATE, subject, 0), "issue_link without a gateway")

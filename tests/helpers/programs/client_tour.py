@@ -83,7 +83,7 @@ def newer(client: Any, store: Any) -> None:
     assert (len(places), [item.value for item in table.timeline("keyed").items]) == (1, [value])
     with table.watch("keyed", after="1@another", restart_limit=0) as changes:
         assert next(changes).is_last
-    token, _ = store.issue_token(str(NOW), verbs=["read"], owners=["keyed"])
+    token, _ = store.issue_token(str(NOW), verbs=["read"], tables=["t"], owners=["keyed"])
     with client.connect(URL, token=token) as narrow:
         assert narrow.table("t").count("keyed") == 1
         with raises(client.Forbidden, "ann"):

@@ -118,7 +118,7 @@ async def main(namespace: str, address: str | None) -> dict[str, float]:
         with suppress(timetier.InvalidRequest):  # these three need a gateway
             await held.measure("issue_link", store.issue_link("dropped", "ticking", 1))
         with suppress(timetier.InvalidRequest):
-            await held.measure("issue_token", store.issue_token("ann", verbs=["read"], all_owners=True))
+            await held.measure("issue_token", store.issue_token("ann", verbs=["read"], tables=["*"], all_owners=True))
         with suppress(timetier.InvalidRequest):
             await held.measure("revoke_subject", store.revoke_subject("ann"))
         for name in ("status", "tables", "sink_outlook", "close"):

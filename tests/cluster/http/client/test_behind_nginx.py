@@ -245,7 +245,7 @@ def resending(gateway: ServedGateway, folder: Path, token: str) -> Iterator[Tabl
 
 def test_a_429_does_not_deny_a_write_that_nginx_has_resent(gateway: ServedGateway, tmp_path: Path) -> None:
     with timetier.connect(gateway.url, token=gateway.new_token(verbs=("delete", "issue"))) as store:
-        token = store.issue_token("ann", verbs=["delete"], owners=["resent"], requests_per_s=0.01).token
+        token = store.issue_token("ann", verbs=["delete"], tables=["t"], owners=["resent"], requests_per_s=0.01).token
     assert gateway.request("GET", "/v1/token", token=token).status == 200
     with resending(gateway, tmp_path, token) as table:
         for error in (OutcomeUnknown, Unavailable):

@@ -22,7 +22,7 @@ class BackEnd:
 
     def token(self) -> str:
         self.issued += 1
-        return self.store.issue_token("ann", verbs=["read", "append"], owners=self.rooms).token
+        return self.store.issue_token("ann", verbs=["read", "append"], tables=["t"], owners=self.rooms).token
 
 
 @pytest.fixture

@@ -47,9 +47,10 @@ class Parent:
     def __init__(self, gateway: ServedGateway, name: str = "", **rights: Any) -> None:
         self.gateway, self.name = gateway, name or new_name()
         self.token = gateway.new_token(**{"name": self.name, "verbs": (*VERBS, "issue"), **rights})
+        self.named = {} if "tables" in rights else {"tables": ["*"]}
 
     def ask(self, **fields: Any) -> Reply:
-        body = {"subject": "ann", "verbs": ["read", "append"], **fields}
+        body = {"subject": "ann", "verbs": ["read", "append"], **self.named, **fields}
         return self.gateway.request("POST", "/v1/tokens", body, token=self.token)
 
     def issue(self, subject: str = "ann", **fields: Any) -> str:
@@ -130,10 +131,10 @@ def test_doubtful_arguments_give_no_token(gateway: ServedGateway, parent: Parent
         for fields in wrong:
             assert parent.ask(**fields).status == 400, fields
             with pytest.raises(timetier.InvalidRequest):
-                store.issue_token(**{"subject": "ann", "verbs": ["read"], **fields})
-        assert store.issue_token("ann", verbs=["read"], owners=[str(new_uuid()) for _ in range(70)]).token
+                store.issue_token(**{"subject": "ann", "verbs": ["read"], "tables": ["*"], **fields})
+        assert store.issue_token("ann", verbs=["read"], tables=["*"], owners=[str(new_uuid()) for _ in range(70)]).token
         with pytest.raises(timetier.TooLarge, match="fewer owners"):
-            store.issue_token("ann", verbs=["read"], owners=[str(new_uuid()) for _ in range(100)])
+            store.issue_token("ann", verbs=["read"], tables=["*"], owners=[str(new_uuid()) for _ in range(100)])
     assert gateway.request("POST", "/v1/tokens/other/revoke", {"subject": "ann"}, token=parent.token).status == 404
 
 
@@ -141,7 +142,7 @@ def test_python_issues_and_revokes_and_a_listing_has_only_own_owners(gateway: Se
     own = [b"a", b"ab", b"b", b"\xff"]
     gateway.tiers.table("u").put_many([(owner, 1, b"") for owner in (*own, b"abc", b"empty2")])
     with timetier.connect(gateway.url, token=parent.token) as store:
-        issued = store.issue_token("zoë", verbs=["append", "list"], owners=[*own, "empty"])
+        issued = store.issue_token("zoë", verbs=["append", "list"], tables=["*"], owners=[*own, "empty"])
         assert issued.token not in repr(issued)
         with timetier.connect(gateway.url, token=issued.token) as user:
             table = user.table("u")
@@ -322,3 +323,10 @@ def test_only_parents_have_a_key_and_it_is_not_printed(gateway: ServedGateway, p
 def test_the_light_client_needs_no_library_for_signatures() -> None:
     program = "import sys, timetier.cluster.http.client.store; sys.exit('jwt' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=TIMEOUT_S)
+
+
+def test_a_parent_for_several_tables_must_name_those_of_a_new_token(gateway: ServedGateway) -> None:
+    for tables in (("*",), ("t", "u")):
+        parent = Parent(gateway, f"of-{len(tables)}", tables=tables)
+        assert parent.ask(all_owners=True).status == 400
+        assert parent.ask(all_owners=True, tables=["t"]).status == 200

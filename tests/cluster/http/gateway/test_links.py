@@ -116,7 +116,7 @@ def test_a_link_is_no_token_and_a_token_is_no_link(gateway: ServedGateway, back_
     path = back_end.issue_link("t", "both", NOW).path
     for route in ("items", f"items/{NOW}", "count"):
         assert gateway.request("GET", f"/v1/tables/t/owners/both/{route}", token=path.split("/")[-1]).status == 403
-    for token in (gateway.token, back_end.issue_token("ann", verbs=["read"], owners=["both"]).token, "x"):
+    for token in (gateway.token, back_end.issue_token("ann", verbs=["read"], tables=["*"], owners=["both"]).token, "x"):
         assert gateway.request("GET", f"/v1/links/{token}").status == 401
     assert follow(gateway, path[:-9] + "A" * 9).status == 401
 

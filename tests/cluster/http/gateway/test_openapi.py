@@ -35,7 +35,7 @@ parameters = { "path.table" = "v", "path.owner" = "-", "path.timestamp" = "1", "
 
 [[operations]]
 include-operation-id = "issueToken"
-parameters = { "body.all_owners" = true }
+parameters = { "body.all_owners" = true, "body.tables" = ["t"] }
 
 [[operations]]
 include-operation-id = "getLink"

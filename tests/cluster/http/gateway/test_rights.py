@@ -49,10 +49,11 @@ def operations(*more: dict[str, str]) -> dict[str, Any]:
 
 T, O = "/tables/{table}", "/tables/{table}/owners/{owner}"  # noqa: E741
 G, NAMED = T + "/consumers/{group}", {"owner_base64": "YWNtZS9hbA=="}
+ISSUED = {"subject": "x", "verbs": ["read"], "tables": ["*"], "all_owners": True}
 CALLS = [
     Call("GET", "/openapi.json", "", "nothing"),
     Call("GET", "/token", "", "nothing"),
-    Call("POST", "/tokens", "issue read", "nothing", "", {"subject": "x", "verbs": ["read"], "all_owners": True}),
+    Call("POST", "/tokens", "issue read", "nothing", "", ISSUED),
     Call("POST", "/tokens/-/revoke", "issue", "nothing", "", {"subject": "x"}),
     Call("POST", "/links", "issue read", "owner", "", {"table": TABLE, "owner": OWNER, "timestamp": AT}),
     Call("GET", "/tables", "list", "nothing"),
@@ -176,7 +177,7 @@ def send(gateway: ServedGateway, call: Call, token: str, own: str = "somebody", 
 def derive(gateway: ServedGateway, fields: dict[str, Any], **rights: Any) -> str:
     """Return a token of the subject "ann", from a new parent with these `rights`."""
     parent = gateway.new_token(**rights, verbs=(*VERBS, "issue"))
-    body = {"subject": "ann", "verbs": VERBS, "max_behind_s": None, **fields}
+    body = {"subject": "ann", "verbs": VERBS, "tables": rights.get("tables", ["*"]), "max_behind_s": None, **fields}
     return str(gateway.request("POST", "/v1/tokens", body, token=parent).json["token"])
 
 

@@ -37,6 +37,7 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]
 def issue(gateway: ServedGateway, subject: str, **fields: Any) -> str:
     with timetier.connect(gateway.url, token=gateway.token) as store:
         fields.setdefault("all_owners", True)
+        fields.setdefault("tables", ["*"])
         return store.issue_token(subject, verbs=VERBS, **fields).token
 
 

@@ -42,6 +42,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 class Token:
     def __init__(self, gateway, **rights):
         self.gateway, self.name = gateway, new_name()
+        self.tables = rights.get("tables", ["*"])
         self.first = gateway.new_token(name=self.name, verbs=(*VERBS, "issue"), **rights)
 
     def rotate(self, grace_s=HOUR_S, expires=None):
@@ -49,7 +50,7 @@ class Token:
 
     def issue(self, secret, subject):
         body = {"subject": subject, "verbs": ["read", "append"], "all_owners": True, "expires_in_s": 86_400}
-        return self.gateway.request("POST", "/v1/tokens", body, token=secret).json["token"]
+        return self.gateway.request("POST", "/v1/tokens", body | {"tables": self.tables}, token=secret).json["token"]
 
     def work(self, *secrets):
         return [self.gateway.request("GET", "/v1/token", token=one).status == 200 for one in secrets]
