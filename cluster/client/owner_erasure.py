@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
+from numbers import Integral
 from typing import Protocol
 
 from ..catalog.owner_tables import tables_of_owner
 from ..catalog.table_drop import require_table
 from ..consumers.group_erasure import await_recalls, recall_work
 from ..errors import Corrupt, InvalidRequest, OutcomeUnknown, Unavailable
-from ..keys import owner_text, table_bytes, timeline_key
+from ..keys import Identifier, owner_bytes, owner_text, table_bytes, timeline_key
 from ..scripting.drive import drive
 from ..transport.spans import TimelineSpan
 from .arguments import wipe_request
@@ -23,20 +24,41 @@ from .types import Erasure
 _COUNTING_S = 10.0
 
 
+def is_numbered(owner: bytes) -> bool:
+    """Return whether an owner is the digits of an integer, for interfaces in which all owners are text."""
+    return owner.removeprefix(b"-").isdigit()
+
+
+def needs_tables(owner: bytes, remedy: str) -> InvalidRequest:
+    """Return the error for an owner that is a number, and comes without tables."""
+    return InvalidRequest(
+        f"the owner {owner.decode()} is a number, which may mean a user in one table and a room in another: {remedy}"
+    )
+
+
+def tables_for(owner: Identifier, tables: Iterable[str] | None) -> list[str] | None:
+    """Return `checked_tables` for the arguments of `erase_owner`."""
+    if tables is None and isinstance(owner, Integral):
+        raise needs_tables(owner_bytes(owner), "pass the tables to erase from, or tables='all'")
+    return checked_tables(tables)
+
+
 def checked_tables(tables: Iterable[str] | None) -> list[str] | None:
     """Return the names of the tables to erase from, or None for all tables. Raises InvalidRequest."""
-    if tables is None:
+    if tables is None or (isinstance(tables, str) and tables == "all"):
         return None
     if isinstance(tables, str | bytes) or not isinstance(tables, Iterable):
         raise InvalidRequest(f"tables={tables!r}: pass a list of names, such as tables=['profiles']")
     if not (names := sorted({table_bytes(name).decode() for name in tables})):
-        raise InvalidRequest("tables is empty: name the tables to erase from, or leave it out to erase from all")
+        raise InvalidRequest("tables is empty: name the tables to erase from, or pass 'all'")
     return names
 
 
-async def erase_owner(store: TableStore, owner: bytes, tables: Collection[str] | None) -> Erasure:
-    """See `TableStore.erase_owner`."""
-    found = await plan_erasure(store, owner, tables)
+async def erase_owner(
+    store: TableStore, owner: bytes, tables: Collection[str] | None, opened: Container[str] = ()
+) -> Erasure:
+    """See `TableStore.erase_owner`. `opened`: see `plan_erasure`."""
+    found = await plan_erasure(store, owner, tables, opened=opened)
     try:
         await delete_owner(store, owner, found, of_all_tables=tables is None)
     except (Unavailable, OutcomeUnknown) as error:
@@ -46,17 +68,24 @@ async def erase_owner(store: TableStore, owner: bytes, tables: Collection[str] |
 
 
 async def plan_erasure(
-    store: TableStore, owner: bytes, tables: Collection[str] | None, deleted: Mapping[str, int] | None = None
+    store: TableStore,
+    owner: bytes,
+    tables: Collection[str] | None,
+    deleted: Mapping[str, int] | None = None,
+    *,
+    opened: Container[str] = (),
 ) -> Erasure:
     """Count what an erasure in these tables would delete, and what it would keep. Raises InvalidRequest.
 
     `deleted`: the versions that `delete_owner` has returned. Timelines that are still at these are left out.
+    `opened`: the tables that the caller's program uses, and that need not have been written yet.
     """
     found = await _count_items(store, owner, deleted or {})
     if tables is None:
         return Erasure(found)
     for table in tables:
-        if deleted is None and table not in found:  # with a misspelt name, the erasure would succeed and leave the data
+        # With a misspelt name, the erasure would succeed and leave the data.
+        if deleted is None and table not in found and table not in opened:
             await drive(require_table(store.view, table), store.carrier)
     kept = {table: items for table, items in found.items() if table not in tables and items != 0}
     return Erasure({table: items for table, items in found.items() if table in tables}, kept)

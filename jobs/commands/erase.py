@@ -50,6 +50,7 @@ class _Result:
 @click.command()
 @click.argument("owner")
 @click.option("--table", "chosen", metavar="NAME", multiple=True, help="Erase from this table only. Can be repeated.")
+@click.option("--all-tables", is_flag=True, help="Erase from all tables; the default unless OWNER is a number.")
 @click.option(
     "--backups", metavar="URI", help="Folder of backups to search and to leave the record in, besides backup.uri."
 )
@@ -57,7 +58,13 @@ class _Result:
 @click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @cluster_options
 def erase(
-    owner: str, chosen: tuple[str, ...], backups: str | None, no_purge: bool, yes: bool, cluster: ClusterOptions
+    owner: str,
+    chosen: tuple[str, ...],
+    all_tables: bool,
+    backups: str | None,
+    no_purge: bool,
+    yes: bool,
+    cluster: ClusterOptions,
 ) -> int:
     """Erase an owner's data from all or some tables, and from files.
 
@@ -68,8 +75,12 @@ def erase(
 
     With --table, the owner's items in other tables stay, also in restores, and the command names those tables.
     """
-    from ...cluster.client.owner_erasure import checked_tables
+    from ...cluster.client.owner_erasure import checked_tables, is_numbered, needs_tables
 
+    if chosen and all_tables:
+        raise click.UsageError("pass --table or --all-tables, not both")
+    if not (chosen or all_tables) and is_numbered(os.fsencode(owner)):
+        raise needs_tables(os.fsencode(owner), "pass --table for each table to erase from, or --all-tables")
     tables = checked_tables(chosen or None)
     if not yes and (cluster.as_json or not sys.stdin.isatty()):
         raise click.UsageError(

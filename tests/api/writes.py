@@ -158,12 +158,17 @@ class Writes(BadValues, Horizons):
 
     def erase_owner(self, owner: Owner, tables: list[str] | None = None) -> None:
         written = [place for place, one in self.model.timelines.items() if one.version]
-        if set(tables or ()) - {table for table, _ in written} - POLICIES.keys():
+        if unwritten := sorted(set(tables or ()) - {table for table, _ in written} - POLICIES.keys()):
             with pytest.raises(InvalidRequest, match="there is no table"):
-                self.store.erase_owner(owner, tables=tables)
-            return
+                self.store.erase_owner(owner, tables=[*unwritten, "never-opened"])
+            for table in unwritten:
+                self.store.table(table)
+        is_number = tables is None and isinstance(owner, int)
+        if is_number:
+            with pytest.raises(InvalidRequest, match="is a number"):
+                self.store.erase_owner(owner)
         counts = {table: len(self.model.items(table, owner)) for table, its in written if its == raw(owner)}
-        found = self.store.erase_owner(owner, tables=tables)
+        found = self.store.erase_owner(owner, tables="all" if is_number else tables)
         assert found == {table: items for table, items in counts.items() if tables is None or table in tables}
         assert found.kept == {table: items for table, items in counts.items() if items and table not in found}
         for table in found:

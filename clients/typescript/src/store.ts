@@ -24,6 +24,7 @@ export function connect(url: string | URL, options: ConnectOptions): Store {
 
 export class Store {
   private readonly transport: Transport;
+  private readonly opened = new Set<string>();
 
   /** Use `connect`. */
   constructor(transport: Transport) {
@@ -34,6 +35,7 @@ export class Store {
   table(name: string): Table<string>;
   table<V>(name: string, codec: Codec<V>): Table<V>;
   table(name: string, codec: Codec<unknown> = text): Table<unknown> {
+    this.opened.add(name);
     return new Table(this.transport, name, codec);
   }
 
@@ -53,22 +55,31 @@ export class Store {
   /**
    * Delete an owner in all tables, and keep it out of restores and consumer groups. The token must be for all tables.
    * Returns how many items each of the owner's tables had, null where they could not be counted. Repeating it is safe.
+   * An owner that is all digits needs `tables`, which may be "all": user 42 and room 42 are the same owner.
    */
-  eraseOwner(owner: Name, options?: CallOptions & { tables?: undefined }): Promise<ItemsByTable>;
+  eraseOwner(owner: Name, options?: CallOptions & { tables?: "all" | undefined }): Promise<ItemsByTable>;
   /**
    * Erase an owner from these `tables` only, which are all that the token needs. Returns their counts as `items`, and
    * as `kept` those of the token's other tables in which the owner still has items.
    */
   eraseOwner(owner: Name, options: CallOptions & { tables: readonly string[] }): Promise<Erasure>;
-  async eraseOwner(owner: Name, options: CallOptions & { tables?: readonly string[] } = {}) {
+  async eraseOwner(owner: Name, options: CallOptions & { tables?: readonly string[] | "all" | undefined } = {}) {
     const { signal, tables, ...others } = options;
     if (Array.isArray(options)) throw invalid("pass the tables as an option: { tables: [...] }");
     refuseOthers(others); // with a misspelt option, it would erase from all tables
-    if (tables !== undefined && !(Array.isArray(tables) && tables.length)) {
-      throw invalid("tables: pass an array of one or more names, or leave it out to erase from all tables");
+    if (tables !== undefined && tables !== "all" && !(Array.isArray(tables) && tables.length)) {
+      throw invalid('tables: pass an array of one or more names, or "all"');
     }
-    const { items, kept } = await this.transport.write<Erasure>("DELETE", "/owners/-", { signal, owner, table: tables });
-    return tables ? { items, kept } : items;
+    const table: readonly string[] | undefined = tables === "all" ? ["*"] : tables;
+    const erase = (opened?: string[]) =>
+      this.transport.write<Erasure>("DELETE", "/owners/-", { signal, owner, table, opened });
+    const { items, kept } = await erase().catch((error: unknown) => {
+      // A gateway of 0.9 refuses `opened`, so it is sent only where it helps.
+      const opened = table?.filter((name) => this.opened.has(name));
+      if (!opened?.length || !String(error).includes("there is no table")) throw error;
+      return erase(opened);
+    });
+    return tables && tables !== "all" ? { items, kept } : items;
   }
 
   /** Return a narrow, short-lived token for one user. This store's own token needs the right to issue. */

@@ -78,6 +78,11 @@ test("an owner is erased in all tables, also a second time", async () => {
   assert.equal(await table.count(owner), 0);
 });
 
+test("an owner that is a number needs tables", async () => {
+  await assert.rejects(store.eraseOwner("4242"), { code: "invalid_request" });
+  assert.deepEqual(await store.eraseOwner("4242", { tables: "all" }), {});
+});
+
 test("an erasure in chosen tables names the others", async () => {
   const owner = "leaving customer";
   for (const name of ["t", "chat"]) await store.table(name).append(owner, "{}");

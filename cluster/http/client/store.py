@@ -25,7 +25,7 @@ from ...client.bounds import Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.changes import BaseWatch
 from ...client.feeds import FeedQuery, MergedItems
-from ...client.owner_erasure import checked_tables
+from ...client.owner_erasure import is_numbered, tables_for
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
@@ -127,6 +127,7 @@ class RemoteStore(TableStore):
         self.workers = {}
         self._gateway = gateway
         self._policies = _Policies(facts)
+        self._opened: set[str] = set()
         gateway.cluster_id = facts.cluster_id
         self._loop = asyncio.get_running_loop()
         self._refreshing = self._loop.create_task(self._refresh())
@@ -178,6 +179,7 @@ class RemoteStore(TableStore):
         if policy is None:
             known = ", ".join(sorted(facts.policies)) or "none"
             raise InvalidRequest(f"table={name!r} is not configured; known tables: {known}")
+        self._opened.add(name)
         return AsyncTable(self, name, raw, policy, codec_of(name, values, bad_values))
 
     async def tables(self) -> list[TableFacts]:
@@ -203,9 +205,16 @@ class RemoteStore(TableStore):
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
 
     async def erase_owner(self, owner: Identifier, *, tables: Iterable[str] | None = None) -> Erasure:
-        path = f"/v1/owners/-?owner={quote(owner_bytes(owner), safe='')}"
-        path += "".join(f"&table={name}" for name in checked_tables(tables) or ())
-        erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop")
+        raw = owner_bytes(owner)
+        names = tables_for(owner, tables) or (["*"] if is_numbered(raw) else [])
+        path = f"/v1/owners/-?owner={quote(raw, safe='')}" + "".join(f"&table={name}" for name in names)
+        try:
+            erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop")
+        except InvalidRequest as error:  # a gateway of 0.9 refuses `opened`, so it is sent only where it helps
+            opened = "".join(f"&opened={name}" for name in names if name in self._opened)
+            if not opened or "there is no table" not in error.message:
+                raise
+            erased = await self._call("DELETE", path + opened, types.ErasedOwner, effect="drop")
         for warning in erased.warnings or ():
             logging.getLogger(__name__).warning("%s", warning.message)
         return Erasure(erased.items, erased.kept or {})

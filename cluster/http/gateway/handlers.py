@@ -16,7 +16,7 @@ from ...client.arguments import checked_if_version, checked_limit, item_address,
 from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.idempotency.call_digests import with_digest
-from ...client.owner_erasure import checked_tables, spread_erasures
+from ...client.owner_erasure import checked_tables, is_numbered, needs_tables, spread_erasures
 from ...client.table import unit_of, unless_refused
 from ...client.whole_values import joined_bytes
 from ...errors import (
@@ -111,11 +111,16 @@ async def drop_table(request: Request) -> types.DroppedTable:
 async def erase_owner(request: Request) -> types.ErasedOwner:
     """Delete an owner in all tables, or in each `table`, and keep it out of their restores and consumer groups.
 
-    The token must be for all those tables. Repeating the request is safe, and finishes its work after a failure.
+    An owner that is all digits needs `table`. The token must be for all those tables. Repeating the request is safe,
+    and finishes its work after a failure.
     """
-    tables = checked_tables([name.decode(errors="replace") for name in request.query.table] or None)
+    names = [name.decode(errors="replace") for name in request.query.table]
+    if not names and is_numbered(request.owner):
+        raise needs_tables(request.owner, "name the tables to erase from, or pass `table=*` for all")
+    tables = None if names in ([], ["*"]) else checked_tables(names)
+    opened = {name.decode(errors="replace") for name in request.query.opened}
     async with scan_slot(request.call):
-        found = await scoped.erase_owner(request.store, request.rights, request.owner, tables)
+        found = await scoped.erase_owner(request.store, request.rights, request.owner, tables, opened)
     erased = types.ErasedOwner(dict(found), UNSET if tables is None else found.kept)
     if found and await spread_erasures(request.store):  # the names of the folders are for operators
         erased.warnings = [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)]

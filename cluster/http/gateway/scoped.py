@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
@@ -58,14 +58,16 @@ def _hiding_other_tables(rights: Rights) -> Iterator[None]:
         raise
 
 
-async def erase_owner(store: AsyncStore, rights: Rights, owner: bytes, tables: list[str] | None) -> Erasure:
+async def erase_owner(
+    store: AsyncStore, rights: Rights, owner: bytes, tables: list[str] | None, opened: Container[str] = ()
+) -> Erasure:
     """Erase an owner whom the token may delete. The result names only the token's tables."""
     if tables is None and ALL_TABLES not in rights.tables:
         raise Forbidden(f"{rights.title} is not for all tables, and so can't erase an owner in all: name the tables")
     for table in tables or ():
         rights.require(table, "delete")
     with _hiding_other_tables(rights):
-        found = await owner_erasure.erase_owner(store, owner, tables)
+        found = await owner_erasure.erase_owner(store, owner, tables, opened)
     return Erasure(found, {table: items for table, items in found.kept.items() if rights.has_table(table)})
 
 

@@ -92,7 +92,7 @@ def test_a_restore_leaves_out_an_owner_that_a_program_has_erased(tmp_path, capsy
         posts = store.table("posts")
         posts.put_many([(7, 1, b"x"), (8, 1, b"x")])
         assert run("backup", str(tmp_path / "backups")) == 0
-        assert store.erase_owner(7) == {"posts": 1}
+        assert store.erase_owner(7, tables="all") == {"posts": 1}
         posts.delete_timeline(8)
         run("restore", str(tmp_path / "backups"), "--table", "posts", "--undelete")
         assert (posts.count(7), posts.count(8)) == (0, 1), capsys.readouterr()

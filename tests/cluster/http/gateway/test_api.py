@@ -350,5 +350,9 @@ def test_token_tables_owners_and_dropping(gateway: ServedGateway) -> None:
     assert gateway.tiers.table("u").count("b") == 0
 
 
+def test_an_owner_of_digits_is_erased_only_from_named_tables(gateway: ServedGateway) -> None:
+    assert gateway.request("DELETE", "/v1/owners/4242").error == INVALID
+
+
 def test_digits_that_read_as_a_date_bound_no_deletion(gateway: ServedGateway) -> None:
     assert gateway.request("DELETE", f"{T}/owners/dated/items?since=20240115").error == INVALID
