@@ -16,6 +16,7 @@ from ..cluster.config.yaml_file import ConfigDocument, describe_errors, read_doc
 from ..cluster.connection.local_stores import NAMESPACE
 from ..cluster.errors import ConfigError, InvalidRequest
 from ..cluster.identity.folder_identity import Refused
+from ..cluster.router.state.new_policies import check_sections
 from ..cluster.support.helper_process import working_folder
 
 ConfigLike = Mapping[str, Any] | str | os.PathLike[str]
@@ -69,6 +70,7 @@ def local_config(given: ConfigLike, folder: Path) -> Config:
         if reduce(getattr, key.split("."), config) != fixed:
             place = document.at(tuple(key.split(".")))
             raise ConfigError(f"{place}: {key} is for a cluster: leave it out, or start one with `timetier up`")
+    check_sections(document, config)
     # It has no dashboard, and its nodes have only Unix sockets.
     network = config.network.model_copy(update={"tcp_host": NetworkConfig().tcp_host})
     return config.model_copy(update={"network": network, "dashboard": DashboardConfig()})

@@ -20,6 +20,7 @@ from ..cluster.connection.local_stores import START_S, has_data
 from ..cluster.connection.sink_following import follow_run
 from ..cluster.errors import InvalidRequest, Unavailable
 from ..cluster.router.sink_options import SinkOptions
+from ..cluster.router.state.new_policies import check_changes
 from ..cluster.scripting.clocks import read_clocks
 from ..cluster.scripting.drive import drive
 from ..cluster.status.job_states import ENDED, INTERRUPTED, SUCCEEDED
@@ -113,6 +114,7 @@ class AsyncLocalStore(LocalClient):
         self._check_open()
         if not isinstance(table, str):
             raise InvalidRequest(f"table is a {type(table).__name__}: pass its name")
+        check_changes(policy)
         policy = {key: one.total_seconds() if isinstance(one, timedelta) else one for key, one in policy.items()}
         if wrong := [key for key, one in policy.items() if not isinstance(one, str | int | float | None)]:
             raise InvalidRequest(f"{wrong[0]}={policy[wrong[0]]!r}: pass it as in the configuration")

@@ -16,6 +16,7 @@ from ..version import CLUSTER_VERSION, OLDEST_CLUSTER_VERSION
 from .fields import parse_duration
 from .model import Config
 from .plain_text import Listener
+from .tables import AGES
 
 PLAIN_FINGERPRINTS = Gate(8)  # that of 0.9 includes the former key `sink.rest`
 
@@ -139,7 +140,7 @@ def _with_units(model: Any, plain: Any) -> Any:
         return plain
     fields = type(model).model_fields
     return {
-        name: written_duration(value)
+        name: (written_age if name in AGES else written_duration)(value)
         if value is not None and any(map(_is_duration, (fields[name].annotation, *fields[name].metadata)))
         else _with_units(getattr(model, name), value)
         for name, value in plain.items()
@@ -155,3 +156,9 @@ def written_duration(seconds: float) -> str | float:
         if seconds and seconds % length == 0:
             return f"{int(seconds // length)}{unit}"
     return seconds
+
+
+def written_age(seconds: float) -> str:
+    """Return one of the `AGES` as a new policy takes it: with a unit, and not in minutes."""
+    text = written_duration(seconds)
+    return text if isinstance(text, str) and not text.endswith("m") else f"{seconds!r}".removesuffix(".0") + "s"

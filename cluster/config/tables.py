@@ -12,6 +12,7 @@ To add a policy:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from fractions import Fraction
 from typing import Annotated, Any, Literal
 
@@ -20,11 +21,12 @@ from pydantic import AfterValidator, Field, StrictInt, ValidationInfo, model_val
 from ..keys import MAX_TABLE_BYTES, TABLE_NAME
 from ..placement.topology import TablePolicy
 from ..support.formatting import duration
-from .fields import Duration, Section, added_key
+from .fields import Duration, Section, added_key, parse_duration
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 UNIT_NAMES = {count: name for name, count in _UNITS_PER_SECOND.items()}
 MAX_TABLES = 10_000  # with a policy of their own
+AGES = ("retention", "idle_after")  # the keys in which a duration that is misread deletes items
 _SHORT_WINDOW_S = 3_600
 
 
@@ -71,6 +73,17 @@ class TableConfig(Section):
     max_behind: Duration | None = Field(
         default=None, description="how far in the past the time of a written item may be; null = any"
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _sink_within_retention(cls, values: Any) -> Any:
+        """Give a section without `cold_after` half its retention, if items would not sink within that."""
+        if isinstance(values, dict) and "cold_after" not in values:
+            with suppress(ValueError):  # the field reports it
+                retention_s = parse_duration(values.get("retention"))
+                if 0 < retention_s <= cls.model_fields["cold_after"].default:
+                    return values | {"cold_after": retention_s / 2}
+        return values
 
     @model_validator(mode="after")
     def _check_ages(self) -> TableConfig:
@@ -135,6 +148,21 @@ def policy_fields(policy: TablePolicy) -> dict[str, Any]:
         "max_ahead": policy.max_ahead / each if policy.max_ahead else None,
         "max_behind": policy.max_behind / each if policy.max_behind else None,
     }
+
+
+def unclear_age(key: str, given: object) -> str:
+    """Return what to write in place of `6m` or `90` for one of the `AGES`; "" for any other key or value."""
+    if key not in AGES:
+        return ""
+    try:
+        seconds = parse_duration(given)
+    except ValueError:
+        return ""
+    if not isinstance(given, str):
+        return f"a plain number means seconds: write a unit, such as {given}d for days or {given}s"
+    if given.strip().endswith("m"):
+        return f"m means minutes: write {seconds / 2:.15g}d for months, or {seconds:.15g}s"
+    return ""
 
 
 def check_table_name(name: str) -> str:

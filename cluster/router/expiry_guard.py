@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ..catalog.expiry_counts import Expiring, count_expiring
 from ..catalog.table_listing import table_names
-from ..config.changes import written_duration
+from ..config.changes import written_age
 from ..errors import ConfigError
 from ..scripting.effects import Script
 from ..scripting.view import View
@@ -41,8 +41,7 @@ class SoonerExpiry(NamedTuple):
         return f"timetier tables set {self.table} {' '.join(options)}"
 
     def _written(self) -> dict[str, str]:
-        texts = {key: one if key == "keep_last" else written_duration(one) for key, one in self.limits.items()}
-        return {key: f"{one}s" if isinstance(one, float) else str(one) for key, one in texts.items()}
+        return {key: str(one) if key == "keep_last" else written_age(one) for key, one in self.limits.items()}
 
 
 Confirm = Callable[[Sequence[SoonerExpiry]], None]

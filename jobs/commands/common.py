@@ -195,6 +195,8 @@ class ClusterOptions(NamedTuple):
     def load_config(self, file: Path) -> Config:
         """Read a configuration for this cluster. Raises ConfigError, also if it is that of another store."""
         from ...cluster.config.model import load_config
+        from ...cluster.config.yaml_file import read_document
+        from ...cluster.router.state.new_policies import check_sections
 
         if self.folder_source == DATA_DIR_VARIABLE and self.data_dir is not None and has_data(self.data_dir):
             written = load_config(file)
@@ -204,7 +206,9 @@ class ClusterOptions(NamedTuple):
                     f"{DATA_DIR_VARIABLE} names the store in {self.data_dir}, but {file} the one in {other}: make them "
                     "agree, or choose by --data-dir"
                 )
-        return load_config(file, data_dir=self.data_dir)
+        config = load_config(file, data_dir=self.data_dir)
+        check_sections(read_document(file), config)
+        return config
 
     @property
     def is_local(self) -> bool:

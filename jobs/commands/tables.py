@@ -122,6 +122,9 @@ def set_command(
         raise click.UsageError("--correct-unit needs --timestamp-unit")
     if retention == _NEVER:
         changes["retention"] = None
+    from ...cluster.router.state.new_policies import check_changes
+
+    check_changes(changes)
     cluster.reach()
 
     wanted = None if as_configured else changes

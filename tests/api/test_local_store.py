@@ -99,7 +99,8 @@ class LocalChecked(Checked):
     def _publish_policy(self, table: str) -> None:
         """The run of the sink comes at once, or a later one that is due would lower the horizon unnoticed."""
         assert isinstance(self.store, LocalStore)
-        self.store.set_policy(table, retention=self.model.policy(table).retention / 1_000 or None)
+        retention_ms = self.model.policy(table).retention
+        self.store.set_policy(table, retention=f"{retention_ms / 1_000}s" if retention_ms else None)
         self.sink(table)
 
     def drop_table(self, table: str) -> None:

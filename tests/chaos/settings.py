@@ -34,8 +34,8 @@ SECTIONS: dict[str, dict[str, Any]] = {
     "tables": {
         TABLE: _POLICY,
         PRIVATE: _POLICY,
-        IDLE: {"idle_after": IDLE_AFTER_S},
+        IDLE: {"idle_after": f"{IDLE_AFTER_S}s"},
         SHORT: {**_POLICY, "keep_last": KEEP_LAST},
-        EXPIRING: {**_POLICY, "retention": RETENTION_S},
+        EXPIRING: {**_POLICY, "retention": f"{RETENTION_S}s"},
     },
 }

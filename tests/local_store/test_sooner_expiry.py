@@ -17,7 +17,8 @@ from timetier.jobs.commands.common import run_command
 
 pytestmark = pytest.mark.medium
 
-BASE = {"buckets": 64, "default_table": {"retention": "10y"}, "tables": {"ledger": {}, "empty": {}}}
+KEPT = {"retention": None}
+BASE = {"buckets": 64, "default_table": {"retention": "10y"}, "tables": {"ledger": KEPT, "empty": KEPT}}
 
 
 @pytest.fixture
@@ -37,8 +38,8 @@ def kept(folder):
     ("change", "said"),
     [
         ({"tables": {}}, r"ledger expire sooner \(retention = 10y\): about 2 items would expire"),
-        ({"tables": {"ledger": {"keep_last": 1}}}, r"\(keep_last = 1\): about 1 owner would lose"),
-        ({"tables": {"ledger": {"idle_after": "1d"}}}, r"\(idle_after = 1d\): no item is due yet"),
+        ({"tables": {"ledger": KEPT | {"keep_last": 1}}}, r"\(keep_last = 1\): about 1 owner would lose"),
+        ({"tables": {"ledger": KEPT | {"idle_after": "1d"}}}, r"\(idle_after = 1d\): no item is due yet"),
         ({"default_table": {"retention": "90d"}}, r"unlisted expire sooner \(retention = 90d\)"),
     ],
 )
@@ -54,27 +55,27 @@ def test_a_program_is_refused_until_the_command_that_the_error_names_has_run(fol
     timetier.local(folder, config=config).close()
 
 
-@pytest.mark.parametrize("more", [{}, {"retention": "10y"}])
+@pytest.mark.parametrize("more", [KEPT, {"retention": "10y"}])
 def test_data_is_not_read_in_another_unit(folder, more):
     before = kept(folder)
     with pytest.raises(timetier.ConfigError, match="counts timestamps in us"):
-        timetier.local(folder, config=BASE | {"tables": {"ledger": {}, "unlisted": {"timestamp_unit": "ns", **more}}})
+        timetier.local(folder, config=BASE | {"tables": {"ledger": KEPT, "unlisted": {"timestamp_unit": "ns", **more}}})
     assert kept(folder) == before
 
 
 def test_a_policy_that_was_set_is_guarded_when_an_edit_ends_it(folder):
-    with timetier.local(folder, config=BASE | {"tables": {"ledger": {}, "unlisted": {"retention": "20y"}}}) as store:
+    with timetier.local(folder, config=BASE | {"tables": {"ledger": KEPT, "unlisted": {"retention": "20y"}}}) as store:
         store.set_policy("unlisted", retention=None)
     with pytest.raises(timetier.ConfigError, match="unlisted expire sooner"):
-        timetier.local(folder, config=BASE | {"tables": {"ledger": {}, "unlisted": {"retention": "30y"}}})
+        timetier.local(folder, config=BASE | {"tables": {"ledger": KEPT, "unlisted": {"retention": "30y"}}})
 
 
 def test_tables_without_data_and_longer_limits_pass(folder):
     tables = {
-        "ledger": {"cold_after": "1d"},
-        "empty": {"keep_last": 1},
+        "ledger": KEPT | {"cold_after": "1d"},
+        "empty": KEPT | {"keep_last": 1},
         "new": {"timestamp_unit": "s", "retention": "90d"},
-        "exact": {"timestamp_unit": "ns"},
+        "exact": KEPT | {"timestamp_unit": "ns"},
     }
     with timetier.local(folder, config=BASE | {"tables": tables, "default_table": {"retention": "11y"}}) as store:
         assert (store.table("empty").policy.keep_last, store.table("new").policy.retention) == (1, 90 * 86_400)

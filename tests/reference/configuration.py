@@ -56,6 +56,7 @@ default_table: {}   # allow other tables too, with the default policy
 - An unknown key is an error.
 - A duration is a number with a unit, such as `90s`, `15m`, `36h`, `30d` or `4y`, or a plain number of seconds. A year
   has 365 days, but a [retention](life-of-an-item.md#retention) goes by the calendar. The longest duration is `250y`.
+- A new `retention` or `idle_after` takes neither a plain number nor `m`, which means minutes: write `180d` or `360s`.
 - Sizes are in MiB, unless a key says otherwise.
 - A range such as "1 to 64" means an integer. A key also takes `null` if its description says what that means.
 - A relative path starts at the folder of the configuration file.
@@ -82,7 +83,9 @@ also sets `default_table`, and lists the table `commits` for the sample data.
 The command refuses a change of the last three kinds before it restarts anything. It also refuses another
 `timestamp_unit` for a table that has data."""
 _NOTES = {
-    "tables": "By default no table is listed. Each table has the keys below, as in `tables: {chats: {retention: 1y}}`.",
+    "tables": "By default no table is listed. Each table has the keys below, as in `tables: {chats: {retention: 1y}}`."
+    " It takes none from `default_table`: if that has a `retention`, a new or edited section must name its own, or"
+    " `null`. Without `cold_after`, items with a retention of 30 days or less sink after half of it.",
     "default_table": "The default is `null`. Its keys are those of [`tables`](#tables).",
     "zones": "The default is `null`.",
     "backup": "`every`, `cron` and `time_zone` are as in [`sink`](#sink), with the same defaults.",

@@ -24,7 +24,7 @@ CONFIG = {
     "gateway": {"count": 0},
     "dashboard": {"port": 0},
     "default_table": {"retention": "90d"},
-    "tables": {"ledger": {}},
+    "tables": {"ledger": {"retention": None}},
 }
 WITHOUT_STORE = {"dev", "demo", "map"}  # they take no address
 ARGUMENTS = {
@@ -136,7 +136,8 @@ def test_restart_and_up_count_and_ask_before_a_table_expires_sooner(run, place):
         return status == 1 and "about 1 item would expire" in said and retention() is None
 
     (place / "later.yaml").write_text(json.dumps(CONFIG | {"tables": {}}))
-    (place / "harmless.yaml").write_text(json.dumps(CONFIG | {"tables": {"ledger": {}, "new": {"keep_last": 1}}}))
+    harmless = {"ledger": {"retention": None}, "new": {"keep_last": 1, "retention": None}}
+    (place / "harmless.yaml").write_text(json.dumps(CONFIG | {"tables": harmless}))
     assert asks("restart --config later.yaml --force")
     stop_cluster(NAMESPACE)
     assert asks("up --config later.yaml")
