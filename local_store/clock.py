@@ -1,10 +1,17 @@
-"""The time of a local store, which a test can move forward."""
+"""The time of a local store, which a test can move forward, and the note by which it measures its stops."""
 
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
+from ..cluster.carriers.connection import host_id
+from ..cluster.scripting.clocks import MAX_STEP_US
+from ..cluster.support.durable_file import private_opener
+from ..cluster.support.own_folder import OwnFolder
 from ..cluster.support.system_calls import uptime_s
+
+_BOOT_FILE = "local-store.boot"
 
 HELD_EXPIRY = (
     "the store was closed for more than a day, or the clock has jumped, so retention and idle_after don't count that "
@@ -29,3 +36,36 @@ class Clock:
     def uptime_s(self) -> float:
         """Return the seconds of a clock that only this object can set."""
         return uptime_s() + self.ahead_s
+
+
+class BootNote:
+    """When this machine has booted, by a clock that the store has accepted.
+
+    While the clock still gives that time for that boot, it has moved as far as the uptime, however long the store was
+    closed. A note that is lost or torn only confirms nothing.
+    """
+
+    def __init__(self, folder: OwnFolder, clock: Clock) -> None:
+        self._folder = folder
+        self._clock = clock
+
+    def confirms_clock(self) -> bool:
+        """Return whether the note is of this boot, and the clock has not jumped since."""
+        try:
+            with self._folder.entered() as anchor:
+                boot, booted_us = (anchor / _BOOT_FILE).read_text().split()
+            return boot == host_id() and abs(self._booted_us() - int(booted_us)) <= MAX_STEP_US
+        except (OSError, ValueError):
+            return False
+
+    def write(self) -> None:
+        """Note the present clock, which the store must have accepted."""
+        with (
+            suppress(OSError),
+            self._folder.entered() as anchor,
+            open(anchor / _BOOT_FILE, "w", opener=private_opener) as file,
+        ):
+            file.write(f"{host_id()} {self._booted_us()}\n")
+
+    def _booted_us(self) -> int:
+        return self._clock.wall_us() - int(self._clock.uptime_s() * 1e6)

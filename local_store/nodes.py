@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 from ..cluster.cache.service import CacheService
@@ -24,7 +24,7 @@ from ..cluster.service_options import cache_options, cold_options
 from ..cluster.status.actors import SERVING, SERVING_STATES
 from ..cluster.storage.service import StorageService
 from ..cluster.support.counters import Counters
-from .clock import Clock
+from .clock import BootNote, Clock
 
 STORAGE, CACHE, COLD = NODES = ("storage-0-0", "cache-0-0", "cold-0-0")
 _POLL_S = 0.002
@@ -54,7 +54,8 @@ class _NodeCarrier(DirectCarrier):
 class Nodes:
     """One node of each tier, on the running event loop. `sockets`: the folder for their sockets."""
 
-    def __init__(self, state: RouterState, sockets: Path, clock: Clock) -> None:
+    def __init__(self, state: RouterState, sockets: Path, clock: Clock, boot: BootNote) -> None:
+        self._boot = boot
         self._state = state
         self._sockets = sockets
         self._clock = clock
@@ -84,6 +85,7 @@ class Nodes:
             erase_within_s=config.erase_within,
             wall_us=clock.wall_us,
             uptime_s=clock.uptime_s,
+            is_stop_measured=self._boot.confirms_clock(),
         )
         options = cache_options(config)
         options["disk"] = None  # RocksDB is in this very process, on the same disk
@@ -106,6 +108,14 @@ class Nodes:
         if status["state"] not in SERVING_STATES:
             raise Unavailable(f"the data in {identity.folder} can't be served: {status['reason']}")
         await storage.save_time()
+        await self._note_boot()
+        stack.push_async_callback(self._note_boot)  # the clock may be confirmed meanwhile
+
+    async def _note_boot(self) -> None:
+        with suppress(TimeTierError):
+            reading = await self._services[STORAGE].handle(AskClock())
+            if isinstance(reading, ClockReading) and not reading.jump_us:
+                self._boot.write()
 
     async def confirm_clock(self) -> None:
         """Make the storage node accept its clock."""

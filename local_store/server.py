@@ -34,7 +34,7 @@ from ..cluster.status.sink_runs import StartedRun
 from ..cluster.support.own_folder import OwnFolder
 from ..cluster.support.task_runner import TaskRunner
 from ..cluster.version import CLUSTER_VERSION, describe_forced_upgrade
-from .clock import HELD_EXPIRY, Clock
+from .clock import HELD_EXPIRY, BootNote, Clock
 from .config import local_config
 from .nodes import Nodes
 from .router import LocalRouter
@@ -153,7 +153,7 @@ class LocalServer:
         self.socket = str(socket)
         inherited = self._session.read()
         self._clock.ahead_s += inherited.ahead_s
-        self._nodes = nodes = Nodes(state, socket.parent, self._clock)
+        self._nodes = nodes = Nodes(state, socket.parent, self._clock, BootNote(self._own, self._clock))
         await nodes.start(stack)
         if inherited.ahead_s:  # days that the last host has skipped, and not stored, would look like a long stop
             await nodes.confirm_clock()

@@ -59,16 +59,24 @@ class GroupClock:
     `guards_jumps`: whether any table deletes by time. While none does, a jump forward is only remembered.
     `needs_operator`: no peer's word ends the present jump.
     `is_first`: whether its group is the cluster's first. Any other may be born during a jump.
+    `is_stop_measured`: the machine's uptime confirms the time since the last process, so that no stop is too long.
     """
 
     def __init__(
-        self, replicas: int, wall_us: Callable[[], int], uptime_s: Callable[[], float], *, is_first: bool = True
+        self,
+        replicas: int,
+        wall_us: Callable[[], int],
+        uptime_s: Callable[[], float],
+        *,
+        is_first: bool = True,
+        is_stop_measured: bool = False,
     ) -> None:
         self.own_us = wall_us
         self.guards_jumps = True
         self.needs_operator = False
         self._uptime_s = uptime_s
         self._is_first = is_first
+        self._longest_stop_us = math.inf if is_stop_measured else MAX_DOWNTIME_US
         self._replicas = replicas
         self._majority = majority_of(replicas)
         self._peers: dict[int, _PeerClock] = {}
@@ -210,7 +218,7 @@ class GroupClock:
             return not self.guards_jumps  # it deletes nothing early, and the way back is a jump forward
         self._stop_us = min(self._stop_us, ahead_us)
         self._is_sure |= ahead_us > self._stop_us + MAX_STEP_US  # a stop does not grow while the replica runs
-        return not self._is_sure and ahead_us <= MAX_DOWNTIME_US and self._nobody_objects()
+        return not self._is_sure and ahead_us <= self._longest_stop_us and self._nobody_objects()
 
     def _nobody_objects(self) -> bool:
         """Return whether all peers were heard, and none is sure of another time than the clocks'."""

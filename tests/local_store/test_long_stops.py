@@ -1,0 +1,32 @@
+"""A local store that is opened rarely applies its retention, if the uptime confirms how long it was closed."""
+
+from __future__ import annotations
+
+import warnings
+
+import pytest
+from support.local_stores import local_in_this_process
+from timetier.local_store import clock
+from timetier.local_store.clock import Clock
+
+pytestmark = pytest.mark.medium
+
+WEEK_S = 7 * 86_400
+CONFIG = {"buckets": 64, "tables": {"t": {"retention": "2d", "cold_after": "1d"}}}
+
+
+@pytest.mark.parametrize(("cause", "left"), [("time", 0), ("a jump", 1), ("a reboot", 1)])
+def test_only_the_uptime_of_the_same_boot_confirms_a_week(tmp_path, monkeypatch, cause, left):
+    with local_in_this_process(tmp_path, CONFIG) as store:
+        store.table("t").append("ann", b"x")
+    wall_s, wall_us, uptime_s = Clock.wall_s, Clock.wall_us, Clock.uptime_s
+    monkeypatch.setattr(Clock, "wall_s", lambda one: wall_s(one) + WEEK_S)
+    monkeypatch.setattr(Clock, "wall_us", lambda one: wall_us(one) + WEEK_S * 10**6)
+    if cause != "a jump":
+        monkeypatch.setattr(Clock, "uptime_s", lambda one: uptime_s(one) + WEEK_S)
+    if cause == "a reboot":
+        monkeypatch.setattr(clock, "host_id", lambda: "another")
+    for _ in range(2):  # opening it confirms nothing for the next time
+        with local_in_this_process(tmp_path) as store, warnings.catch_warnings(action="ignore"):
+            store.sink()
+            assert store.table("t").count("ann") == left
