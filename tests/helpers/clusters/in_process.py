@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,6 +20,7 @@ from timetier.cluster.cold.service import ColdService
 from timetier.cluster.cold_placement import ColdPlacement, ObjectPrefix
 from timetier.cluster.config.defaults import ERASE_WITHIN_S
 from timetier.cluster.config.model import StorageConfig
+from timetier.cluster.errors import Unavailable
 from timetier.cluster.identity.folder_identity import FolderGone, Identity, open_identity
 from timetier.cluster.messages import AskChosen, ChosenList
 from timetier.cluster.object_stores.store import ObjectStore
@@ -30,6 +32,7 @@ from timetier.cluster.support.counters import Counters
 Node = StorageService | ColdService | ObjectColdService | CacheService
 PREFIX = ObjectPrefix("memory://history/test")  # no client opens it: datasets would ask a real cloud for s3://
 _COMPACTION = "a compaction"
+_EVICTION_S = 0.3
 
 
 def in_object_store(topology: Topology, prefix: ObjectPrefix = PREFIX) -> Topology:
@@ -204,6 +207,15 @@ class InProcessCluster:
             return await self._replicas_agree() and not at_work()  # in this order: an entry may bring chores
 
         await wait_for(is_quiet, "the end of background work", state=lambda: at_work() or "the replicas differ")
+
+    async def let_evict(self) -> None:
+        """After a sink: `quiesce`, as far as steady writes or absent replicas allow.
+
+        Virtual time hardly passes in a test's next steps, so they would still find the sunk rows in the storage tier.
+        """
+        with suppress(TimeoutError, Unavailable):
+            async with asyncio.timeout(_EVICTION_S):
+                await self.quiesce()
 
     async def _replicas_agree(self) -> bool:
         lists: dict[int, object] = {}  # by group

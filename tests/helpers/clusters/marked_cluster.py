@@ -72,6 +72,7 @@ class MarkedCluster(ScriptedCluster):
             await self.quiesce()
             rows -= (await self.run(START_S, tables, CutOffs(1_000, 1 << 62), **options)).rows
             if rows <= 0:
+                await self.let_evict()
                 return
         raise AssertionError(f"{rows} rows do not sink")
 

@@ -162,11 +162,12 @@ class ScriptedCluster(InProcessCluster):
         return found
 
     async def sink(self, table: str, before: int, run: str, *, now_us: int = 0) -> SinkReport:
-        """Run the sink by event time."""
+        """Run the sink by event time, and let the replicas evict."""
         cut_offs = CutOffs(before, 1 << 62)
         task = TableSink(table.encode(), self.topology.tables[table], cut_offs)
         report = await drive(sink(self.view, [task], run=run, now_us=now_us, settings=SINK), self.client)
         assert report.errors == [], report.errors
+        await self.let_evict()
         return report
 
     async def verify(self) -> VerifyReport:

@@ -64,13 +64,14 @@ class OpenTiers:
         settings: SinkSettings = SMALL_BLOCKS,
         may_fail: bool = False,
     ) -> SinkReport:
-        """Sink what is older than `before`, by event time alone."""
+        """Sink what is older than `before`, by event time alone, and let the replicas evict."""
         self.runs += 1
         policy = self.view.routing.policy(table)
         task = TableSink(table.encode(), policy, chosen_cut_offs(policy, 0, before=before, by_event_time=True))
         script = sink(self.view, [task], run=f"run-{self.runs:04d}", now_us=now_us, settings=settings)
         report = await drive(script, self.storage.client)
         assert may_fail or report.errors == [], report.errors
+        await self.storage.let_evict()
         return report
 
     def files(self, replica: int = 0) -> list[Path]:

@@ -65,6 +65,7 @@ class ThreeTiers:
         report = await drive(script, self.storage.client)
         assert report.errors == [], report.errors
         assert report.skipped_timelines == 0
+        await self.storage.let_evict()
         return report
 
     def evicted(self) -> int:
