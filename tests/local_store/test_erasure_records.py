@@ -204,8 +204,10 @@ def test_a_drill_with_backups_in_productions_folder_binds_nothing_before_product
         run("backup b --name first", "production")
         tag = cluster_tag(decode_manifest(Path("b/first", MANIFEST).read_bytes(), "first").cluster_id)
         run("restore b", "drill")
-        restored_us = time.time_ns() // 1_000
         run("backup b --name of-the-drill", "drill")
+        # Not the present time: production may have answered the restore before that has returned.
+        of_the_drill = decode_manifest(Path("b/of-the-drill", MANIFEST).read_bytes(), "of-the-drill").cluster_id
+        restored_us = erasure_files.read_origins(Target.of("b"), cluster_tag(of_the_drill))[0].restored_us
         drill.erase_owner("erin")
         until(signs_of_life)
         before = looks[tag]
