@@ -68,7 +68,16 @@ class OutcomeUnknown(TimeTierError):
 
 
 class Rejected(TimeTierError):
-    """The request can't succeed as it is."""
+    """The request can't succeed as it is.
+
+    If the time of one item is the reason, `owner` (text if it is UTF-8), `timestamp` and `id` name that item, and
+    `index` is its place in a call of many. Otherwise they are None.
+    """
+
+    owner: str | bytes | None = None
+    timestamp: int | None = None
+    id: bytes | None = None
+    index: int | None = None
 
 
 class VersionConflict(Rejected):
@@ -126,9 +135,10 @@ class ConfigError(Rejected):
 class WriteManyError(TimeTierError):
     """Some items of a bulk write failed. The others stay written.
 
-    `results`: per item, in the order of the call, its version or its error. All items of one timeline share one
-    outcome. Items that are `Unavailable` can be sent again as they are; read before you retry an `OutcomeUnknown`
-    one; a `Rejected` one has to be changed.
+    `results`: per item, in the order of the call, its version or its error. All items of one timeline are written, or
+    none. Items that are `Unavailable` can be sent again as they are; read before you retry an `OutcomeUnknown` one. A
+    timeline that is `Rejected` has to be changed: see `bad_items`. If all results are `InvalidRequest`, or all are
+    `Forbidden`, this error is one too.
     """
 
     results: Sequence[int | TimeTierError] = ()
@@ -144,8 +154,18 @@ class WriteManyError(TimeTierError):
         kinds = Counter(type(error).__name__ for error in failed)
         counts = ", ".join(f"{count} {kind}" for kind, count in kinds.most_common())
         fate = "were not confirmed" if OutcomeUnknown.__name__ in kinds else "were not written"
-        message = f"{len(failed)} of {len(results)} items {fate}: {counts} (first: {failed[0]})"
-        return cls(message, results=list(results))
+        first = failed[0]
+        where = "" if first.fields.get("index") is None else f"item {first.fields['index']}: "
+        message = f"{len(failed)} of {len(results)} items {fate}: {counts} (first: {where}{first})"
+        if len(failed) == len(results) and len(kinds) == 1 and (kind := _OF_ALL_ITEMS.get(type(first))):
+            item = {name: value for name, value in first.fields.items() if name in Rejected._defaults}
+            return kind(message, results=list(results), **item)
+        return WriteManyError(message, results=list(results))
+
+    @property
+    def bad_items(self) -> dict[int, Rejected]:
+        """The errors of the items that are at fault themselves, by index. Send the rest of their timelines again."""
+        return {at: one for at, one in enumerate(self.results) if isinstance(one, Rejected) and one.index == at}
 
     @property
     def written(self) -> int:
@@ -166,6 +186,17 @@ class WriteManyError(TimeTierError):
     def rejected(self) -> int:
         """Number of items that can't be written as they are."""
         return sum(isinstance(result, Rejected) for result in self.results)
+
+
+class InvalidItems(InvalidRequest, WriteManyError):
+    """Nothing was written. A caller must not need other code for a bad item because it happens to come alone."""
+
+
+class ForbiddenItems(Forbidden, WriteManyError):
+    """Like `InvalidItems`."""
+
+
+_OF_ALL_ITEMS: dict[type, type[WriteManyError]] = {InvalidRequest: InvalidItems, Forbidden: ForbiddenItems}
 
 
 class Corrupt(TimeTierError):

@@ -24,6 +24,7 @@ from ..keys import (
     MAX_VALUE_BYTES,
     MIN_ITEM_KEY_BYTES,
     MIN_TIMESTAMP,
+    NO_ID,
     TEXT_OR_BYTES,
     Identifier,
     check_id,
@@ -39,8 +40,9 @@ from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import chunks_at
 from ..timelines.times import MICROSECONDS, Time, checked_timestamp
 from ..transport.columns import item_columns, put_columns, timeline_keys_of
+from ..transport.item_refusals import named, refusal_of_request
 from ..transport.read_requests import ReadQueries
-from ..transport.table_unit import TableUnit, are_plain
+from ..transport.table_unit import TO_COPY, TableUnit, are_plain
 from ..transport.write_requests import REQUEST_BYTES, PlainPuts, WriteRequest
 from .bounds import Place, lacks_id, time_and_id
 from .types import AddressLike, Appended, AppendLike, ItemAddress, Put, PutLike, in_put_order
@@ -56,13 +58,15 @@ _value_of = operator.itemgetter(2)
 class GroupedWrites(NamedTuple):
     """Writes of many items: one atomic request per timeline, and for each item the index of its request.
 
-    `span`: least and greatest timestamp, if they are known. `refusal`: of the first bare number in another unit.
+    `keys`: of each item. `refusals`: by the index of a request, the error for its bare numbers in another unit.
+    `span`: least and greatest timestamp, if they are known.
     """
 
     requests: Sequence[WriteRequest]
     places: list[int]
+    keys: list[bytes]
+    refusals: dict[int, Rejected]
     span: tuple[int, int] | None = None
-    refusal: Rejected | None = None
 
     def conditional(self, if_version: int) -> list[WriteRequest]:
         """Return the request, if any, with a condition on the version. Raises InvalidRequest if there are several."""
@@ -84,7 +88,7 @@ def checked_key(timestamp: Place, item_id: Identifier, per_second: int) -> bytes
     if type(timestamp) is not int or not MIN_TIMESTAMP <= timestamp <= MAX_TIMESTAMP:
         timestamp, item_id = time_and_id(timestamp, item_id)
         timestamp = checked_timestamp(timestamp, per_second)
-    if type(item_id) is not bytes or item_id:
+    if item_id is not NO_ID and (type(item_id) is not bytes or item_id):
         item_id = check_id(item_id)
         if len(item_id) == MAX_ID_BYTES and chunks_at(timestamp, item_id):
             raise InvalidRequest(
@@ -193,7 +197,8 @@ def append_requests(table: bytes, buckets: int, unit: TableUnit, items: Iterable
         try:
             owner, value, *rest = _parts(item, 3)
             (timestamp,) = rest or (None,)
-            grouping.add(owner, append_time(timestamp, unit.per_second), check_value(value), timestamp)
+            key = append_time(timestamp, unit.per_second)
+            grouping.add(owner, key, check_value(value), unit.refusal("timestamp", timestamp, ""))
         except (TypeError, ValueError):
             wanted = "pass (owner, value) or (owner, value, timestamp)"
             raise grouping.with_position(InvalidRequest(f"{_short_repr(item)}: {wanted}")) from None
@@ -243,13 +248,13 @@ def put_requests(
         try:
             if type(item) is tuple and len(item) == 3:
                 owner, timestamp, value = item
-                key = checked_key(timestamp, b"", per_second)
+                key, refusal = checked_key(timestamp, b"", per_second), unit.refusal("timestamp", timestamp, TO_COPY)
             else:
                 owner, timestamp, value, item_id = item if type(item) is Put else Put(*_parts(in_put_order(item), 4))
-                key = checked_key(timestamp, item_id, per_second)
+                key, refusal = checked_key(timestamp, item_id, per_second), unit.put_refusal(timestamp, item_id)
             if type(value) is not bytes or len(value) > MAX_VALUE_BYTES:
                 value = check_value(value)
-            grouping.add(owner, key, value, timestamp)
+            grouping.add(owner, key, value, refusal)
         except TypeError:
             raise grouping.with_position(
                 InvalidRequest(f"{_short_repr(item)}: pass Put(owner, timestamp, value, id=b'')")
@@ -295,7 +300,7 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any], unit: TableUnit) -
         return None
     if not are_plain(*span, unit.per_second) and any(unit.refusal("timestamp", item[1]) for item in items):
         return None
-    return GroupedWrites(PlainPuts(timelines, keys, values, size, unit=unit), list(range(count)), span)
+    return GroupedWrites(PlainPuts(timelines, keys, values, size, unit=unit), list(range(count)), keys, {}, span)
 
 
 def delete_requests(
@@ -308,7 +313,7 @@ def delete_requests(
         owner, timestamp, item_id = _unpack(len(grouping.places), address, None)
         try:
             key = checked_key(timestamp, b"" if item_id is None else item_id, unit.per_second)
-            grouping.add(owner, key, b"", timestamp if item_id is None else None)
+            grouping.add(owner, key, b"", unit.refusal("timestamp", timestamp) if item_id is None else None)
         except Rejected as error:
             raise grouping.with_position(error) from None
         if lacks_id(timestamp, item_id):
@@ -419,12 +424,11 @@ class _Grouping:
         self._several: dict[int, dict[bytes, bytes]] = {}  # items of the timelines that have more than one
         self._size_bytes = 0
         self._unit = unit
-        self._refusal: Rejected | None = None
+        self._keys: list[bytes] = []
+        self._refusals: dict[int, list[Rejected]] = {}
 
-    def add(self, owner: Identifier, key: bytes, value: bytes, given: Any) -> None:
-        """Add a mutation, whose time was `given`. Raises InvalidRequest or TooLarge, for the owner or the call."""
-        if self._refusal is None and (refusal := self._unit.refusal("timestamp", given)) is not None:
-            self._refusal = self.with_position(refusal)
+    def add(self, owner: Identifier, key: bytes, value: bytes, refusal: Rejected | None) -> None:
+        """Add a mutation, and the `refusal` of its time. Raises InvalidRequest or TooLarge, for owner or call."""
         count = len(self.places)
         if count >= MAX_BATCH_ITEMS:
             _check_count(count + 1)
@@ -442,6 +446,9 @@ class _Grouping:
                 limit=MAX_CALL_BYTES,
             )
         self.places.append(place)
+        self._keys.append(key)
+        if refusal is not None:
+            self._refusals.setdefault(place, []).append(named(refusal, owner_bytes(owner), *split_item_key(key)))
         if place == len(self._requests):
             size += REQUEST_BYTES + len(timeline)
             self._requests.append(
@@ -469,7 +476,8 @@ class _Grouping:
             request = self._requests[place]
             request.kinds = self._kind * len(column)
             request.keys, request.values = [*column], [*column.values()]
-        return GroupedWrites(self._requests, self.places, refusal=self._refusal)
+        refusals = {place: refusal_of_request(errors) for place, errors in self._refusals.items()}
+        return GroupedWrites(self._requests, self.places, self._keys, refusals)
 
 
 class _AppendGrouping(_Grouping):

@@ -1,8 +1,9 @@
 """Deletions by a time alone, whose caller has left out the id.
 
-They mean the item with the empty id. If their instant has only other items, such as appended ones, the caller has
-most likely meant one of those, and would take it for deleted. So the call is refused. Only a strong read can tell, as
-the items may be cold or expired. Whoever talks to the nodes makes it before the write: a direct client, or the gateway.
+They mean the item with the empty id. If their instant has items with an id, such as appended ones, the caller may have
+meant one of those, and would take it for deleted. So the deletion is refused, whether or not the item with the empty id
+is there: else its repetition would be refused after it has succeeded. Only a strong read can tell, as the items may be
+cold or expired. Whoever talks to the nodes makes it before the write: a direct client, or the gateway.
 
 Most timelines have no ids at all. So a call with many keys first counts the items with an id around them, in bulk.
 
@@ -17,14 +18,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import itemgetter
 
-from msgspec.structs import replace
-
-from ..errors import Corrupt, InvalidRequest, TimeTierError, Unavailable
+from ..errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
 from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, split_item_key, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, WIPE, WITH_IDS, SpanPart
 from ..timelines.deleted_spans import span_of
 from ..transport.batch import describe_timeline
-from ..transport.keyed_writes import IdempotencyKey, Outcomes
+from ..transport.item_refusals import named_by_key, refusal_of_request
 from ..transport.pages import Page
 from ..transport.read_requests import SEND_AGAIN
 from ..transport.spans import PartRequest, TimelineSpan
@@ -32,7 +31,6 @@ from ..transport.write_requests import WriteRequest
 
 ReadSpan = Callable[[TimelineSpan, int], Awaitable[Page]]
 ReadParts = Callable[[list[PartRequest]], Awaitable[list[SpanPart | TimeTierError]]]
-WriteAll = Callable[[Sequence[WriteRequest], IdempotencyKey | None], Awaitable[Outcomes]]
 Errors = dict[int, TimeTierError]
 """By the index of a request."""
 _Asked = tuple[int, bytes]  # the index of a request, and one of its keys
@@ -44,49 +42,14 @@ _WAITED_S = 0.5
 _INSTANT_BYTES = 8
 
 
-async def check_bare_deletions(
-    read: ReadSpan,
-    count: ReadParts,
-    write: WriteAll,
-    requests: Sequence[WriteRequest],
-    key: IdempotencyKey | None,
-) -> Errors:
-    """Raise InvalidRequest if a deletion of a call would miss, unless an earlier attempt with its key was applied.
-
-    Return the errors of the requests that could not be checked. These must not be applied: see `write_checked`.
-    """
-    if key is not None and key.refusal is not None:
-        return {}
+async def check_bare_deletions(read: ReadSpan, count: ReadParts, requests: Sequence[WriteRequest]) -> Errors:
+    """Return the errors of the requests that are refused, or could not be checked. These must not be applied."""
     asked = [(index, one) for index, request in enumerate(requests) for one in _doubtful_keys(request)]
     has_waited = False
     if len(asked) >= _FEW_KEYS:
         asked, has_waited = await _near_ids(count, requests, asked)
-    missing, unread = await _read_all(read, requests, asked, has_waited)
-    refusals: Sequence[int | TimeTierError] = list(missing.values())
-    if missing and key is not None:
-        # An earlier attempt may have deleted the item. These copies only ask for its answer.
-        outcomes = await write([replace(one) for one in requests], key.with_(refusal=refusals[0]))
-        refusals = [outcomes[index] for index in missing]
-    for refusal in refusals:
-        if isinstance(refusal, TimeTierError):
-            raise refusal
-    return unread if key is None else {index: key.error_for(error) for index, error in unread.items()}
-
-
-async def write_checked(
-    write: WriteAll, requests: Sequence[WriteRequest], key: IdempotencyKey | None, unread: Errors
-) -> Outcomes:
-    """Write the requests that are not `unread`, since timelines fail independently. Return all outcomes."""
-    checked = [index for index in range(len(requests)) if index not in unread]
-    outcomes: dict[int, int | TimeTierError] = dict(unread)
-    if checked and key is None:
-        outcomes.update(zip(checked, await write([requests[index] for index in checked], None), strict=True))
-    elif checked:  # all attempts must have the same requests
-        for index in unread:
-            requests[index].only_replays = True
-        answers = enumerate(await write(requests, key))
-        outcomes.update((index, one) for index, one in answers if index not in unread or isinstance(one, int))
-    return [outcomes[index] for index in range(len(requests))]
+    refused, unread = await _read_all(read, requests, asked, has_waited)
+    return unread | {index: refusal_of_request(errors) for index, errors in refused.items()}
 
 
 async def _near_ids(
@@ -131,28 +94,28 @@ def _end_of_instant(key: bytes) -> bytes:
 
 async def _read_all(
     read: ReadSpan, requests: Sequence[WriteRequest], asked: list[_Asked], has_waited: bool
-) -> tuple[Errors, Errors]:
-    """Return the refusals of requests with a deletion that would miss, and the errors of those that can't be read."""
-    missing: Errors = {}
+) -> tuple[dict[int, list[Rejected]], Errors]:
+    """Return by request the refusals of its deletions, and the errors of the requests that can't be read."""
+    refused: dict[int, list[Rejected]] = {}
     unread: Errors = {}
     now = asyncio.get_running_loop().time
     for start in range(0, len(asked), _READS_AT_ONCE):
         part, began = [one for one in asked[start : start + _READS_AT_ONCE] if one[0] not in unread], now()
-        found = await asyncio.gather(*[_misses(read, requests[at], key) for at, key in part], return_exceptions=True)
+        found = await asyncio.gather(*[_has_ids(read, requests[at], key) for at, key in part], return_exceptions=True)
         failure = None
-        for (index, key), misses in zip(part, found, strict=True):
-            if isinstance(misses, Unavailable | Corrupt):
-                unread[index] = failure = misses
-            elif isinstance(misses, BaseException):
-                raise misses
-            elif misses and index not in missing:
-                missing[index] = _refusal(requests[index].timeline, key)
+        for (index, key), has_ids in zip(part, found, strict=True):
+            if isinstance(has_ids, Unavailable | Corrupt):
+                unread[index] = failure = has_ids
+            elif isinstance(has_ids, BaseException):
+                raise has_ids
+            elif has_ids:
+                refused.setdefault(index, []).append(_refusal(requests[index].timeline, key))
         # Reads of a group that is known to be down fail at once. Otherwise each part would wait for its time-out.
         if failure is not None and now() - began > _WAITED_S:
             if has_waited:
-                return missing, {index: failure for index, _ in asked[start + _READS_AT_ONCE :]} | unread
+                return refused, {index: failure for index, _ in asked[start + _READS_AT_ONCE :]} | unread
             has_waited = True
-    return missing, unread
+    return refused, unread
 
 
 def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:
@@ -176,20 +139,18 @@ def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:
             yield key
 
 
-async def _misses(read: ReadSpan, request: WriteRequest, key: bytes) -> bool:
-    """Return whether the instant of a key has items, but not that one."""
-    end = _end_of_instant(key)
-    if not (await read(TimelineSpan(request.timeline, key + b"\0", end, True), 1)).items:
-        return False  # nearly always, and no value was sent
-    page = await read(TimelineSpan(request.timeline, key[:_INSTANT_BYTES], end, True), 1)
+async def _has_ids(read: ReadSpan, request: WriteRequest, key: bytes) -> bool:
+    """Return whether the instant of a key has items with an id."""
+    page = await read(TimelineSpan(request.timeline, key + b"\0", _end_of_instant(key), True), 1)
     # A conflict tells more, since it may be the call's own earlier attempt.
-    return bool(page.items and page.items[0].id) and request.if_version in (-1, page.version)
+    return bool(page.items) and request.if_version in (-1, page.version)
 
 
-def _refusal(timeline: bytes, key: bytes) -> InvalidRequest:
-    """The error names no id, since a token may have the right to delete, and not to read."""
-    return InvalidRequest(
-        f"{describe_timeline(timeline)} has only items with an id at timestamp={split_item_key(key)[0]}, so deleting "
-        "by that time alone would leave them: pass the item or its id. An empty id means the item that has none",
+def _refusal(timeline: bytes, key: bytes) -> Rejected:
+    """The error names no stored id, since a token may have the right to delete, and not to read."""
+    error = InvalidRequest(
+        f"{describe_timeline(timeline)} has items with an id at timestamp={split_item_key(key)[0]}, and deleting by "
+        'that time alone would leave them: pass the item or its id, or id="" for the item that has none',
         reason="no id",
     )
+    return named_by_key(error, timeline, key)

@@ -6,12 +6,13 @@ from collections.abc import Iterable
 from typing import Any, Generic, Literal, NamedTuple, Self, cast
 
 from ..errors import InvalidRequest, Rejected, TooLarge
-from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, Identifier, check_value
+from ..keys import MAX_BATCH_ITEMS, MAX_CALL_BYTES, NO_ID, Identifier, check_value
 from ..messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ..support.public_names import public
 from ..timelines.deleted_spans import MAX_BATCH_SPANS, span_key
 from ..timelines.packed_items import V
 from ..timelines.times import Time
+from ..transport.item_refusals import named_by_key
 from ..transport.table_unit import TableUnit
 from ..transport.write_requests import WriteRequest
 from .arguments import append_time, checked_key
@@ -56,7 +57,7 @@ class Batch(Generic[V]):
     def __len__(self) -> int:
         return len(self.operations)
 
-    def put(self, timestamp: Place, value: V, *, id: Identifier = b"") -> Self:
+    def put(self, timestamp: Place, value: V, *, id: Identifier = NO_ID) -> Self:
         """Write one item, as `Table.put` does."""
         return self._add(Operation("put", timestamp, value, id))
 
@@ -114,12 +115,17 @@ def batch_request(timeline: bytes, batch: Batch[Any], if_version: int, unit: Tab
     return WriteRequest(timeline, bytes(kinds), keys, values, if_version, unit=unit, without_id=without_id)
 
 
-def batch_refusal(batch: Batch[Any], unit: TableUnit) -> Rejected | None:
+def batch_refusal(timeline: bytes, batch: Batch[Any], unit: TableUnit) -> Rejected | None:
     """Return the error for the first item of a valid batch whose time is a bare number in another unit."""
-    for position, operation in enumerate(batch.operations):
-        is_position = operation.kind == "delete" and operation.id is not None
-        if not is_position and (refusal := unit.refusal("timestamp", operation.timestamp)) is not None:
-            return _with_position(position, refusal)
+    for position, one in enumerate(batch.operations):
+        if one.kind == "put":
+            refusal = unit.put_refusal(one.timestamp, one.id)
+        elif one.kind == "append":
+            refusal = unit.refusal("timestamp", one.timestamp, "")
+        else:
+            refusal = unit.refusal("timestamp", one.timestamp) if one.id is None else None
+        if refusal is not None and (mutation := _mutation(one, unit)) is not None:
+            return _with_position(position, named_by_key(refusal, timeline, mutation[1]))
     return None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Generic, NamedTuple
 
-from ..keys import Identifier
+from ..keys import NO_ID, Identifier
 from ..support.public_names import public
 from ..timelines.packed_items import V
 from ..timelines.times import Time
@@ -24,7 +24,11 @@ class Put(NamedTuple, Generic[V]):
     owner: Identifier
     timestamp: Place
     value: V
-    id: Identifier = b""
+    id: Identifier = NO_ID
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave out an id that was left out: other releases don't know its class."""
+        return type(self), self[:3] if self.id is NO_ID else self[:]
 
 
 def in_put_order(item: Any) -> Any:

@@ -6,7 +6,7 @@ import msgspec
 
 from ..cold_placement import ColdPlacement, ObjectPrefix, lowest_free, name_of
 from ..errors import InvalidRequest
-from ..keys import MIN_TIMESTAMP, digest_seed, is_internal, is_parts_table, main_table
+from ..keys import MAX_TIMESTAMP, MIN_TIMESTAMP, digest_seed, is_internal, is_parts_table, main_table
 from ..node_names import node_name
 from ..support.calendar_years import YEAR_S, years_before
 from ..version import FIRST_CLUSTER_VERSION
@@ -64,6 +64,12 @@ class TablePolicy(msgspec.Struct, frozen=True):
         now = now_us * self.per_second // 1_000_000
         years, rest = divmod(self.retention, YEAR_S * self.per_second)
         return max(MIN_TIMESTAMP, now - self.retention if rest else years_before(now, years, self.per_second))
+
+    def time_bounds(self, now_us: int) -> tuple[int, int]:
+        """Return the earliest and the latest timestamp that `max_behind` and `max_ahead` allow."""
+        now = now_us * self.per_second // 1_000_000
+        earliest = now - self.max_behind if self.max_behind else MIN_TIMESTAMP
+        return earliest, now + self.max_ahead if self.max_ahead else MAX_TIMESTAMP
 
     def for_parts(self) -> TablePolicy:
         """Return the policy of the internal table that holds the parts of this table's large values.

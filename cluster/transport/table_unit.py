@@ -5,7 +5,8 @@ takes all items or none. The years 2001 to 2099 have a separate range of numbers
 of another unit is a mistake. Small numbers, from programs that count 1, 2, 3, are in none of the ranges.
 
 The rule is for bare numbers only. Dates say what they mean, and so do items and positions, by which whatever is stored
-can be read, copied and deleted. So it is applied where a caller's arguments are read, and not by the replicas.
+can be read, copied and deleted. So it is applied where a caller's arguments are read, and not by the replicas. A number
+with an id is a position. For a put that takes the id as the store returns it, as bytes: new items have ids too.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 
 from ..errors import InvalidRequest
 from ..placement.topology import TablePolicy
-from ..support.iso_times import EXAMPLES
+from ..support.iso_times import EXAMPLES, NS_PER_SECOND
 from ..timelines.times import is_digits, reads_as_date
 
 _FIRST_S, _END_S = 978_307_200, 4_102_444_800  # 2001 and 2100
@@ -26,6 +27,10 @@ _UNITS = {1: "seconds", 1_000: "milliseconds", 1_000_000: "microseconds", 1_000_
 _EDGES = [edge_s * unit for unit in _UNITS for edge_s in (_FIRST_S, _END_S)]
 _BETWEEN_EDGES = [None, *(one for unit in _UNITS for one in (unit, None))]
 _YEAR_S = 31_556_952
+_LAST_ISO_S = 250_000_000_000
+
+TO_COPY = "To copy an item that is stored with this timestamp, pass the item, or its id as bytes (b'' if it has none)"
+TO_NAME = "To name an item that is stored with this timestamp, pass the item, or (timestamp, id)"
 
 
 class TablePolicies(Protocol):
@@ -53,8 +58,11 @@ class TableUnit(NamedTuple):
         """The same unit, for numbers that are known to be in it."""
         return TableUnit(self.table, self.per_second)
 
-    def refusal(self, name: str, given: Any) -> InvalidRequest | None:
-        """Return the error if a valid argument is a bare number in another unit. `name`: of the argument or option."""
+    def refusal(self, name: str, given: Any, advice: str = TO_NAME) -> InvalidRequest | None:
+        """Return the error if a valid argument is a bare number in another unit. `name`: of the argument or option.
+
+        `advice`: how else the call takes this timestamp; "" if it does not.
+        """
         if given is None or not self.is_checked:
             return None
         if type(given) is not int:
@@ -65,7 +73,11 @@ class TableUnit(NamedTuple):
             else:
                 return None
         meant = other_unit(given, self.per_second)
-        return None if meant is None else self._error(name, given, meant)
+        return None if meant is None else self._error(name, given, meant, advice)
+
+    def put_refusal(self, given: Any, item_id: Any) -> InvalidRequest | None:
+        """Return the `refusal` for the time of a put, unless its id, as the caller gave it, makes it a copy."""
+        return None if type(item_id) is bytes else self.refusal("timestamp", given, TO_COPY)
 
     def check(self, name: str, given: Any) -> None:
         """Raise the `refusal`, if there is one."""
@@ -78,19 +90,31 @@ class TableUnit(NamedTuple):
             if self.is_checked and isinstance(given, Integral) and is_compact_date(int(given), self.per_second):
                 raise InvalidRequest(
                     f"{name}={given} reads as a date, but as a timestamp it is {_date(int(given) / self.per_second)} "
-                    f"in table {self.table!r}: pass an ISO date such as {EXAMPLES}. If the table's timestamps are no "
-                    f"times, run `timetier tables set {self.table} --timestamps numbers`"
+                    f"in table {self.table!r}: pass an ISO date such as {EXAMPLES}. "
+                    + self._if_meant(int(given), TO_NAME),
+                    advice=TO_NAME,
                 )
 
-    def _error(self, name: str, number: int, meant: int) -> InvalidRequest:
+    def _error(self, name: str, number: int, meant: int, advice: str) -> InvalidRequest:
         own = self.per_second
         return InvalidRequest(
             f"{name}={number} is {_date(number / own)} in table {self.table!r}, which counts {_UNITS[own]}. If it is "
-            f"in {_UNITS[meant]} ({_date(number / meant)}), pass {number * own // meant}, or a date. To name an item "
-            "that is stored with this timestamp, pass its id too, or the item. If the table's timestamps are no "
-            f"times, run `timetier tables set {self.table} --timestamps numbers`",
+            f"in {_UNITS[meant]} ({_date(number / meant)}), pass {number * own // meant}, or a date. "
+            + self._if_meant(number, advice),
             reason="other unit",
+            advice=advice,
         )
+
+    def _if_meant(self, number: int, advice: str) -> str:
+        """Return what to do about a number that is refused, but is no mistake."""
+        seconds, rest = divmod(number, self.per_second)
+        sentences = [advice] if advice else []
+        if seconds < _LAST_ISO_S:
+            fraction = f".{rest * NS_PER_SECOND // self.per_second:09}".rstrip(".0")
+            time = f"{datetime(1970, 1, 1) + timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%S}{fraction}Z"
+            sentences.insert(0, f"If you do mean that time, pass {time!r}")
+        setting = f"timetier tables set {self.table} --timestamps numbers"
+        return ". ".join([*sentences, f"If the table's timestamps are no times, run `{setting}`"])
 
 
 def changed_unit(table: str, per_second: int) -> InvalidRequest:
@@ -119,6 +143,6 @@ def are_plain(least: int, greatest: int, own: int) -> bool:
 
 def _date(seconds: float) -> str:
     """Return the date of a time since 1970, the year alone if it is beyond what Python's dates reach."""
-    if seconds < 250_000_000_000:
+    if seconds < _LAST_ISO_S:
         return str((datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)).date())
     return f"the year {1970 + int(seconds / _YEAR_S):_}"

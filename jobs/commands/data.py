@@ -63,12 +63,12 @@ def put(
     """
     if (value is None) == (source is None):
         raise click.UsageError("pass the value either as VALUE or by --file")
-    from ...cluster.keys import MAX_LARGE_VALUE_BYTES
+    from ...cluster.keys import MAX_LARGE_VALUE_BYTES, PlainId
 
     data = os.fsencode(value) if value is not None else source.read(MAX_LARGE_VALUE_BYTES + 1) if source else b""
     with cluster.open() as store:
         version = store.table(table).put(
-            os.fsencode(owner), timestamp, data, id=os.fsencode(item_id), if_version=if_version
+            os.fsencode(owner), timestamp, data, id=PlainId(os.fsencode(item_id)), if_version=if_version
         )
     show({"version": version}, f"version {version}", as_json=cluster.as_json)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import repeat
 from random import Random
 from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote, urlencode
@@ -60,10 +61,12 @@ from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
+from ...transport.item_refusals import refusal_of_request
 from ...transport.keyed_writes import IdempotencyKey
 from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...transport.spans import TimelineSpan
+from ...transport.time_limits import Limit, token_limits
 from ...transport.write_requests import WriteRequest
 from ..schema import types
 from ..schema.errors import NoItem
@@ -150,6 +153,11 @@ class RemoteStore(TableStore):
     @property
     def policies(self) -> _Policies:
         return self._policies
+
+    def token_limits(self, per_second: int, now_us: int) -> list[Limit]:
+        facts = self._policies.facts
+        bounds, is_derived = (facts.max_ahead_s, facts.max_behind_s), facts.subject is not UNSET
+        return token_limits("the token", *bounds, per_second, now_us, is_derived=is_derived)
 
     @property
     def is_closed(self) -> bool:
@@ -378,9 +386,7 @@ class RemoteStore(TableStore):
         popped = await self._write(request, key, "POST", path, types.Popped)
         return None if popped.item is None else _item(popped.item)
 
-    async def check_deletions(
-        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
-    ) -> dict[int, TimeTierError]:
+    async def check_deletions(self, requests: Sequence[WriteRequest]) -> dict[int, TimeTierError]:
         """Nothing: the gateway checks them, also for a token that may not read."""
         return {}
 
@@ -419,7 +425,19 @@ class RemoteStore(TableStore):
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         """Write the requests of one table call. They must differ only in their timelines and items."""
-        return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
+        if key is None or not any(one.only_replays for one in requests):
+            return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
+        # No request can say that of some items only. A key is known to each timeline, whatever else its call had.
+        asking = key.with_(refusal=InvalidRequest("no earlier attempt with this key was applied"))
+        outcomes: dict[bool, Iterator[int | TimeTierError]] = {}
+        for only_replays in (True, False):  # the latter has the last word on `OnceKey.differed`
+            part = [one for one in requests if one.only_replays == only_replays]
+            write = partial(self._write_batch, key=asking if only_replays else key)
+            try:
+                outcomes[only_replays] = iter(await write_in_parts(part, write, is_keyed=True) if part else ())
+            except Rejected as error:
+                outcomes[only_replays] = repeat(error)
+        return [next(outcomes[one.only_replays]) for one in requests]
 
     async def _write_batch(
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
@@ -444,6 +462,10 @@ class RemoteStore(TableStore):
                 raise
             # The value may fit without base64. The store treats both forms as the same write.
             return [await self._write_raw(first, key and key.with_(turn=key.turn_of(first.timeline)))]
+        except Rejected as error:
+            if "results" not in error.fields:
+                raise
+            each = iter(error.fields["results"])  # each timeline has a bad item
         return [_outcome(request, [next(each) for _ in request.keys]) for request in requests]
 
     async def _write(
@@ -632,6 +654,8 @@ def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
     """Combine the results of a request's items into one outcome, and record the keys of appended items."""
     first: int | TimeTierError | types.Appended = results[0]
     is_applied = isinstance(first, OutcomeUnknown) and "version" in first.fields  # see `arguments.appended_items`
+    if isinstance(first, Rejected) and first.timestamp is not None:
+        return refusal_of_request(results)
     if not isinstance(first, types.Appended) and not is_applied:
         return first
     request.appended = [

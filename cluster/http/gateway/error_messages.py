@@ -11,6 +11,7 @@ from typing import NamedTuple
 from ...errors import TimeTierError, VersionConflict, WriteManyError
 from ...support.iso_times import EXAMPLES
 from ...transport.batch import conflict_text
+from ...transport.table_unit import TO_COPY, TO_NAME
 
 _TIMES = f"an integer in the table's unit, or an ISO date such as {EXAMPLES}"
 _SENTENCES = {
@@ -23,6 +24,11 @@ _SENTENCES = {
     "not a bound": "{given} is not a page token or a time: pass the `next` of a page, " + _TIMES,
     "not a mark": "{given}: pass a mark, a version, or nothing to begin with the next change",
     "no owners": "no owner is named: pass at least one `owner`",
+}
+_ADVICE = {
+    TO_COPY: "To copy items that are stored with such timestamps, pass any_unit=true",
+    TO_NAME: "To name an item that is stored with this timestamp, pass its id too, also if that is empty: `id`, or "
+    "`since_id`, `after_id` or `before_id` for a bound in a URL",
 }
 
 
@@ -50,6 +56,6 @@ def _message(error: TimeTierError, condition: Condition | None) -> str:
     if condition is not None and isinstance(error, VersionConflict) and "version" in fields:
         return conflict_text("the timeline", error.version, condition.version, condition.text)
     if (template := _SENTENCES.get(fields.get("reason", ""))) is None:
-        return error.message
+        return error.message.replace(advice, _ADVICE[advice]) if (advice := fields.get("advice")) else error.message
     sentence = template.format(condition=condition and condition.text, given=fields.get("given"))
     return f"{fields['position']}: {sentence}" if "position" in fields else sentence

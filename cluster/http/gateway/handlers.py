@@ -17,7 +17,8 @@ from ...client.batches import Batch, Operation
 from ...client.bounds import Bound, feed_token, span_to_delete, upper_key
 from ...client.idempotency.call_digests import with_digest
 from ...client.owner_erasure import checked_tables, is_numbered, needs_tables, spread_erasures
-from ...client.table import unit_of, unless_refused
+from ...client.refused_writes import unless_refused
+from ...client.table import unit_of
 from ...client.whole_values import joined_bytes
 from ...errors import (
     Corrupt,
@@ -28,15 +29,17 @@ from ...errors import (
     WriteManyError,
     with_results,
 )
-from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, item_key, owner_bytes
+from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, NO_ID, PlainId, item_key, owner_bytes
 from ...messages import DELETE, ITEM_BYTES, PUT
 from ...scripting.drive import drive
 from ...timelines.heads import length_of
 from ...timelines.packed_items import Item
 from ...transport.columns import has_head
+from ...transport.item_refusals import named_by_key
 from ...transport.pages import Page, to_pages
 from ...transport.read_requests import ReadQueries
 from ...transport.spans import TimelineSpan, version_if_short
+from ...transport.table_unit import TO_COPY, TO_NAME
 from ...transport.write_requests import WriteRequest
 from ..schema import json_values, results, types
 from ..schema.idempotency_header import KEY_HEADER, WHOLE_HEADER
@@ -48,7 +51,7 @@ from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
 from .rights import DerivedRights
-from .time_checks import check_appended, check_times
+from .time_checks import check_appended, check_times, limited_table
 from .value_checks import check_value
 
 # The size of a result is unknown in advance, so a batch is read in pieces of at most 32 MiB: 32 rows of up to 1 MiB, or
@@ -177,12 +180,13 @@ async def put_item(request: Request) -> types.Written:
     `If-None-Match: *` also needs the right to read.
     """
     check_value(request.rights, request.body)
-    await check_times(request, [(request.owner, request.timestamp)])
+    check_times(request, [(request.timestamp, request.query.id or b"")])
     return await write_value(request, request.timestamp, partial(_put, request))
 
 
 async def _put(request: Request, value: bytes) -> types.Written:
-    item, item_id, table = (request.owner, request.timestamp, value), request.query.id or b"", request.table
+    item, table = (request.owner, request.timestamp, value), request.table
+    item_id = PlainId(request.query.id) if request.query.id else NO_ID
     if "If-None-Match" in request.call.request.headers:
         if request.query.unchanged_since is not UNSET:
             raise InvalidRequest("If-None-Match with unchanged_since: pass one of them")
@@ -206,7 +210,7 @@ async def append_item(request: Request) -> types.Appended:
     at, keep = _time(request.query.timestamp), _keep_last(request, request.query.keep_last)
     table, if_version = request.table, request.if_version
     check_value(request.rights, request.body)
-    await check_times(request, [(request.owner, at)])
+    check_times(request, [(at, b"")])
     append = partial(
         table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
     )
@@ -218,7 +222,7 @@ async def append_item(request: Request) -> types.Appended:
 async def delete_item(request: Request) -> types.Written:
     """Delete one item, if it exists.
 
-    Without `id` it is refused if that instant has only items with an id. An empty `id` is never refused.
+    Without `id` it is refused if that instant has an item with an id. An empty `id` is never refused.
     """
     if request.query.unchanged_since is not UNSET:
         return await _write_if_unchanged(request, DELETE, b"")
@@ -253,8 +257,9 @@ async def _write_if_unchanged(request: Request, kind: int, value: bytes) -> type
     write = WriteRequest(timeline, bytes((kind,)), [key], [value], version, by_item=True, unit=unit)
     row = "put" if kind == PUT else "delete", request.owner, request.timestamp, value, item_id, None
     once = with_digest(request.key, table.name, [row], version, by_item=True)
-    if kind == PUT or request.query.id is UNSET:
-        once = unless_refused(once, unit.refusal("timestamp", request.timestamp))
+    refusal = unit.refusal("timestamp", request.timestamp, TO_COPY if kind == PUT else TO_NAME)
+    if refusal and (kind == PUT or request.query.id is UNSET):
+        once = unless_refused(once, named_by_key(refusal, timeline, key))
     return types.Written(await table.store.write_one(write, once))
 
 
@@ -303,9 +308,8 @@ async def apply_batch(request: Request) -> types.Applied:
     """
     operations = request.body.operations
     batch = Batch([_operation(request, one) for one in operations])
-    puts = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.PutOperation)]
     appends = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.AppendOperation)]
-    await check_times(request, puts + appends)
+    check_times(request, [(one.timestamp, one.id) for one in batch.operations if one.kind in ("put", "append")])
     version, appended = await request.table.apply(
         request.owner, batch, if_version=request.if_version, idempotency_key=request.key
     )
@@ -333,7 +337,8 @@ def _operation(request: Request, one: types.Operation) -> Operation:
 async def put_many(request: Request) -> types.Versions:
     """Write many items.
 
-    The items of one timeline are written atomically. Different timelines succeed or fail independently.
+    The items of one timeline are written atomically. Different timelines succeed or fail independently: an item with
+    a time that is refused fails only its own.
     """
     items = request.body.items
     puts = [
@@ -344,9 +349,8 @@ async def put_many(request: Request) -> types.Versions:
         if request.key is None or request.key.whole is None or len(turns) != len(puts):
             raise InvalidRequest(f"turns: pass one for each item, with the headers {KEY_HEADER} and {WHOLE_HEADER}")
         request.key.turns = {owner_bytes(put[0]): turn for put, turn in zip(puts, turns, strict=True)}
-    await check_times(request, [put[:2] for put in puts])
     return types.Versions(
-        await request.table.put_many(puts, if_version=request.if_version, idempotency_key=request.key)
+        await limited_table(request).put_many(puts, if_version=request.if_version, idempotency_key=request.key)
     )
 
 
@@ -374,9 +378,8 @@ async def append_many(request: Request) -> types.AppendedMany:
     items, keep = request.body.items, _keep_last(request, request.body.keep_last)
     appends = [(o, _value(request, i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
     times = [(owner, at) for owner, _, at in appends]
-    await check_times(request, times)
     try:
-        found = await request.table.append_many(
+        found = await limited_table(request).append_many(
             appends, if_version=request.if_version, keep_last=keep, idempotency_key=request.key
         )
     except WriteManyError as error:
@@ -586,7 +589,9 @@ def _given_id(key: types.Key | types.DeleteOperation | types.ItemQuery) -> bytes
 
 
 def _id(key: types.Key | types.PutOperation | types.DeleteOperation) -> bytes:
-    return joined("id", key.id, key.id_base64, b"")
+    """The id never vouches for the unit of the timestamp: `any_unit` does."""
+    item_id = joined("id", key.id, key.id_base64, b"")
+    return PlainId(item_id) if item_id else NO_ID
 
 
 def _value(

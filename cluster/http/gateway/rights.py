@@ -13,7 +13,7 @@ import msgspec
 
 from ...errors import Forbidden, InvalidRequest
 from ...keys import is_internal, owner_bytes, owner_text
-from ...support.formatting import duration, instant
+from ...transport.time_limits import TimeLimits, token_limits
 
 Verb = Literal["read", "write", "append", "delete", "list", "issue"] | Literal["consume"]
 VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list")  # all rights to data; "write" includes "append"
@@ -106,19 +106,10 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
                 if not self.has_owner(owner):
                     raise self.refusal(f"owner {owner_text(owner)}")
 
-    def require_time(self, timestamp: int, per_second: int, now_s: float) -> None:
-        """Raise Forbidden unless the token may write an item with this timestamp."""
-        ahead_s = (timestamp - int(now_s * per_second)) / per_second
-        if self.max_ahead_s is not None and ahead_s > self.max_ahead_s:
-            bound = f"{duration(self.max_ahead_s)} in the future (its {self._setting('ahead')})"
-        elif self.max_behind_s is not None and -ahead_s > self.max_behind_s:
-            bound = f"{duration(self.max_behind_s)} in the past (its {self._setting('behind')})"
-        else:
-            return
-        raise Forbidden(
-            f"{self.title} may not write more than {bound}: timestamp={timestamp} is "
-            f"{instant(timestamp * 1_000_000 // per_second)}, and the gateway's clock shows {instant(int(now_s * 1e6))}"
-        )
+    def time_limits(self, per_second: int, now_us: int) -> TimeLimits:
+        """Return the times that the token may give to items, in a table with this unit."""
+        bounds, is_derived = (self.max_ahead_s, self.max_behind_s), isinstance(self, DerivedRights)
+        return TimeLimits(token_limits(self.title, *bounds, per_second, now_us, is_derived=is_derived))
 
     def refusal(self, what: str) -> Forbidden:
         """Return the error for a request that names an owner outside the token's scope."""
@@ -128,9 +119,6 @@ class Rights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             own = "no owner"
         more = f" and {len(named) - 1} more" if len(named) > 1 else ""
         return Forbidden(f"{self.title} is for {own}{more}, not for {what}")
-
-    def _setting(self, bound: str) -> str:
-        return f"--max-{bound}"
 
 
 class LinkedItem(msgspec.Struct, frozen=True, array_like=True):
@@ -185,9 +173,6 @@ class DerivedRights(Rights, frozen=True, kw_only=True):
 
     def has_owner(self, owner: bytes) -> bool:
         return owner in self.owners if self.owners else owner.startswith(self.prefix)
-
-    def _setting(self, bound: str) -> str:
-        return f"max_{bound}_s"
 
 
 def check_subject(subject: str) -> None:

@@ -5,19 +5,24 @@ The storage nodes check the table's own bounds (`replica/writes/time_bounds.py`,
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from typing import Any
 
-from ...client.table import unit_of, unless_refused, with_unit
+from ...client.refused_writes import unless_refused
+from ...client.table import AsyncTable, unit_of, with_limits, with_unit
 from ...client.types import Appended
 from ...client.warned import AHEAD_S
-from ...errors import Forbidden, InvalidRequest
+from ...errors import InvalidRequest
 from ...keys import owner_text
 from ...support.formatting import instant
 from ...timelines.times import checked_timestamp
 from ...transport.table_unit import changed_unit
+from ...transport.time_limits import TimeLimits
 from ..schema import types
 from .requests import Request
 
+GivenItem = tuple[Any, Any]
+"""The time of an item as the caller has sent it, None if the store is to choose it; and its id."""
 GivenTime = tuple[bytes, int | str | None]
 """The owner of an item, and its time as the caller has sent it; None if the store is to choose it."""
 
@@ -33,20 +38,36 @@ def take_stated_unit(request: Request) -> None:
     request.table = with_unit(request.table, unit.unchecked)
 
 
-async def check_times(request: Request, items: Sequence[GivenTime]) -> None:
-    """Check the times of all items that a request is about to put or append. Raises Forbidden, InvalidRequest."""
-    policy, now_s = request.table.policy, request.store.view.wall_s()
-    timestamps = _valid_timestamps(items, policy.per_second)
-    if not timestamps:
+def check_times(request: Request, items: Iterable[GivenItem]) -> None:
+    """Refuse a request for one timeline if the token may not write the time of one of its items. Raises Forbidden."""
+    if (limits := _limits_of(request)) is None:
         return
-    for timestamp in (min(timestamps), max(timestamps)):
+    per_second = request.table.policy.per_second
+    for at, item_id in items:
         try:
-            request.rights.require_time(timestamp, policy.per_second, now_s)
-        except Forbidden as error:
-            if request.key is None or timestamp > now_s * policy.per_second:
-                raise
-            request.key.refusal = error  # defer the error: an earlier attempt may have been within the bounds
+            refusal = at is not None and limits.refusal(
+                request.owner, checked_timestamp(at, per_second), bytes(item_id)
+            )
+        except InvalidRequest:
+            continue  # the table refuses the whole call, and its error names the item
+        if refusal:
+            if refusal.fields["timestamp"] > limits.latest:  # no earlier attempt was within the bounds
+                raise refusal
+            request.key = unless_refused(request.key, refusal)
             return
+
+
+def limited_table(request: Request) -> AsyncTable:
+    """Return the table for a write to many timelines. It refuses those with a time that the token may not write."""
+    limits = _limits_of(request)
+    return request.table if limits is None else with_limits(request.table, limits)
+
+
+def _limits_of(request: Request) -> TimeLimits | None:
+    rights = request.rights
+    if rights.max_ahead_s is None and rights.max_behind_s is None:
+        return None
+    return rights.time_limits(request.table.policy.per_second, int(request.store.view.wall_s() * 1e6))
 
 
 def check_appended(request: Request, items: Iterable[GivenTime], outcomes: Iterable[object]) -> None:
@@ -63,17 +84,6 @@ def check_appended(request: Request, items: Iterable[GivenTime], outcomes: Itera
             )
             request.warnings.append(types.WriteWarning(types.FUTURE_APPEND, message))
             return
-
-
-def _valid_timestamps(items: Iterable[GivenTime], per_second: int) -> list[int]:
-    found = []
-    for _, at in items:
-        try:
-            if at is not None:
-                found.append(checked_timestamp(at, per_second))
-        except InvalidRequest:
-            continue  # the table refuses the whole call, and its error names the item
-    return found
 
 
 def _date(request: Request, timestamp: int) -> str:

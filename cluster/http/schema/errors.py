@@ -27,7 +27,9 @@ from ...errors import (
     VersionConflict,
     WriteManyError,
 )
+from ...keys import owner_bytes
 from . import results, types
+from .names import joined, split
 
 _MESSAGE_CHARS = 2_000  # a message may quote the request
 
@@ -84,6 +86,17 @@ _KINDS = {code: kind for kind, (code, _) in CODES.items() if kind is not Expired
 _FIELDS = ("retry_after_s", "version", "limit", "file", "offset", "warnings", "group")
 
 
+class RefusedItem(Struct):
+    """An item that is refused. `index` is its place in a call of many, counted from 0."""
+
+    timestamp: types.Timestamp
+    owner: types.Text = UNSET
+    owner_base64: types.Base64 = UNSET
+    id: types.Text = UNSET
+    id_base64: types.Base64 = UNSET
+    index: int | UnsetType = UNSET
+
+
 class Problem(Struct):
     """An error. Which of the optional fields are present depends on `code`.
 
@@ -92,6 +105,9 @@ class Problem(Struct):
     warnings about the write. `group`, such as "storage group 2", is down: a retry fails until it is back.
     `expired_before` says that an item is older than its table's retention or horizon, and is the earliest timestamp
     that the timeline takes at present.
+
+    `item` is the item whose time is the reason. In `results`, an element is at fault itself if that has its own
+    `index`; the others of its timeline have the error of the first such one.
     """
 
     code: Annotated[str, Meta(extra_json_schema={"enum": list(_KINDS)})]
@@ -105,6 +121,7 @@ class Problem(Struct):
     warnings: types.Warnings = UNSET
     group: str | UnsetType = UNSET
     expired_before: types.Timestamp | UnsetType = UNSET
+    item: RefusedItem | UnsetType = UNSET
 
 
 class Outcome(Struct):
@@ -122,7 +139,14 @@ class Outcome(Struct):
 
 def code_of(error: TimeTierError) -> tuple[str, int]:
     """Return the code and the status of an error."""
+    if isinstance(error, WriteManyError) and any(map(_is_of_replicas, error.results)):
+        return CODES[WriteManyError]
     return next(CODES[kind] for kind in type(error).__mro__ if kind in CODES)
+
+
+def _is_of_replicas(result: object) -> bool:
+    """A call that the gateway itself refuses for all items has the code of that refusal."""
+    return isinstance(result, TimeTierError) and result.fields.get("reason") == "out of bounds"
 
 
 def problem_of(error: TimeTierError) -> Problem:
@@ -132,6 +156,9 @@ def problem_of(error: TimeTierError) -> Problem:
         fields["results"] = list(map(_outcome_of, error.fields["results"]))
     if isinstance(error, Expired):
         fields["expired_before"] = str(error.expired_before)
+    if isinstance(error, Rejected) and error.owner is not None:
+        names = *split(owner_bytes(error.owner)), *split(error.id or b"")
+        fields["item"] = RefusedItem(str(error.timestamp), *names, UNSET if error.index is None else error.index)
     message = error.message[:_MESSAGE_CHARS].encode(errors="backslashreplace").decode()
     return Problem(code_of(error)[0], message, **fields)
 
@@ -141,8 +168,11 @@ def error_of(problem: Problem, result_of: Callable[[Any], Any] = lambda result: 
     fields = {name: value for name in _FIELDS if (value := getattr(problem, name)) is not UNSET}
     if problem.results is not UNSET:
         fields["results"] = [_result(outcome, result_of) for outcome in problem.results]
+    if (item := problem.item) is not UNSET:
+        fields["owner"] = item.owner_base64 if item.owner is UNSET else item.owner
+        fields |= {"timestamp": int(item.timestamp), "id": joined("id", item.id, item.id_base64, b"")}
     if problem.expired_before is not UNSET:
-        return Expired(problem.message, expired_before=int(problem.expired_before))
+        return Expired(problem.message, expired_before=int(problem.expired_before), **fields)
     return _KINDS.get(problem.code, TimeTierError)(problem.message, **fields)
 
 

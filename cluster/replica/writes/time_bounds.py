@@ -44,16 +44,16 @@ class TimeBounds:
             policy = self._policy_of(timeline)
             if index in found or policy is None or not (policy.max_ahead or policy.max_behind):
                 continue
-            now = now_us * policy.per_second // 1_000_000
+            earliest, latest = policy.time_bounds(now_us)
             for item in range(lows[index], lows[index + 1]):
                 key = message.keys[item]
                 if message.kinds[item] not in (PUT, APPEND) or len(key) < TIMESTAMP_BYTES:
                     continue
                 timestamp = int.from_bytes(key[:TIMESTAMP_BYTES], "big") + MIN_TIMESTAMP
-                if policy.max_ahead and timestamp > now + policy.max_ahead:
-                    found[index] = OutOfBounds(TOO_FAR_AHEAD, now + policy.max_ahead)
-                elif policy.max_behind and timestamp < now - policy.max_behind:
-                    found[index] = OutOfBounds(TOO_FAR_BEHIND, now - policy.max_behind)
+                if timestamp > latest:
+                    found[index] = OutOfBounds(TOO_FAR_AHEAD, latest)
+                elif timestamp < earliest:
+                    found[index] = OutOfBounds(TOO_FAR_BEHIND, earliest)
         return found
 
     def _in_other_unit(self, message: Write, lows: Sequence[int]) -> dict[int, OutOfBounds]:
