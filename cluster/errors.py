@@ -188,12 +188,21 @@ class WriteManyError(TimeTierError):
         return sum(isinstance(result, Rejected) for result in self.results)
 
 
+def _reduced_by_results(error: Any) -> tuple[Any, ...]:
+    """Pickle a `WriteManyError` by a name that all releases resolve."""
+    return WriteManyError.of, (error.results,), vars(error)
+
+
 class InvalidItems(InvalidRequest, WriteManyError):
     """Nothing was written. A caller must not need other code for a bad item because it happens to come alone."""
+
+    __reduce__ = _reduced_by_results
 
 
 class ForbiddenItems(Forbidden, WriteManyError):
     """Like `InvalidItems`."""
+
+    __reduce__ = _reduced_by_results
 
 
 _OF_ALL_ITEMS: dict[type, type[WriteManyError]] = {InvalidRequest: InvalidItems, Forbidden: ForbiddenItems}

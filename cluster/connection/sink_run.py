@@ -161,13 +161,13 @@ async def check_cut_off(store: AsyncStore, table: str | None, before: int) -> No
     _check_units(topology, names, before)
     for name in names:
         if (policy := topology.policy(name)) is not None:
-            TableUnit.of(name, policy).check_no_dates(before=before)
+            TableUnit.of(name, policy).check_no_dates("", before=before)
 
 
 def _check_units(topology: Topology, names: tuple[str, ...], before: int | str | None) -> None:
     for name in names:
         if (policy := topology.policy(name)) is not None:
-            TableUnit.of(name, policy).check("before", before)
+            TableUnit.of(name, policy).check("before", before, "")
 
 
 async def run_sink(

@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from numbers import Integral
 from typing import Any, NamedTuple, Protocol
 
-from ..errors import InvalidRequest
+from ..errors import InvalidRequest, TimeTierError
 from ..placement.topology import TablePolicy
 from ..support.iso_times import EXAMPLES, NS_PER_SECOND
 from ..timelines.times import is_digits, reads_as_date
@@ -79,20 +79,20 @@ class TableUnit(NamedTuple):
         """Return the `refusal` for the time of a put, unless its id, as the caller gave it, makes it a copy."""
         return None if type(item_id) is bytes else self.refusal("timestamp", given, TO_COPY)
 
-    def check(self, name: str, given: Any) -> None:
+    def check(self, name: str, given: Any, advice: str = TO_NAME) -> None:
         """Raise the `refusal`, if there is one."""
-        if (refusal := self.refusal(name, given)) is not None:
+        if (refusal := self.refusal(name, given, advice)) is not None:
             raise refusal
 
-    def check_no_dates(self, **bounds: Any) -> None:
+    def check_no_dates(self, advice: str = TO_NAME, /, **bounds: Any) -> None:
         """Raise InvalidRequest for a bound that is a bare number, but reads as a year or a date, such as 20240115."""
         for name, given in bounds.items():
             if self.is_checked and isinstance(given, Integral) and is_compact_date(int(given), self.per_second):
                 raise InvalidRequest(
                     f"{name}={given} reads as a date, but as a timestamp it is {_date(int(given) / self.per_second)} "
                     f"in table {self.table!r}: pass an ISO date such as {EXAMPLES}. "
-                    + self._if_meant(int(given), TO_NAME),
-                    advice=TO_NAME,
+                    + self._if_meant(int(given), advice),
+                    advice=advice,
                 )
 
     def _error(self, name: str, number: int, meant: int, advice: str) -> InvalidRequest:
@@ -115,6 +115,12 @@ class TableUnit(NamedTuple):
             sentences.insert(0, f"If you do mean that time, pass {time!r}")
         setting = f"timetier tables set {self.table} --timestamps numbers"
         return ". ".join([*sentences, f"If the table's timestamps are no times, run `{setting}`"])
+
+
+def without_advice(error: TimeTierError) -> str:
+    """Return the message of an error for a command, which takes neither items nor bytes."""
+    advice = error.fields.get("advice")
+    return error.message.replace(f"{advice}. ", "") if advice else error.message
 
 
 def changed_unit(table: str, per_second: int) -> InvalidRequest:

@@ -470,7 +470,9 @@ def _run_command(command: click.Command, arguments: list[str] | None) -> int:
         note("timetier: interrupted")
         return 130
     except TimeTierError as error:
-        note(f"timetier: {type(error).__name__}: {_short(one_line(error.message, sys.stderr))}")
+        from ...cluster.transport.table_unit import without_advice
+
+        note(f"timetier: {type(error).__name__}: {_short(one_line(without_advice(error), sys.stderr))}")
         return 1
     except BrokenPipeError:
         # The reader of the output has closed it, as `head` does; the rest of the buffer must not raise again at exit.

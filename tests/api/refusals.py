@@ -9,7 +9,7 @@ from timetier.cluster.client.batches import Operation
 
 from .model import DAY_S, Model, Owner, between, instant, policy_of, raw
 
-IN_THE_WAY, MISSES = "over a week ahead", "only items with an id"
+IN_THE_WAY, MISSES = "over a week ahead", "has items with an id"
 
 
 def operations_of(method, arguments, options):
@@ -62,7 +62,12 @@ def may_be_blocked(model: Model, table: str, owner: Owner, operations: list[Oper
 
 
 def would_miss(model: Model, table: str, owner: Owner, operations: list[Operation]) -> bool:
-    """Return whether a deletion without an id finds only other items, at an instant that nothing else names."""
+    """Return whether a deletion without an id is refused."""
+    return bool(refused_instants(model, table, owner, operations))
+
+
+def refused_instants(model: Model, table: str, owner: Owner, operations: list[Operation]) -> set[int]:
+    """Return the instants at which a deletion without an id finds an item with one, and that nothing else names."""
     bare = [one for one in operations if one.kind == "delete" and one.id is None and not hasattr(one.timestamp, "id")]
     named = {
         _timestamp(table, one.timestamp) for one in operations if one.kind in ("put", "delete") and one not in bare
@@ -70,10 +75,9 @@ def would_miss(model: Model, table: str, owner: Owner, operations: list[Operatio
     spans = [
         between(table, one.after, one.before, one.since) for one in operations if one.kind in ("delete_range", "clear")
     ]
-    items = model.items(table, owner)
-    keys = {(timestamp, b"") for timestamp, _ in items} - items.keys()
+    keys = {(timestamp, b"") for timestamp, item_id in model.items(table, owner) if item_id}
     keys &= {(_timestamp(table, one.timestamp), b"") for one in bare}
-    return any(key[0] not in named and not any(covers(key) for covers in spans) for key in keys)
+    return {key[0] for key in keys if key[0] not in named and not any(covers(key) for covers in spans)}
 
 
 def _timestamp(table: str, time: Any) -> int:

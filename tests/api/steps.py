@@ -30,7 +30,7 @@ TOO_LARGE_BATCH = Batch().clear().put(0, TOO_LARGE)
 
 _TAKE_KEYS = {
     *("put", "put_many", "put_run", "put_if_absent", "append", "append_many", "append_run", "apply", "pop"),
-    *("delete", "delete_many", "delete_each", "delete_range", "delete_timeline"),
+    *("delete", "delete_many", "delete_each", "delete_range", "delete_timeline", "put_fleet"),
 }
 _ITEM = {"owner": "a", "timestamp": 0}
 _VALID: dict[str, dict[str, Any]] = {
@@ -331,8 +331,14 @@ class Steps:
                 return step(other)
 
     def _refused(self) -> Step:
+        choice = self._random.choice
         if self._once_in(5):
             return step("put_in_former_unit", self._table, self._owner)
+        if self._once_in(4):
+            bound, method = choice(["max_ahead", "max_behind", "token"]), choice(["put_many", "append_many"])
+            return step("put_fleet", self._owner, bound, method)
+        if self._once_in(5):
+            return step("delete_since_digits", self._table, self._owner, choice(BOUNDS), choice([2024, 20240115]))
         method = self._random.choice(list(_VALID))
         name = self._random.choice(list(_VALID[method]))
         return Step("refused", (self._table, method), {**_VALID[method], name: self._random.choice(_BAD[name])})

@@ -17,12 +17,15 @@ def test_a_number_needs_tables_of_which_some_may_be_unwritten(tmp_path, outside_
         with timetier.connect(url, token=token) as remote:
             for store in (remote, local):
                 users, rooms, _ = map(store.table, ("users", "rooms", "mentions"))
+                for number in range(150):  # more than are checked for similar names
+                    store.table(f"{number:x}x{number * 7919:x}")
+                store.table("late")
                 users.put(42, 1, b"x")
                 rooms.put(42, 1, b"x")
                 for tables, why in ((None, "is a number"), (["users", "mentoins"], "no table 'mentoins'")):
                     with pytest.raises(timetier.InvalidRequest, match=why):
                         store.erase_owner(42, tables=tables)
-                assert store.erase_owner(42, tables=["users", "mentions"]).kept == {"rooms": 1}
+                assert store.erase_owner(42, tables=["users", "mentions", "late"]).kept == {"rooms": 1}
                 assert store.erase_owner(42, tables="all") == {"users": 0, "rooms": 1}
                 assert store.erase_owner("42") == {"users": 0, "rooms": 0}
         rooms.put(42, 1, b"x")

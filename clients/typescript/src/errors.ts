@@ -48,6 +48,11 @@ export class TimeTierError extends Error {
   declare limit?: number;
   /** Of `expired`: the earliest timestamp that the timeline takes at present. */
   declare expiredBefore?: bigint;
+  /**
+   * The item whose time is the reason. `index`: its place in a call of many. In `errors`, an item is at fault itself if
+   * its error has its own index; the others of its timeline have the error of the first such one.
+   */
+  declare item?: { owner: string | Uint8Array; timestamp: bigint; id: string | Uint8Array; index?: number };
   declare retryAfterMs?: number;
   /** Of a call that failed in part: for each item its error, or null if it succeeded. */
   declare errors?: (TimeTierError | null)[];

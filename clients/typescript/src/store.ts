@@ -17,6 +17,8 @@ import type {
 } from "./types.js";
 import { fieldsOf, ownersOf } from "./wire.js";
 
+const MAX_OPENED = 10_000; // the latest names of tables, which an erasure takes for no typos
+
 /** Return the store behind a gateway's URL, which may be relative in a browser. It sends nothing yet. */
 export function connect(url: string | URL, options: ConnectOptions): Store {
   return new Store(new Transport(url, options));
@@ -35,7 +37,8 @@ export class Store {
   table(name: string): Table<string>;
   table<V>(name: string, codec: Codec<V>): Table<V>;
   table(name: string, codec: Codec<unknown> = text): Table<unknown> {
-    this.opened.add(name);
+    this.opened.delete(name);
+    if (this.opened.add(name).size > MAX_OPENED) this.opened.delete(this.opened.values().next().value!);
     return new Table(this.transport, name, codec);
   }
 
@@ -70,15 +73,12 @@ export class Store {
     if (tables !== undefined && tables !== "all" && !(Array.isArray(tables) && tables.length)) {
       throw invalid('tables: pass an array of one or more names, or "all"');
     }
-    const table: readonly string[] | undefined = tables === "all" ? ["*"] : tables;
-    const erase = (opened?: string[]) =>
-      this.transport.write<Erasure>("DELETE", "/owners/-", { signal, owner, table, opened });
-    const { items, kept } = await erase().catch((error: unknown) => {
-      // A gateway of 0.9 refuses `opened`, so it is sent only where it helps.
-      const opened = table?.filter((name) => this.opened.has(name));
-      if (!opened?.length || !String(error).includes("there is no table")) throw error;
-      return erase(opened);
-    });
+    const table = tables === "all" ? undefined : tables;
+    // In a header, which gateways of earlier releases ignore: they would refuse a parameter that they don't know.
+    const opened = table?.filter((name) => this.opened.has(name)).map(encodeURIComponent);
+    const prefer = tables === "all" ? "all-tables" : opened && `opened="${opened.join(" ")}"`;
+    const query = { signal, owner, table };
+    const { items, kept } = await this.transport.write<Erasure>("DELETE", "/owners/-", query, undefined, prefer);
     return tables && tables !== "all" ? { items, kept } : items;
   }
 

@@ -71,7 +71,7 @@ export class Transport {
    * Make a call whose attempts share a key. It never ends in `;first`: browsers and proxies resend requests, too.
    * `content` may be a promise of bytes.
    */
-  async write<T>(method: string, path: string, options: Options, content?: object): Promise<T> {
+  async write<T>(method: string, path: string, options: Options, content?: object, prefer?: string): Promise<T> {
     const { signal, idempotencyKey = newKey(), ifVersion, ifAbsent, ...query } = options;
     const { tokens } = this;
     // A copy: if the caller reused its buffer, a retry would have other content.
@@ -88,19 +88,23 @@ export class Transport {
     // The mark of a copy that matches no version stands for one that no timeline reaches.
     if (version !== undefined) headers["If-Match"] = `"${cluster === "none" ? Number.MAX_SAFE_INTEGER : version}"`;
     if (ifAbsent) headers["If-None-Match"] = "*";
+    if (prefer) headers["Prefer"] = prefer;
     const request = { method, path: path + queryOf(query), headers, body, signal, tokens, once };
 
     let isInDoubt = false;
+    let inPart: TimeTierError | undefined; // the last answer that some items are written
     const attempt = () =>
       this.attempt<T & { warnings?: Warning[] }>(request, FIELDS_OF_WRITES).catch((error: unknown) => {
         // With the caller's own key, an earlier call may have been applied even if this one reached nobody.
         const isNew = options.idempotencyKey === undefined;
         isInDoubt ||= error instanceof TimeTierError && isTransient(error) && !(isNew && unapplied.has(error));
+        if (error instanceof TimeTierError && error.errors?.includes(null)) inPart = error;
         throw error;
       });
     const result = await this.retry(attempt, signal).catch((error: unknown) => {
       if (!(error instanceof TimeTierError)) throw error;
-      throw Object.assign(isInDoubt ? afterDoubt(error, Number(version ?? -1)) : error, { idempotencyKey });
+      const last = error.errors?.includes(null) ? error : (inPart ?? error);
+      throw Object.assign(isInDoubt ? afterDoubt(last, Number(version ?? -1)) : last, { idempotencyKey });
     });
     try {
       for (const warning of result.warnings ?? []) this.options.onWarning(warning);

@@ -30,6 +30,7 @@ export type Problem = {
   version?: number;
   limit?: number;
   expired_before?: string;
+  item?: Bytes<"owner" | "id"> & { timestamp: string; index?: number };
   retry_after_s?: number;
   group?: string;
   results?: Outcome[];
@@ -164,9 +165,13 @@ export function changeOf<V>(found: Change, codec: Codec<V>): types.Change<V> {
 export const outcomes = new WeakMap<TimeTierError, Outcome[]>();
 
 export function errorOf(problem: Problem): TimeTierError {
-  const { code, message, version, limit, expired_before, retry_after_s, group, results } = problem;
+  const { code, message, version, limit, expired_before, retry_after_s, group, results, item } = problem;
   const error = new TimeTierError(expired_before === undefined ? code : "expired", message);
   if (expired_before !== undefined) error.expiredBefore = BigInt(expired_before);
+  if (item !== undefined) {
+    error.item = withJSON({ owner: nameIn(item, "owner"), timestamp: BigInt(item.timestamp), id: nameIn(item, "id") });
+    if (item.index !== undefined) error.item.index = item.index;
+  }
   if (group !== undefined) error.group = group;
   if (results !== undefined) outcomes.set(error, results);
   if (version !== undefined) error.version = version;

@@ -83,6 +83,28 @@ test("an owner that is a number needs tables", async () => {
   assert.deepEqual(await store.eraseOwner("4242", { tables: "all" }), {});
 });
 
+test("a bad item fails only its timeline, and is named", async () => {
+  const seconds = 1_700_000_000n;
+  const items = [
+    { owner: "sound device", timestamp: 1n, value: "a" },
+    { owner: "rebooted", timestamp: 1n, value: "a" },
+    { owner: "rebooted", timestamp: seconds, id: "x", value: "a" },
+  ];
+  const { code, errors } = await table.putMany(items).catch((error) => error);
+  const item = { owner: "rebooted", timestamp: seconds, id: "x", index: 2 };
+  assert.deepEqual([code, errors[0], { ...errors[1].item }, { ...errors[2].item }], ["write_many", null, item, item]);
+  assert.deepEqual([await table.count("sound device"), await table.count("rebooted")], [1, 0]);
+  assert.equal((await table.putMany(items, { anyUnit: true })).length, 3);
+  await assert.rejects(table.delete("rebooted", seconds), { code: "invalid_request" });
+  await table.delete("rebooted", seconds, { id: "" });
+});
+
+test("an erasure takes a table that was opened, but never written", async () => {
+  await assert.rejects(store.eraseOwner("nobody", { tables: ["t", "unwritten"] }), { code: "invalid_request" });
+  store.table("unwritten");
+  assert.deepEqual(await store.eraseOwner("nobody", { tables: ["t", "unwritten"] }), { items: {}, kept: {} });
+});
+
 test("an erasure in chosen tables names the others", async () => {
   const owner = "leaving customer";
   for (const name of ["t", "chat"]) await store.table(name).append(owner, "{}");

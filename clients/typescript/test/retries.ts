@@ -57,6 +57,13 @@ test("after a lost answer no part of a batch counts as refused", async (context)
   assert.deepEqual([errors[0], errors[1].code], [null, "outcome_unknown"]);
 });
 
+test("a batch that is written in part says so, whatever its retry meets", async (context) => {
+  const inPart = { code: "write_many", message: "", results: [{}, { error: { code: "unavailable", message: "" } }] };
+  const { table } = await proxy(context, [respond(500, inPart), respond(403, { code: "forbidden", message: "no" })]);
+  const failure = await table.appendMany(["p", "q"].map((owner) => ({ owner, value: "a" }))).catch((error) => error);
+  assert.deepEqual([failure.code, failure.errors[0], failure.errors[1].code], ["write_many", null, "outcome_unknown"]);
+});
+
 test("an item that is too old has an error of its own", async (context) => {
   const problem = { code: "rejected", message: "", expired_before: "9007199254740993" };
   const { table, requests } = await proxy(context, [respond(422, problem)]);

@@ -26,7 +26,8 @@ from ...client.bounds import Place, feed_token
 from ...client.bulk_writes import is_refused_by_proxy
 from ...client.changes import BaseWatch
 from ...client.feeds import FeedQuery, MergedItems
-from ...client.owner_erasure import is_numbered, tables_for
+from ...client.opened_tables import OpenedTables
+from ...client.owner_erasure import tables_for
 from ...client.store import AsyncStore
 from ...client.store_interface import UNKNOWN_BUCKETS, TableStore, check_loop
 from ...client.table import AsyncTable
@@ -68,7 +69,7 @@ from ...transport.read_requests import ItemResults, PageResults, ReadQueries, Re
 from ...transport.spans import TimelineSpan
 from ...transport.time_limits import Limit, token_limits
 from ...transport.write_requests import WriteRequest
-from ..schema import types
+from ..schema import erasures, types
 from ..schema.errors import NoItem
 from ..schema.large_json import Deferred
 from ..schema.names import joined, split
@@ -130,7 +131,7 @@ class RemoteStore(TableStore):
         self.workers = {}
         self._gateway = gateway
         self._policies = _Policies(facts)
-        self._opened: set[str] = set()
+        self._opened = OpenedTables()
         gateway.cluster_id = facts.cluster_id
         self._loop = asyncio.get_running_loop()
         self._refreshing = self._loop.create_task(self._refresh())
@@ -213,16 +214,11 @@ class RemoteStore(TableStore):
         return DroppedTable(dropped.timelines, None if dropped.expired_before is None else int(dropped.expired_before))
 
     async def erase_owner(self, owner: Identifier, *, tables: Iterable[str] | None = None) -> Erasure:
-        raw = owner_bytes(owner)
-        names = tables_for(owner, tables) or (["*"] if is_numbered(raw) else [])
+        raw, names = owner_bytes(owner), tables_for(owner, tables) or []
         path = f"/v1/owners/-?owner={quote(raw, safe='')}" + "".join(f"&table={name}" for name in names)
-        try:
-            erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop")
-        except InvalidRequest as error:  # a gateway of 0.9 refuses `opened`, so it is sent only where it helps
-            opened = "".join(f"&opened={name}" for name in names if name in self._opened)
-            if not opened or "there is no table" not in error.message:
-                raise
-            erased = await self._call("DELETE", path + opened, types.ErasedOwner, effect="drop")
+        opened = [name for name in names if name in self._opened]
+        prefer = erasures.preference_for(opened) if names else erasures.ALL_TABLES
+        erased = await self._call("DELETE", path, types.ErasedOwner, effect="drop", prefer=prefer)
         for warning in erased.warnings or ():
             logging.getLogger(__name__).warning("%s", warning.message)
         return Erasure(erased.items, erased.kept or {})

@@ -27,8 +27,8 @@ _SENTENCES = {
 }
 _ADVICE = {
     TO_COPY: "To copy items that are stored with such timestamps, pass any_unit=true",
-    TO_NAME: "To name an item that is stored with this timestamp, pass its id too, also if that is empty: `id`, or "
-    "`since_id`, `after_id` or `before_id` for a bound in a URL",
+    TO_NAME: "To name an item that is stored with this timestamp, pass its id too, also if that is empty, as `id`, or "
+    "as `before_id` and the like where the route has them",
 }
 
 

@@ -41,7 +41,7 @@ from ...transport.read_requests import ReadQueries
 from ...transport.spans import TimelineSpan, version_if_short
 from ...transport.table_unit import TO_COPY, TO_NAME
 from ...transport.write_requests import WriteRequest
-from ..schema import json_values, results, types
+from ..schema import erasures, json_values, results, types
 from ..schema.idempotency_header import KEY_HEADER, WHOLE_HEADER
 from ..schema.names import joined, split, time_of
 from . import scoped
@@ -114,16 +114,19 @@ async def drop_table(request: Request) -> types.DroppedTable:
 async def erase_owner(request: Request) -> types.ErasedOwner:
     """Delete an owner in all tables, or in each `table`, and keep it out of their restores and consumer groups.
 
-    An owner that is all digits needs `table`. The token must be for all those tables. Repeating the request is safe,
+    An owner that is all digits needs `table`, or `Prefer: all-tables`. A table that was never written counts as a typo,
+    unless it is in `Prefer: opened="NAME NAME"`. The token must be for all those tables. Repeating the request is safe,
     and finishes its work after a failure.
     """
     names = [name.decode(errors="replace") for name in request.query.table]
-    if not names and is_numbered(request.owner):
+    prefer = ",".join(request.call.request.headers.getall("Prefer", ()))
+    if not names and is_numbered(request.owner) and not erasures.means_all_tables(prefer):
         raise needs_tables(request.owner, "name the tables to erase from, or pass `table=*` for all")
     tables = None if names in ([], ["*"]) else checked_tables(names)
-    opened = {name.decode(errors="replace") for name in request.query.opened}
     async with scan_slot(request.call):
-        found = await scoped.erase_owner(request.store, request.rights, request.owner, tables, opened)
+        found = await scoped.erase_owner(
+            request.store, request.rights, request.owner, tables, erasures.opened_in(prefer)
+        )
     erased = types.ErasedOwner(dict(found), UNSET if tables is None else found.kept)
     if found and await spread_erasures(request.store):  # the names of the folders are for operators
         erased.warnings = [types.WriteWarning(types.RECORD_PENDING, _RECORD_PENDING)]

@@ -61,7 +61,6 @@ class OwnerQuery(Strict):
 
 class EraseQuery(OwnerQuery):
     table: Annotated[list[bytes], MANY, Meta(description="Erase from these tables only; `*` for all.")] = []
-    opened: Annotated[list[bytes], MANY, Meta(description="Tables that need not have been written yet.")] = []
 
 
 class ItemQuery(OwnerQuery):

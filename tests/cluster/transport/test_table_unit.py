@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import pickle
+import re
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
@@ -11,7 +13,7 @@ import pyarrow as pa
 import pytest
 import timetier
 from support.waiting import until
-from timetier import Batch, InvalidRequest, Put
+from timetier import Batch, InvalidRequest, Put, WriteManyError
 from timetier.cluster.config.tables import TableConfig
 from timetier.cluster.http.client import store as remote_store
 from timetier.cluster.transport.table_unit import TableUnit
@@ -82,15 +84,15 @@ def test_counters_and_right_times_pass(per_second):
 
 def test_a_number_in_another_unit_is_refused_in_writes_bounds_and_deletions(table):
     table.put("a", NOW_US, b"kept")
-    with pytest.raises(InvalidRequest, match=r"^item 1: .*If it is in seconds"):  # neither the least nor the greatest
-        table.put_many([("a", 0, b""), ("b", NOW_S, b""), ("c", NOW_US, b"")])
+    with pytest.raises(WriteManyError, match=r"item 1: .*If it is in seconds"):  # neither the least nor the greatest
+        table.put_many([("d", 0, b""), ("b", NOW_S, b""), ("e", NOW_US, b"")])
     calls = [
         lambda **key: table.put("a", NOW_S, b"", id="x", **key),
         lambda **key: table.put("a", NOW_S, b"", if_absent=True, **key),
         lambda **key: table.put_many([("a", 5, b""), Put("a", NOW_S, b"", "x")], **key),
         lambda **key: table.put_many([("a", NOW_S, b"")], if_version=1, **key),
         lambda **key: table.append("a", b"", timestamp=NOW_S, **key),
-        lambda **key: table.append_many([("b", b""), ("a", b"", NOW_S)], **key),
+        lambda **key: table.append_many([("a", b""), ("a", b"", NOW_S)], **key),
         lambda **key: table.apply("a", Batch().clear().put(NOW_S, b""), **key),
         lambda **key: table.apply("a", Batch().clear().delete(NOW_S), **key),
         lambda **key: table.apply("a", Batch().delete_range(after=NOW_S), **key),
@@ -126,6 +128,10 @@ def test_what_is_stored_in_another_unit_can_be_read_paged_copied_and_deleted(sto
     copy = store.table(next(_names))
     copy.put("put", items[0], b"v")
     copy.apply("apply", Batch().put(items[0], b"v").append(b"v", timestamp="1970-01-01T00:30Z"))
+    copy.put("id", items[0].timestamp, b"v", id=items[0].id)
+    copy.put_many([("tuple", items[0].timestamp, b"v", items[0].id), Put("many", NOW_S, b"v", b"")])
+    copy.apply("batch", Batch().put(items[0].timestamp, b"v", id=items[0].id))
+    assert all(copy.get_many([(owner, NOW_S) for owner in ("id", "tuple", "many", "batch")]))
     copy.write([Put("write", items[0], b"v")])
     rows = {"timestamp": [NOW_S], "value": [b"v"]}
     copy.write(pa.table({"owner": ["dataset"], **rows, "version": [1], "written": [0]}))
@@ -140,6 +146,25 @@ def test_what_is_stored_in_another_unit_can_be_read_paged_copied_and_deleted(sto
     assert table.timeline("a").items == [items[4]]
     table.delete_range("a", before="1970-01-02")
     assert table.count("a") == 0
+
+
+@pytest.mark.parametrize("number", [NOW_S, NOW_S * 1_000 + 7, 2024, 20240115])
+def test_the_time_that_a_refusal_offers_is_the_number(table, number):
+    calls = [lambda at: table.delete_range("a", since=at)]
+    if number >= NOW_S:
+        calls += [lambda at: table.append("a", b"", timestamp=at), lambda at: table.put_many([Put("a", at, b"")])]
+    table.put_many([("a", (number + step, b""), b"") for step in (-1, 0)])
+    for call in calls:
+        with pytest.raises(InvalidRequest) as refused:
+            call(number)
+        (time,) = re.findall("If you do mean that time, pass '(.*?)'", refused.value.message)
+        call(time)
+    assert [item.timestamp for item in table.iterate("a")] == [number] * (len(calls) - 1) + [number - 1]
+
+
+def test_a_put_that_is_pickled_still_has_no_id():
+    puts = pickle.loads(pickle.dumps([Put("a", NOW_S, b""), Put("a", NOW_S, b"", b"")]))
+    assert [unit_of().put_refusal(put.timestamp, put.id) is None for put in puts] == [False, True]
 
 
 def test_a_table_whose_timestamps_are_no_times_takes_any_number(local, store):

@@ -34,7 +34,7 @@ def check_refusals(plan: Plan, operations: Sequence[Operation], truth: Truth, re
         key, is_refused = one.arguments.mutations[0].key, one.kind == MISSED_DELETION
         assert key is not None
         timestamp = key[0]
-        misses = {_has_only_ids(history, version, timestamp) for version in versions}
+        misses = {_has_ids(history, version, timestamp) for version in versions}
         if (is_refused or isinstance(one.result, Done)) and is_refused not in misses:
             told = f"{one.client}: {one.kind} at {timestamp} of {one.timeline} in versions {versions}"
             report("a deletion without an id is refused if it would miss", told)
@@ -62,6 +62,5 @@ def _has_item_ahead(history: History, version: int, given: set[int]) -> bool:
     return timestamp in given and timestamp > history.entries[items[max(items)].version].written + _WEEK_US
 
 
-def _has_only_ids(history: History, version: int, timestamp: int) -> bool:
-    ids = [item_id for at, item_id in map(split_item_key, history.items(version)) if at == timestamp]
-    return bool(ids) and all(ids)
+def _has_ids(history: History, version: int, timestamp: int) -> bool:
+    return any(at == timestamp and item_id for at, item_id in map(split_item_key, history.items(version)))

@@ -122,10 +122,16 @@ def test_reads_and_deletions_refuse_another_unit_but_not_an_item(gateway: Served
     assert gateway.tiers.table("t").count("stored") == 0
 
 
-def test_one_such_item_among_others_refuses_the_whole_request(gateway: ServedGateway) -> None:
-    items = [{"owner": f"of{at}", "timestamp": str(at), "value": ""} for at in (1, NOW_US * 1_000, NOW_MS, NOW_US)]
-    assert gateway.request("POST", "/v1/tables/t/put", {"items": items}).status == 400
-    assert gateway.tiers.table("t").feed([item["owner"] for item in items]).items == []
+def test_one_such_item_among_others_fails_its_timeline_and_is_named(gateway: ServedGateway) -> None:
+    places = [("fleet", NOW_US), ("odd", NOW_US), ("odd", NOW_MS), ("early", NOW_US + DAY_US)]
+    items = [{"owner": owner, "timestamp": str(at), "id": "x", "value": ""} for owner, at in places]
+    reply = gateway.request("POST", "/v1/tables/t/put", {"items": items}, token=gateway.new_token(max_ahead_s=3_600.0))
+    assert reply.error == (500, "write_many") and reply.json["results"][0] == {"version": 1}
+    errors = [result["error"] for result in reply.json["results"][1:]]
+    odd, early = ({"owner": places[at][0], "timestamp": str(places[at][1]), "id": "x", "index": at} for at in (2, 3))
+    assert [(one["code"], one["item"]) for one in errors] == [*[("invalid_request", odd)] * 2, ("forbidden", early)]
+    assert "any_unit=true" in errors[0]["message"] and "as bytes" not in reply.body.decode()
+    assert [item.owner for item in gateway.tiers.table("t").feed(dict(places)).items] == ["fleet"]
 
 
 def test_an_invalid_time_is_named_by_its_place(gateway: ServedGateway) -> None:
