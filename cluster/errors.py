@@ -29,7 +29,8 @@ class TimeTierError(Exception):
         declared = {name: vars(cls)[name] for name in get_annotations(cls) if name in vars(cls)}
         for name in declared:
             delattr(cls, name)
-        cls._defaults = {**cls._defaults, **declared}
+        inherited = [getattr(base, "_defaults", {}) for base in reversed(cls.__bases__)]
+        cls._defaults = {name: value for fields in (*inherited, declared) for name, value in fields.items()}
 
     def __init__(self, message: str, **fields: Any) -> None:
         super().__init__(message)
@@ -190,7 +191,9 @@ class WriteManyError(TimeTierError):
 
 def _reduced_by_results(error: Any) -> tuple[Any, ...]:
     """Pickle a `WriteManyError` by a name that all releases resolve."""
-    return WriteManyError.of, (error.results,), vars(error)
+    if error.results and not error.written:
+        return WriteManyError.of, (error.results,), vars(error)
+    return TimeTierError.__reduce__(error)
 
 
 class InvalidItems(InvalidRequest, WriteManyError):
