@@ -63,11 +63,12 @@ class Batches(Writes):
 
     def delete_since_digits(self, table: str, owner: Owner, name: str, digits: int) -> None:
         """Delete by a bound that reads as a year or a date. Only a table of other numbers takes it."""
+        bound: dict[str, Any] = {name: digits}
         if not policy_of(table).has_times:
-            self.delete_range(table, owner, **{name: digits})
+            self.delete_range(table, owner, **bound)
             return
         with pytest.raises(InvalidRequest, match="reads as a date"):
-            self.store.table(table).delete_range(owner, **{name: digits})
+            self.store.table(table).delete_range(owner, **bound)
 
     def _write(self, table: str, owners: list[Owner], size: int, method: str, *arguments: Any, **options: Any) -> Any:
         is_many = method.endswith("_many") and options.get("if_version") is None
