@@ -26,10 +26,16 @@ class Operation(NamedTuple):
     kind: Literal["put", "append", "delete", "delete_range", "clear"]
     timestamp: Place | None = None
     value: Any = b""
-    id: Identifier | None = b""
+    id: Identifier | None = NO_ID
     after: Bound | None = None
     before: Bound | None = None
     since: Bound | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """See `Put`. The id of a span means nothing."""
+        if self.id is not NO_ID:
+            return type(self), self[:]
+        return type(self), self._replace(id=b"")[:] if self.kind == "delete_range" else self[:3]
 
 
 @public

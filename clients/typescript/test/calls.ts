@@ -41,7 +41,7 @@ test("a mistyped year refuses appends, and its deletion needs its id", async () 
   const [owner, timestamp] = ["mistakes", "2099-01-15"];
   await table.put(owner, timestamp, "a", { id: "typo" });
   await assert.rejects(table.append(owner, "b"), { code: "invalid_request", message: /2099-01-15.*typo/ });
-  const misses = { code: "invalid_request", message: /only items with an id/ };
+  const misses = { code: "invalid_request", message: /has items with an id/ };
   await assert.rejects(table.delete(owner, timestamp), misses);
   await assert.rejects(table.deleteMany([{ owner, timestamp }]), misses);
   await assert.rejects(table.apply(owner, [{ op: "delete", timestamp }]), misses);

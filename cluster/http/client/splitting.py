@@ -48,10 +48,11 @@ async def write_in_parts(
                 outcomes.append(_with_reason(error, _ATOMIC))
             else:
                 parts += part[len(part) // 2 :], part[: len(part) // 2]
-        except Exception as error:  # of the function that gives a token
+        except Exception as error:  # such as that of the function that gives a token
             if not outcomes:
                 raise
-            return outcomes + [Unavailable(f"not sent: {error!r}")] * (len(requests) - len(outcomes))
+            outcomes += [OutcomeUnknown(f"a part of the call has failed with {error!r}")] * len(part)
+            return outcomes + [Unavailable(f"not sent, after {error!r}")] * (len(requests) - len(outcomes))
     return outcomes
 
 

@@ -135,7 +135,7 @@ def test_what_is_stored_in_another_unit_can_be_read_paged_copied_and_deleted(sto
     copy.write([Put("write", items[0], b"v")])
     rows = {"timestamp": [NOW_S], "value": [b"v"]}
     copy.write(pa.table({"owner": ["dataset"], **rows, "version": [1], "written": [0]}))
-    copy.write(pa.table({"owner": ["times"], **rows, "timestamp": pa.array([NOW_S], pa.timestamp("us"))}))
+    copy.write(pa.table({"owner": ["times"], **rows, "timestamp": pa.array([NOW_S], pa.timestamp("us", "UTC"))}))
     assert all(copy.get_many([(owner, NOW_S) for owner in ("put", "apply", "write", "dataset", "times")]))
 
     table.delete("a", items[0])
@@ -164,7 +164,11 @@ def test_the_time_that_a_refusal_offers_is_the_number(table, number):
 
 def test_a_put_that_is_pickled_still_has_no_id():
     puts = pickle.loads(pickle.dumps([Put("a", NOW_S, b""), Put("a", NOW_S, b"", b"")]))
-    assert [unit_of().put_refusal(put.timestamp, put.id) is None for put in puts] == [False, True]
+    batch = Batch[bytes]().put(NOW_S, b"").put(NOW_S, b"", id=b"").delete_range(before=5).clear()
+    assert b"PlainId" not in pickle.dumps([puts, batch]), "other releases could not load it"
+    operations = pickle.loads(pickle.dumps(batch)).operations
+    assert operations == batch.operations
+    assert [unit_of().put_refusal(put.timestamp, put.id) is None for put in puts + operations[:2]] == [False, True] * 2
 
 
 def test_a_table_whose_timestamps_are_no_times_takes_any_number(local, store):
@@ -286,6 +290,6 @@ def test_the_loader_keeps_its_own_rule(local, tmp_path):
 
     assert loaded(next(_names), NOW_S) == [NOW_US]
     assert loaded(next(_names), NOW_S, unit="us") == [NOW_S]
-    assert loaded(next(_names), "1970-01-01 00:30") == [1_800_000_000]
+    assert loaded(next(_names), "1970-01-01 00:30Z") == [1_800_000_000]
     local.set_policy(name := next(_names), timestamps="numbers")
     assert loaded(name, NOW_S, SNOWFLAKE) == [SNOWFLAKE, NOW_S]

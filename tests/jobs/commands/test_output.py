@@ -210,5 +210,5 @@ def test_examples_in_docstrings_hold() -> None:
 def test_delete_without_an_id_says_that_it_would_miss(store, monkeypatch, tmp_path):
     store.table("moments").put("alice", 7, b"x", id="post")
     words = "delete", "--table", "moments", "alice", "7"
-    assert b"only items with an id" in in_a_file(monkeypatch, tmp_path / "err", run(*words), "stderr")
+    assert b"has items with an id" in in_a_file(monkeypatch, tmp_path / "err", run(*words), "stderr")
     assert run(*words, "--id", "")() == 0 and store.table("moments").count("alice") == 1
