@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any, cast
 
@@ -18,10 +19,12 @@ from ..errors import InvalidRequest
 from ..support.arrow_cells import decoded, period_starts, period_unit
 from ..timelines.times import Instant
 from ..transport.table_unit import other_unit
+from .held_rows import WholeRefusal
 from .rounded_times import RoundedTime
 from .types import Put
 
 _PER_SECOND = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
+_DAY_S = 86_400
 _SLICE_ROWS = 8_192  # whose timestamps are converted at once
 _LISTED_BYTES = 2 << 20
 _FLAT_TYPES = (pa.int64(), pa.int32(), pa.string(), pa.large_string(), pa.binary(), pa.large_binary())  # share no bytes
@@ -31,19 +34,35 @@ ChooseColumns = Callable[[list[Any]], Sequence[str]]
 """Returns the names to read, given those of a frame. Raises InvalidRequest."""
 
 
-def rows_of_frame(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
-    """Yield the cells of each row, None for missing ones. Large values are copied one by one.
+@dataclass
+class FrameTimes:
+    """How the times of one frame are read. `per_second`: see `rows_of_frame`.
 
-    Times become timestamps in the unit `per_second`, or an `Instant` for None. So does one whose timestamp would be
-    refused as a bare number. Those of a finer unit are `RoundedTime`. Raises InvalidRequest.
+    `on_no_zone` is called for a column without a zone, which passes only as long as it has nothing but dates: pandas
+    has no other type for these. `remedy`: the call that gives such a column a zone.
+    """
+
+    per_second: int | None
+    on_no_zone: Callable[[], None]
+    remedy: str = "pyarrow.compute.assume_timezone(column, 'UTC')"
+
+
+def rows_of_frame(data: Any, choose: ChooseColumns, times: FrameTimes) -> Iterator[tuple[Any, ...]]:
+    """Yield the cells of each row, None for missing ones, and an InvalidRequest for those that can't be read.
+
+    Large values are copied one by one. Times become timestamps in the unit `times.per_second`, or an `Instant` for
+    None. So does one whose timestamp would be refused as a bare number. Those of a finer unit are `RoundedTime`.
+    Raises InvalidRequest and WholeRefusal.
     """
     if getattr(data, "ndim", 2) != 2:
         raise _no_columns(data)
     if hasattr(type(data), "iloc"):  # the stream of pandas would copy the whole frame
-        return _pandas_rows(data, choose, per_second)
+        times.remedy = "column.dt.tz_localize('UTC')"
+        return _pandas_rows(data, choose, times)
     if hasattr(type(data), "get_columns"):
-        return _polars_rows(data, choose, per_second)
-    return _arrow_rows(data, choose, per_second)
+        times.remedy = "column.dt.replace_time_zone('UTC')"
+        return _polars_rows(data, choose, times)
+    return _arrow_rows(data, choose, times)
 
 
 def _no_columns(data: Any) -> InvalidRequest:
@@ -58,7 +77,7 @@ def _unreadable(name: str, kind: object) -> InvalidRequest:
 # ---------------------------------------------------------------- Arrow
 
 
-def _arrow_rows(data: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
+def _arrow_rows(data: Any, choose: ChooseColumns, times: FrameTimes) -> Iterator[tuple[Any, ...]]:
     try:
         batches = pa.RecordBatchReader.from_stream(data)
     except pa.ArrowInvalid:
@@ -69,7 +88,7 @@ def _arrow_rows(data: Any, choose: ChooseColumns, per_second: int | None) -> Ite
     for batch in batches:
         for start in range(0, len(batch), _SLICE_ROWS):
             part = batch[start : start + _SLICE_ROWS]
-            columns = [_arrow_cells(part[name], schema.field(name), per_second) for name in choose(names)]
+            columns = [_arrow_cells(part[name], schema.field(name), times) for name in choose(names)]
             yield from zip(*columns, strict=True)
 
 
@@ -80,23 +99,50 @@ def _check_range_index(schema: pa.Schema) -> None:
             raise InvalidRequest("the index 'id' of pandas is no column of this data: call reset_index() on the frame")
 
 
-def _arrow_cells(column: pa.Array, field: pa.Field, per_second: int | None) -> Iterator[Any]:
+def _arrow_cells(column: pa.Array, field: pa.Field, times: FrameTimes) -> Iterator[Any]:
     """Yield the cells of a column."""
     try:
         if field.name != "value":
             column = _unwrapped(column, field)
         if field.name == "timestamp" and pa.types.is_date(column.type):
-            column = column.cast(pa.timestamp("ms"))
+            column = column.cast(pa.timestamp("ms")).cast(pa.timestamp("ms", "UTC"))
         if field.name == "timestamp" and pa.types.is_timestamp(column.type):
             # In every zone they count from 1970 in UTC. Python's integers don't overflow.
             unit, counts = _PER_SECOND[column.type.unit], column.cast(pa.int64()).to_pylist()
+            per_second = times.per_second
+            if column.type.tz is None:
+                counts = _dates(column, counts, times, is_period=not pa.types.is_timestamp(_values_type(field)))
             yield from (None if count is None else _time(count, unit, per_second) for count in counts)
         else:
-            yield from _plain_cells(column)
+            yield from _plain_cells(column, field)
     except InvalidRequest:
         raise
     except (pa.ArrowNotImplementedError, ValueError, OverflowError) as error:
-        raise InvalidRequest(f"column {field.name!r} of type {field.type} can't be read: {error}") from None
+        raise _not_read(field, error) from None
+
+
+def _not_read(field: pa.Field, error: Exception) -> InvalidRequest:
+    return InvalidRequest(f"column {field.name!r} of type {field.type} can't be read: {error}")
+
+
+def _values_type(field: pa.Field) -> pa.DataType:
+    return field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+
+
+def _dates(column: pa.Array, counts: list[int | None], times: FrameTimes, *, is_period: bool) -> Iterator[int | None]:
+    """Yield the `counts` of a column without a zone. Raises WholeRefusal at the first time of day."""
+    times.on_no_zone()
+    day = _DAY_S * _PER_SECOND[column.type.unit]
+    for at, count in enumerate(counts):
+        if count and count % day:
+            first = "convert its periods to times, and " if is_period else ""
+            raise WholeRefusal(
+                InvalidRequest(
+                    f"column 'timestamp' has times of day, such as {column[at].cast(pa.string())}, but no time zone: "
+                    f"{first}give it that of its clocks, as by {times.remedy}"
+                )
+            )
+        yield count
 
 
 def _time(count: int, unit: int, per_second: int | None) -> int | RoundedTime | Instant:
@@ -107,12 +153,19 @@ def _time(count: int, unit: int, per_second: int | None) -> int | RoundedTime | 
     return Instant(count * _PER_SECOND["ns"] // unit)
 
 
-def _plain_cells(column: pa.Array) -> Iterable[Any]:
+def _plain_cells(column: pa.Array, field: pa.Field) -> Iterable[Any]:
     """Return the cells, all at once if they are small: that is several times faster."""
     if column.type in _FLAT_TYPES and column.nbytes <= _LISTED_BYTES:
-        with suppress(ValueError):  # text that is not UTF-8: the cells before it are needed
+        with suppress(ValueError):  # text that is not UTF-8: the other cells are needed
             return cast("list[Any]", column.to_pylist())
-    return (cell.as_py() for cell in column)
+    return (_plain_cell(cell, field) for cell in column)
+
+
+def _plain_cell(cell: pa.Scalar, field: pa.Field) -> Any:
+    try:
+        return cell.as_py()
+    except (ValueError, OverflowError) as error:
+        return _not_read(field, error)
 
 
 def _unwrapped(column: pa.Array, field: pa.Field) -> pa.Array:
@@ -126,7 +179,7 @@ def _unwrapped(column: pa.Array, field: pa.Field) -> pa.Array:
 # ---------------------------------------------------------------- Polars
 
 
-def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
+def _polars_rows(frame: Any, choose: ChooseColumns, times: FrameTimes) -> Iterator[tuple[Any, ...]]:
     def cells(part: Any, name: str) -> Iterable[Any]:
         column: Iterable[Any] = part[name]
         if str(part.schema[name]) in ("Object", "Int128", "UInt128"):  # Arrow has no such types
@@ -135,7 +188,7 @@ def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> I
             batches = pa.RecordBatchReader.from_stream(part[[name]])
         except pa.ArrowInvalid:
             raise _unreadable(name, part.schema[name]) from None
-        return chain.from_iterable(_arrow_cells(batch[name], batch.field(name), per_second) for batch in batches)
+        return chain.from_iterable(_arrow_cells(batch[name], batch.field(name), times) for batch in batches)
 
     for part in frame.iter_slices(_SLICE_ROWS):
         yield from zip(*[cells(part, name) for name in choose(frame.columns)], strict=True)
@@ -144,7 +197,7 @@ def _polars_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> I
 # ---------------------------------------------------------------- pandas
 
 
-def _pandas_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> Iterator[tuple[Any, ...]]:
+def _pandas_rows(frame: Any, choose: ChooseColumns, times: FrameTimes) -> Iterator[tuple[Any, ...]]:
     if not len(frame):
         return
     names = list(frame.columns)
@@ -157,7 +210,7 @@ def _pandas_rows(frame: Any, choose: ChooseColumns, per_second: int | None) -> I
         _check_unused_index(frame.index, columns["owner"], columns["timestamp"])
     for start in range(0, len(frame), _SLICE_ROWS):
         parts = {name: column[start : start + _SLICE_ROWS] for name, column in columns.items()}
-        yield from zip(*[_pandas_cells(part, name, per_second) for name, part in parts.items()], strict=True)
+        yield from zip(*[_pandas_cells(part, name, times) for name, part in parts.items()], strict=True)
 
 
 def _check_unused_index(index: Any, owners: Any, timestamps: Any) -> None:
@@ -180,7 +233,7 @@ def _check_unused_index(index: Any, owners: Any, timestamps: Any) -> None:
             )
 
 
-def _pandas_cells(column: Any, name: str, per_second: int | None) -> Iterable[Any]:
+def _pandas_cells(column: Any, name: str, times: FrameTimes) -> Iterable[Any]:
     """Return the cells of an array of pandas."""
     import pandas as pd
 
@@ -193,4 +246,4 @@ def _pandas_cells(column: Any, name: str, per_second: int | None) -> Iterable[An
     except (pa.ArrowException, TypeError):
         raise _unreadable(name, column.dtype) from None
     chunks = array.chunks if isinstance(array, pa.ChunkedArray) else [array]
-    return chain.from_iterable(_arrow_cells(chunk, pa.field(name, array.type), per_second) for chunk in chunks)
+    return chain.from_iterable(_arrow_cells(chunk, pa.field(name, array.type), times) for chunk in chunks)

@@ -42,11 +42,10 @@ _decode = msgspec.msgpack.Decoder(list[Row]).decode
 class NoTemporarySpace(Exception):
     """A temporary file has failed. `error`: for the user, who must not take it for a failure of the store."""
 
-    def __init__(self, cause: OSError) -> None:
+    def __init__(self, job: str, cause: OSError) -> None:
         folder = tempfile.tempdir or "a temporary folder"  # None if no folder is usable
-        self.error = Unavailable(
-            f"can't sort rows by owner in {folder}: {cause.strerror or cause} (set TMPDIR to use another folder)"
-        )
+        problem = cause.strerror or cause
+        self.error = Unavailable(f"can't {job} in {folder}: {problem} (set TMPDIR to use another folder)")
 
 
 class OwnerSort:
@@ -83,8 +82,7 @@ def take_rows(rows: Iterator[Row], count: int | None, room: int) -> list[Row]:
     taken = []
     for row in islice(rows, count):
         taken.append(row)
-        owner, _, value, item_id = row[:4]
-        room -= _ROW_BYTES + len(owner) + len(value) + len(item_id)
+        room -= _ROW_BYTES + len(row[0]) + len(row[2]) + len(row[3])
         if room <= 0:
             break
     return taken
@@ -102,19 +100,19 @@ class _SpillFile:
 
     def __init__(self) -> None:
         self.memory_bytes = 0
-        with _reporting_failures():
+        with reporting_failures():
             self._file: IO[bytes] = tempfile.TemporaryFile(prefix="timetier-sort-")  # noqa: SIM115
 
     def add(self, rows: list[Row]) -> None:
         data = msgspec.msgpack.encode(rows)
         self.memory_bytes += len(data) + _ROW_BYTES * len(rows)
-        with _reporting_failures():
+        with reporting_failures():
             self._file.writelines([len(data).to_bytes(_LENGTH_BYTES), data])
             self._file.flush()  # so that a full disk shows before any row comes out
 
     def rows(self) -> Iterator[Row]:
         """Yield what was added, and remove the file."""
-        with _reporting_failures():
+        with reporting_failures():
             self._file.seek(0)
             while length := self._file.read(_LENGTH_BYTES):
                 yield from _decode(self._file.read(int.from_bytes(length)))
@@ -126,11 +124,12 @@ class _SpillFile:
 
 
 @contextlib.contextmanager
-def _reporting_failures() -> Iterator[None]:
+def reporting_failures(job: str = "sort rows by owner") -> Iterator[None]:
+    """Raise NoTemporarySpace for a failure of a temporary file."""
     try:
         yield
     except OSError as error:
-        raise NoTemporarySpace(error) from None
+        raise NoTemporarySpace(job, error) from None
 
 
 def _sorted(rows: Iterator[Row], level: int) -> Iterator[Row]:

@@ -11,103 +11,205 @@ from datetime import datetime
 from numbers import Integral
 from typing import Any, cast
 
-from ..errors import InvalidRequest
-from ..keys import check_id, check_value, owner_bytes
+from ..errors import InvalidRequest, Rejected
+from ..keys import NO_ID, check_id, check_value, owner_bytes
 from ..large.chunk_joining import LACKS_CHUNKS, ChunkJoiner
 from ..support.identifiers import identifier_bytes
-from ..support.iso_times import NS_PER_SECOND
+from ..support.iso_times import NS_PER_SECOND, lacks_zone
 from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import is_in_chunks
-from ..timelines.times import MICROSECONDS, Time, checked_timestamp, is_digits, timestamp_of
+from ..timelines.times import MICROSECONDS, Instant, checked_timestamp, is_digits, timestamp_of
 from ..transport.table_unit import TableUnit
 from .bounds import time_and_id
+from .held_rows import WholeRefusal
+from .owner_sort import Row
+from .repeated_rows import RepeatCheck, Repeats, checked_repeats, different_rows, id_of_value
 from .rounded_times import RoundedTime, RoundedTimes
 from .typed.encodings import Encoding
 from .types import Put, in_put_order
+
+NUMBER = 4  # where a row has its number in the source
 
 _NEEDED = frozenset(Put._fields[:3])
 _DATASET_COLUMNS = ("owner", "timestamp", "id", "value", "version", "written")  # the store sets the last two anew
 _KNOWN = frozenset(_DATASET_COLUMNS)
 _BATCH_METHODS = ("to_batches", "collect_batches")  # datasets of Arrow, lazy frames of Polars
 
+OnBadRow = Callable[[int, Rejected, Any], None]
+"""Gets the number of a row, what is wrong with it, and the row."""
+
 
 class RowReader:
-    """Makes the items of one call of `write`. `encoding`: that of a typed table, or None for bytes.
+    """Makes the rows of one call of `write`: owner, time, value, id, and the number in the source.
 
-    `keeps_dates`: check them, but leave it to `put_many` to convert them, which needs them for `call_digests.py`.
+    `encoding`: that of a typed table, or None for bytes. `keeps_dates`: check them, but leave it to `put_many` to
+    convert them, which needs them for `call_digests.py`. `has_end`: `check_all` will follow the last row.
+    `on_bad_row`: gets the bad rows, which then raise nothing.
+
+    `count`: the rows that were read. `may_be_refused`: they are of a kind that can cause a `WholeRefusal`.
     """
 
-    def __init__(self, encoding: Encoding | None, *, keeps_dates: bool = False) -> None:
+    def __init__(
+        self,
+        encoding: Encoding | None,
+        *,
+        keeps_dates: bool = False,
+        repeats: Repeats | None = None,
+        has_end: bool = False,
+        on_bad_row: OnBadRow | None = None,
+    ) -> None:
+        self.count = 0
+        self.may_be_refused = False
         self._encoding = encoding
         self._keeps_dates = keeps_dates
-        self._joiner = ChunkJoiner[Put]()
+        self._repeats = checked_repeats(repeats)
+        self._on_bad_row = on_bad_row
+        self._joiner = ChunkJoiner[Row]()
         self._rounded = RoundedTimes()
+        self._repeated = RepeatCheck(has_end=has_end)
 
-    def items_of(self, data: Any, unit: TableUnit) -> Iterator[Put]:
-        """Yield the checked items of a row or a frame. Raises Rejected."""
-        data = _with_names(data)
-        if isinstance(data, tuple | list) and len(data) in (3, 4):
-            _require_clear_order(data)
-            value = data[2] if self._encoding is None else self._encoding.encode(data[2])
-            if item := self._whole(self._checked(unit, data[0], data[1], value, *data[3:]), unit.per_second):
-                yield item
-            return
+    def rows_of(self, data: Any, unit: TableUnit) -> Iterator[Row]:
+        """Yield the checked rows of a row or a frame. Raises Rejected and WholeRefusal."""
 
         def choose(names: Collection[Any]) -> tuple[str, ...]:
             nonlocal unit
-            if "version" in names:  # they are stored items, as from a dataset
-                unit = unit.unchecked
+            unit = _unit_for(names, unit)
             return _columns(names)
 
-        for row in _rows(data, choose, None if self._keeps_dates else unit.per_second):
-            for name, cell in zip(Put._fields, row, strict=False):
-                if cell is None:
-                    raise InvalidRequest(f"{name} is null: fill it in, or leave that row out")
-            owner, timestamp, value, *rest = row
-            try:
-                value = value.encode() if isinstance(value, str) else value
-            except UnicodeEncodeError:
-                raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
-            if item := self._whole(self._checked(unit, owner, timestamp, value, *rest), unit.per_second):
-                if self._encoding is not None:
-                    self._encoding.check_stored(item.value)
-                yield item
+        each: Iterable[Any] = (data,)
+        convert = self._of_row
+        if is_frame := hasattr(data, "__arrow_c_stream__"):
+            from .frames import FrameTimes, rows_of_frame
 
-    def end(self) -> InvalidRequest | None:
-        """Call this after the last row. Returns the error if a value of an old export has not come whole."""
+            times = FrameTimes(None if self._keeps_dates else unit.per_second, self._expect_refusal)
+            each, convert = rows_of_frame(data, choose, times), self._of_cells
+        for given in each:
+            try:
+                row = convert(given, unit)
+            except Rejected as error:
+                if self._on_bad_row is None:
+                    raise
+                self._on_bad_row(self.count, error, record_of(given, unit) if is_frame else given)
+                row = None
+            self.count += 1
+            if row is not None:
+                yield row
+
+    def check_all(self) -> None:
+        """Call this after the last row, if the rows have an end. Raises WholeRefusal and Unavailable."""
+        if key := self._repeated.first_difference():
+            raise WholeRefusal(different_rows(*key))
+
+    def incomplete(self, unit: TableUnit) -> Iterator[tuple[int, Rejected, dict[str, Any]]]:
+        """After the last row, yield as for `OnBadRow` the rows of an old export whose values have not come whole."""
+        for row in self._joiner.incomplete:
+            error = InvalidRequest(f"owner={row[0]!r}, timestamp={row[1]}: {LACKS_CHUNKS}; pass all rows")
+            yield row[NUMBER], error, record_of(row, unit)
+
+    def close(self) -> None:
+        """Remove the temporary files."""
         self._joiner.close()
         self._rounded.close()
-        for item in self._joiner.incomplete:
-            return InvalidRequest(f"owner={item.owner!r}, timestamp={item.timestamp}: {LACKS_CHUNKS}; pass all rows")
-        return None
+        self._repeated.close()
 
-    def _whole(self, item: Put, per_second: int) -> Put | None:
-        """Return an item, or for a row of a value in chunks the item that it completes."""
-        item_id = cast(bytes, item.id)
-        if not is_in_chunks(item_id, item.value):
-            return item
-        timestamp = checked_timestamp(cast(Time, item.timestamp), per_second)
-        joined = self._joiner.add(owner_bytes(item.owner), timestamp, item_id, item.value, item)
-        return None if joined is None else joined[0]._replace(value=joined[1])
+    def _expect_refusal(self) -> None:
+        self.may_be_refused = True
 
-    def _checked(self, unit: TableUnit, owner: Any, time: Any, value: Any, item_id: Any = b"") -> Put:
-        owner, item_id, given = owner_bytes(_identifier(owner, "owner")), _identifier(item_id, "id"), time
-        rounded = None
+    def _of_row(self, given: Any, unit: TableUnit) -> Row | None:
+        given = _with_names(given)
+        if isinstance(given, tuple | list) and len(given) in (3, 4):
+            _require_clear_order(given)
+            value = given[2] if self._encoding is None else self._encoding.encode(given[2])
+            return self._checked(unit, None, given[0], given[1], value, *given[3:])
+        if not isinstance(given, Mapping):
+            raise InvalidRequest(f"{reprlib.repr(given)}: pass (owner, timestamp, value), a Put, a dict or a frame")
+        return self._of_cells([given[name] for name in _columns(given)], _unit_for(given, unit))
+
+    def _of_cells(self, cells: Sequence[Any], unit: TableUnit) -> Row | None:
+        """`cells`: in the order of `Put`, with the value as it is stored."""
+        try:
+            value = cells[2].encode() if isinstance(cells[2], str) else cells[2]
+            return self._checked(unit, self._encoding, cells[0], cells[1], value, *cells[3:])
+        except (Rejected, UnicodeEncodeError) as error:
+            for name, cell in zip(Put._fields, cells, strict=False):
+                if cell is None:
+                    raise InvalidRequest(f"{name} is null: fill it in, or leave that row out") from None
+                if isinstance(cell, InvalidRequest):
+                    raise cell from None
+            if isinstance(error, Rejected):
+                raise
+            raise InvalidRequest("value can't be encoded as UTF-8: pass bytes") from None
+
+    def _checked(
+        self, unit: TableUnit, encoding: Encoding | None, owner: Any, time: Any, value: Any, given_id: Any = NO_ID
+    ) -> Row | None:
+        """Return None for a chunk of a value that is not whole yet. `encoding`: that the value has yet to fit."""
+        owner = owner_bytes(owner if type(owner) is str else _identifier(owner, "owner"))
+        item_id = given_id if given_id is NO_ID else _identifier(given_id, "id")
+        given, rounded = time, None
         if type(time) is RoundedTime:
             rounded, time, given = time, time.timestamp, None
         elif type(time) is not int:
+            if isinstance(time, str | datetime):
+                self.may_be_refused = True
             time, item_id = time_and_id(time, item_id)
-            rounded = _rounded(time, unit.per_second)
-        timestamp = checked_timestamp(time if rounded is None else rounded.timestamp, unit.per_second)
-        unit.check("timestamp", given)
-        value, item_id = check_value(value), check_id(item_id)
-        if rounded is not None and self._rounded.collides(owner, timestamp, item_id, rounded.cut_ns):
+        try:
+            if type(time) is not int:
+                rounded = _rounded(time, unit.per_second)
+            timestamp = checked_timestamp(time if rounded is None else rounded.timestamp, unit.per_second)
+        except InvalidRequest as error:
+            if self._on_bad_row is None and lacks_zone(time):
+                raise WholeRefusal(error) from None
+            raise
+        if (refusal := unit.put_refusal(given, given_id)) is not None:
+            raise refusal
+        has_id = type(item_id) is not type(NO_ID)
+        value, item_id = check_value(value), check_id(item_id) if has_id else b""
+        is_kept = self._keeps_dates and not (isinstance(time, Integral) or is_digits(time))
+        time = Instant(cast(int, timestamp_of(time, NS_PER_SECOND, "timestamp"))) if is_kept else timestamp
+        if is_in_chunks(item_id, value):
+            joined = self._joiner.add(owner, timestamp, item_id, value, (owner, time, value, item_id, self.count))
+            if joined is None:
+                return None
+            (owner, time, _, item_id, _), value, has_id = *joined, True
+        if encoding is not None:
+            encoding.check_stored(value)
+        cut_ns = 0 if rounded is None else rounded.cut_ns
+        if not has_id:
+            if self._repeats is not None:
+                return owner, time, value, self._id_of(value, cut_ns) if self._repeats == "all" else b"", self.count
+            self.may_be_refused = True
+            if self._repeated.differs((owner, timestamp), hash(value) ^ cut_ns):
+                raise WholeRefusal(different_rows(owner, timestamp))
+        if rounded is not None and self._rounded.collides(owner, timestamp, item_id, cut_ns):
             raise InvalidRequest(
                 f"an earlier row of owner={owner!r} with id={item_id!r} has another time, but in the table's unit both "
                 f"are {timestamp}: give the rows different ids, or round their times if the later is to replace it"
             )
-        is_kept = self._keeps_dates and not isinstance(time, Integral)
-        return Put(owner, time if is_kept else timestamp, value, item_id)
+        return owner, time, value, item_id, self.count
+
+    def _id_of(self, value: bytes, cut_ns: int) -> bytes:
+        """Another process may encode a set in another order."""
+        form = None if self._encoding is None else self._encoding.unordered_form
+        return id_of_value((form and form(value)) or value, cut_ns)
+
+
+def record_of(cells: Sequence[Any], unit: TableUnit) -> dict[str, Any]:
+    """Return the cells of a frame, or a checked row, as a dict that `write` takes."""
+
+    def plain(cell: Any) -> Any:
+        if isinstance(cell, RoundedTime):
+            return cell.timestamp
+        if isinstance(cell, Instant):
+            return cell.ns * unit.per_second // NS_PER_SECOND
+        return None if isinstance(cell, InvalidRequest) else cell
+
+    return dict(zip(Put._fields, map(plain, cells), strict=False))
+
+
+def _unit_for(names: Collection[Any], unit: TableUnit) -> TableUnit:
+    """Rows with a version are stored items, as from a dataset."""
+    return unit.unchecked if "version" in names else unit
 
 
 def _require_clear_order(row: Sequence[Any]) -> None:
@@ -172,20 +274,6 @@ def _identifier(cell: Any, name: str) -> Any:
         return identifier_bytes(cell.item() if is_number else cell) or cell
     except ValueError as error:
         raise InvalidRequest(f"{name}={cell!r} is {error}: pass integers or text") from None
-
-
-def _rows(
-    data: Any, choose: Callable[[Collection[Any]], Sequence[str]], per_second: int | None
-) -> Iterator[tuple[Any, ...]]:
-    """Yield cells in the order of `Put`."""
-    if isinstance(data, Mapping):
-        yield tuple([data[name] for name in choose(data)])
-        return
-    if not hasattr(data, "__arrow_c_stream__"):
-        raise InvalidRequest(f"{reprlib.repr(data)}: pass (owner, timestamp, value), a Put, a dict or a frame")
-    from .frames import rows_of_frame
-
-    yield from rows_of_frame(data, choose, per_second)
 
 
 def _columns(names: Collection[Any]) -> tuple[str, ...]:

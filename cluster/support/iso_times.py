@@ -54,6 +54,14 @@ def is_iso_date(text: str) -> bool:
     return found is not None and not found["clock"]
 
 
+def lacks_zone(time: object) -> bool:
+    """Return whether an object is a `datetime`, or text with a time of day, that has no time zone."""
+    if isinstance(time, datetime):
+        return time.tzinfo is None and time == time  # NaT of pandas is a missing time
+    found = _ISO.fullmatch(time) if isinstance(time, str) else None
+    return found is not None and bool(found["clock"]) and not found["zone"]
+
+
 def datetime_ns(time: datetime) -> int:
     """Return a `datetime` with a time zone as nanoseconds since 1970."""
     return (time - _EPOCH) // _MICROSECOND * 1_000
