@@ -5,9 +5,9 @@ requests to the store (`store.py`), which sends them through `../transport/`. `s
 thread of its own. `../http/client/` has a second store for the same tables; `store_interface.py` says what both do.
 
 Calls that need more than one request have a file each: `feeds.py`, `item_conditions.py`, `owner_erasure.py`,
-`whole_values.py` (values over 1 MiB), `bulk_writes.py` (with `row_sources.py`, `frames.py`, `rounded_times.py` and
-`owner_sort.py`). `idempotency/` lets a call's attempts send the same requests, `typed/` encodes values, `watches/`
-follows changes, and `consumers/` runs workers.
+`whole_values.py` (values over 1 MiB), `bulk_writes.py` (with `row_sources.py`, `frames.py`, `rounded_times.py`,
+`repeated_rows.py`, `held_rows.py` and `owner_sort.py`). `idempotency/` lets a call's attempts send the same requests,
+`typed/` encodes values, `watches/` follows changes, and `consumers/` runs workers.
 
 What the sink or backups need too belongs below, in `../transport/`, `../catalog/`, `../consumers/` or `../large/`.
 """

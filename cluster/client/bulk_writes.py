@@ -224,7 +224,8 @@ class BulkWrite:
 
     def _set_aside(self, row: int, error: Rejected, record: Any) -> None:
         assert self._rejects is not None
-        self._rejects(type(error)(f"row {row}: {error.message}", **error.fields | {"row": row, "record": record}))
+        fields = error.fields | {"row": row, "record": record, "index": None}
+        self._rejects(type(error)(f"row {row}: {error.message}", **fields))
 
     def _set_refused_aside(self) -> None:
         refused, self._refused = sorted(self._refused, key=lambda one: one[0][NUMBER]), []
@@ -386,7 +387,7 @@ class BulkWrite:
     def _with_position(self, rows: str, error: TimeTierError, row: int | None = None) -> TimeTierError:
         done = "written" if self._rejects is None else "written or set aside"
         message = f"{rows}: {error.message}. The first {self._leading_rows} rows were {done}"
-        return type(error)(message, **error.fields | {"written": self._leading_rows, "row": row})
+        return type(error)(message, **error.fields | {"written": self._leading_rows, "row": row, "index": None})
 
 
 def checked_rejects(rejects: OnRejected | None) -> OnRejected | None:

@@ -1,4 +1,4 @@
-"""Rows of a `write` that have no id, and share owner and time: `RepeatCheck` finds them, and `id_of_value` keeps all."""
+"""Rows of a `write` that have no id, and share owner and time: `RepeatCheck` finds them, `id_of_value` keeps all."""
 
 from __future__ import annotations
 

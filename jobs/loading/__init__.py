@@ -8,5 +8,6 @@
    `date_order.py` and `repeated_hour.py`; invalid rows go to `rejects.py`.
 4. With `--id`, `key_memory.py` detects repeated keys, and `comparison.py` finds the items that the table lacks. Without
    it, `row_ids.py` and `stored_rows.py` do both, and `guarded_writes.py` sees to it that nothing is replaced.
-5. `writes.py` sorts and writes the items, and `report.py` holds the result.
+   `shared_rows.py` compares the files, and `refused_times.py` finds the rows that the store would refuse.
+5. `writes.py` sorts and writes the items, through `store_table.py`, and `report.py` holds the result.
 """

@@ -19,6 +19,7 @@ from ...cluster.client.sync_store import Table
 from ...cluster.client.types import Put
 from ...cluster.errors import InvalidRequest, ItemExists, TimeTierError, VersionConflict, WriteManyError
 from ...cluster.keys import MIN_TIMESTAMP
+from ...cluster.transport.item_refusals import results_of_items
 from .comparison import ComparedTable
 from .key_memory import KeyMemory, owner_digests
 
@@ -45,7 +46,7 @@ class TableWithGuards(Table[bytes]):
         for item, place in zip(items, writes.places, strict=True):
             requests[place].if_version = versions[_owner(item)]
         outcomes = self.store.run(table.store.write_all(requests))
-        return [outcomes[place] for place in writes.places]
+        return results_of_items(outcomes, writes.places, writes.keys)
 
     def put_each_if_absent(self, items: Sequence[Put[bytes]]) -> list[Outcome]:
         async def put(item: Put[bytes]) -> Outcome:

@@ -11,6 +11,9 @@ FIXED_OWNER = "--fixed-owner"  # the column that all rows get from that option
 Repeats = Literal["keep", "merge"]
 """What becomes of rows of one file with the same owner, time and id: an item each, or one item."""
 
+Relation = Literal["parts", "overlaps"]
+"""What the files of one load are to each other: a row that two of them have is two events, or one."""
+
 Escapes = Literal["none", "enclosed", "all"]
 """The fields of a CSV file in which a backslash escapes (`csv_escapes.py`)."""
 
@@ -43,7 +46,7 @@ class TimeOptions:
 
     * `unit`: of numbers: s, ms, us, ns, or year, date (20240115) and datetime (20240115090000).
     * `format`: of text, in the notation of `strptime`.
-    * `zone`: IANA name of the time zone of times without one; UTC by default.
+    * `zone`: IANA name of the time zone of times without one. Without it they are refused, but dates mean UTC.
     """
 
     unit: str | None = None

@@ -104,7 +104,7 @@ def read_rows(
     unsupported type, and for times that are ambiguous without an option.
     """
     times = times or TimeReader(TimeOptions(), per_second)
-    times.begin_file()
+    times.begin_file(is_utc=columns.time_name in source.in_utc)
     if source.names is not None:
         for option, name in columns.by_option:
             if name not in source.names and name.split(".")[0] not in source.names:

@@ -84,6 +84,7 @@ class Source:
     * `total`: number of rows, if known.
     * `notes`: what was assumed to read the file, each one sentence; complete when the last chunk has been read.
     * `layout`: how the columns were found ("separated by commas"), for messages about a missing one.
+    * `in_utc`: columns of times that name no zone, but whose type is in UTC by definition.
     """
 
     names: list[str] | None
@@ -91,6 +92,7 @@ class Source:
     chunks: Iterator[ColumnChunk | RecordChunk]
     notes: list[str] = field(default_factory=list)
     layout: str = ""
+    in_utc: frozenset[str] = frozenset()
 
 
 def open_source(
@@ -259,7 +261,7 @@ def _open_parquet(place: InputPlace, wanted: Sequence[str], notes: list[str]) ->
                     yield _with_nanoseconds(batch, int96, wanted) if int96 else batch
 
     names, chunks = _tidy(file.schema_arrow, _numbered(batches()), wanted, place.name, notes)
-    return Source(names, file.metadata.num_rows, chunks, notes)
+    return Source(names, file.metadata.num_rows, chunks, notes, in_utc=frozenset(int96))
 
 
 def _with_nanoseconds(batch: pa.RecordBatch, names: set[str], wanted: Sequence[str]) -> pa.RecordBatch:

@@ -7,8 +7,8 @@
   day and month may be shown by any row (`date_order.py`). If a column has only texts with several readings, the load is
   refused; if it has others, those rows are rejected.
 
-Times without a zone are in --time-zone, else in UTC. What is finer than the table's unit is rounded down, towards the
-past.
+Times without a zone are in --time-zone. Without that, a time of day refuses the load, and a date means UTC; so does a
+midnight, which is how many programs write dates. What is finer than the table's unit is rounded down, towards the past.
 """
 
 from __future__ import annotations
@@ -113,10 +113,12 @@ class TimeReader:
         self._texts_read = False
         self._small_texts = False  # small numbers were read from text
         self._repeated_hour = RepeatedHour()
+        self._is_utc = False
         self._notes: dict[str, str] = {}
 
-    def begin_file(self) -> None:
-        """Forget the order of the times before: call it before each file, in both passes."""
+    def begin_file(self, *, is_utc: bool = False) -> None:
+        """Call this before each file, in both passes. `is_utc`: its times are, unless --time-zone says otherwise."""
+        self._is_utc = is_utc
         self._repeated_hour = RepeatedHour()
 
     @property
@@ -228,6 +230,7 @@ class TimeReader:
             detail = "does not fit in 64 bits in the table's unit"
         else:
             seconds, valid = calendar_seconds(numbers, decision.unit)
+            self._require_zone(seconds[present & valid], 1, name)
             times, bad = _rescaled(self._to_utc(seconds), 1, self.per_second)
             bad = bad | ~valid
             detail = f"is not a valid {decision.unit}"
@@ -388,8 +391,8 @@ class TimeReader:
     def _put_moments(self, times: Numbers, problems: Problems, moments: dict[int, Moment], name: str) -> None:
         places = np.array([at for at, moment in moments.items() if not moment.is_utc], dtype=np.int64)
         local_times = np.array([moments[at].seconds for at in places.tolist()], dtype=np.int64)
-        if len(places):
-            self._note_no_zone(local_times, 1, name)
+        bare = [moment for moment in moments.values() if not (moment.is_utc or moment.abbreviation)]
+        self._require_zone(np.array([moment.seconds for moment in bare], dtype=np.int64), 1, name)
         utc = dict(zip(places.tolist(), self._to_utc(local_times).tolist(), strict=True))
         for at, moment in moments.items():
             seconds = utc.get(at, moment.seconds)
@@ -439,7 +442,7 @@ class TimeReader:
         missing = array.is_null().to_numpy(zero_copy_only=False)
         counts = pc.fill_null(array, 0).to_numpy(zero_copy_only=False)
         if not is_utc:
-            self._note_no_zone(counts, from_per_second, name)
+            self._require_zone(counts, from_per_second, name)
             if self._zone is not None:
                 seconds = counts // from_per_second
                 counts = counts + (self._to_utc(seconds) - seconds) * from_per_second
@@ -449,11 +452,15 @@ class TimeReader:
         problems.update(dict.fromkeys(np.flatnonzero(missing).tolist(), _MISSING))
         return times, problems
 
-    def _note_no_zone(self, counts: Numbers, per_second: int, name: str) -> None:
-        if self._zone is None and "zone" not in self._notes and (counts % (_DAY_S * per_second) != 0).any():
-            self._notes["zone"] = (
-                f"the times in column {name!r} name no time zone, and are taken as UTC (--time-zone names another)"
-            )
+    def _require_zone(self, counts: Numbers, per_second: int, name: str) -> None:
+        """Raise InvalidRequest if times that name no zone have a time of day, and nothing else says where."""
+        if self._zone is not None or self._is_utc or not len(timed := counts[counts % (_DAY_S * per_second) != 0]):
+            return
+        example = formatting.instant(int(timed[0]) * 1_000_000 // per_second).removesuffix(" UTC")
+        raise InvalidRequest(
+            f"column {name!r} has times of day, such as {example}, but no time zone. Nothing was written. Pass that "
+            "of their clocks, such as --time-zone Europe/Berlin; or --time-zone UTC, which 0.9 assumed"
+        )
 
     def _to_utc(self, local_times: Numbers) -> Numbers:
         """Convert the seconds that clocks of --time-zone showed to seconds since 1970."""

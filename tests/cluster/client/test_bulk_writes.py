@@ -62,14 +62,14 @@ def replaced(name: str, column: Any) -> pa.Table:
 
 @pytest.mark.parametrize("table", ["direct", "http"], indirect=True)
 def test_every_kind_of_data_gives_the_same_items(table: Table) -> None:
-    zoned, naive = replaced("timestamp", NANOSECONDS), replaced("timestamp", NANOSECONDS.cast(pa.timestamp("ns")))
-    coded = pa.table({name: naive[name].dictionary_encode() for name in naive.column_names})
-    tables = [ROWS, zoned, naive, coded]
+    zoned = replaced("timestamp", NANOSECONDS)
+    coded = pa.table({name: zoned[name].dictionary_encode() for name in zoned.column_names})
+    tables = [ROWS, zoned, coded]
     kinds = [
         *tables,
         *[one.to_pandas().set_axis([*"gfedcba"]) for one in tables],
         ROWS.to_pandas().astype(object),
-        naive.to_pandas(types_mapper=pd.ArrowDtype),
+        zoned.to_pandas(types_mapper=pd.ArrowDtype),
         pl.DataFrame(zoned).with_columns(pl.col("owner").cast(pl.Categorical)),
         pl.DataFrame(ROWS).lazy(),
         ROWS.to_reader(2),
@@ -83,7 +83,7 @@ def test_every_kind_of_data_gives_the_same_items(table: Table) -> None:
         table.delete_timeline("a")
         assert (table.write(data), stored(table)) == (7, ITEMS), data
     assert table.write([]) == 0
-    table.write(pa.table({"owner": ["b"], "timestamp": pa.array([-2], pa.timestamp("s")), "value": [b"\xff"]}))
+    table.write(pa.table({"owner": ["b"], "timestamp": pa.array([-2], pa.timestamp("s", "UTC")), "value": [b"\xff"]}))
     assert stored(table, "b") == [(-2_000_000, b"\xff", b"")]
 
 
@@ -115,7 +115,7 @@ def test_tuples_of_a_dataset_keep_id_and_value_or_are_refused(table: Table, gate
 
 
 def test_the_later_of_two_rows_wins(table: Table) -> None:
-    assert table.write(("a", AT, b"%d" % number) for number in range(8)) == 8
+    assert table.write((("a", AT, b"%d" % number) for number in range(8)), repeats="last") == 8
     assert stored(table) == [(AT, b"7", b"")]
 
 
@@ -136,7 +136,7 @@ def test_bad_data_gets_one_clear_error(table: Table) -> None:
         (ROWS.append_column("id", ROWS["id"]), "the columns are"),
         (replaced("owner", [0.5] * 7), "owner=0.5 is a float"),
         (replaced("timestamp", [0.5] * 7), "is a float"),
-        (replaced("timestamp", pa.array([1 << 62] * 7, pa.timestamp("s"))), "does not fit in 64 bits"),
+        (replaced("timestamp", pa.array([1 << 62] * 7, pa.timestamp("s", "UTC"))), "does not fit in 64 bits"),
         (replaced("value", [{"a": 1}] * 7), "value is a dict"),
         (ROWS["owner"], "has no columns"),
         (ROWS.to_pandas()["owner"], "has no columns"),
@@ -256,7 +256,7 @@ def test_a_sink_refuses_a_table_of_a_gateway(table: Table) -> None:
 
 def interleaved(prefix: str) -> list[Put]:
     """Return six rows for each of four owners in time order. The last has the key of the first."""
-    return [Put(f"{prefix}{owner}", AT + turn % 5, b"%d" % turn) for turn in range(6) for owner in range(4)]
+    return [Put(f"{prefix}{owner}", AT + turn % 5, b"%d" % turn, "i") for turn in range(6) for owner in range(4)]
 
 
 @pytest.fixture

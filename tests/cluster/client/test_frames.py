@@ -80,7 +80,8 @@ POLARS: list[tuple[Any, dict[str, Any]]] = [
 
 
 def items(data: Any) -> list[Put]:
-    return [item for part in parts_of(data) for item in RowReader(None).items_of(part, TableUnit("t", 1_000_000))]
+    reader, unit = RowReader(None, repeats="last"), TableUnit("t", 1_000_000)
+    return [Put(*row[:4]) for part in parts_of(data) for row in reader.rows_of(part, unit)]
 
 
 def frame_with(make: Any, name: str, column: Any) -> Any:

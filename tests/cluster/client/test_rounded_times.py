@@ -11,19 +11,23 @@ import polars as pl
 import pyarrow as pa
 import pytest
 from fakes import client_model
-from timetier import InvalidRequest
+from timetier import InvalidRequest, Put
 from timetier.cluster.client import rounded_times
 from timetier.cluster.client.row_sources import RowReader
 from timetier.cluster.transport.table_unit import TableUnit
 
 NS = 1_700_000_000_000_000_000
 FORMS = {
-    "arrow": pa.table,
-    "pandas": pd.DataFrame,
-    "polars": pl.DataFrame,
-    "tuples": lambda columns: list(zip(*columns.values(), strict=True)),
-    "text": lambda columns: [(owner, f"{at}Z", value) for owner, at, value in zip(*columns.values(), strict=True)],
+    "arrow": lambda columns: pa.table(zoned(columns)),
+    "pandas": lambda columns: pd.DataFrame(zoned(columns)),
+    "polars": lambda columns: pl.DataFrame(pa.table(zoned(columns))),
+    "tuples": lambda columns: list(map(Put, *columns.values())),
+    "text": lambda columns: [Put(owner, f"{at}Z", *rest) for owner, at, *rest in zip(*columns.values(), strict=True)],
 }
+
+
+def zoned(columns):
+    return columns | {"timestamp": pd.Series(columns["timestamp"]).dt.tz_localize("UTC")}
 
 
 def columns_of(*offsets_ns):
@@ -35,20 +39,30 @@ def columns_of(*offsets_ns):
 def test_different_times_are_refused_and_equal_ones_replace(form):
     store, _ = client_model.open_store()
     with store:
-        table = store.table("moments")
+        table, one_id = store.table("moments"), {"id": ["i"] * 3}
         with pytest.raises(InvalidRequest, match=r"row 2: .*has another time.*different ids"):
-            table.write(form(columns_of(0, 1_250, 250)))
-        assert table.write(form(columns_of(250, 1_250, 250))) == 3
+            table.write(form(columns_of(0, 1_250, 250) | one_id))
+        assert table.write(form(columns_of(250, 1_250, 250) | one_id)) == 3
         assert [item.value for item in table.iterate("a")] == [b"1", b"2"]
-        assert table.write(pa.table({**columns_of(5_000, 5_001), "id": ["x", "y"]})) == 2
+        assert table.write(form(columns_of(5_000, 5_001) | {"id": ["x", "y"]})) == 2
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_without_ids_the_times_tell_equal_values_apart(form):
+    store, _ = client_model.open_store()
+    with store:
+        table, rows = store.table("moments"), form(columns_of(500, 0, 250) | {"value": [b"click"] * 3})
+        with pytest.raises(InvalidRequest, match=r"row 1: .*repeats='all'"):
+            table.write(rows)
+        assert table.write(rows, repeats="all") == len(list(table.iterate("a"))) == 3
 
 
 @pytest.mark.parametrize("keeps_dates", [False, True])
 def test_datetimes_are_finer_than_seconds(keeps_dates):
     reader, unit = RowReader(None, keeps_dates=keeps_dates), TableUnit("t", 1)
-    assert len(list(reader.items_of(("a", datetime(2024, 1, 1, microsecond=1, tzinfo=UTC), b""), unit))) == 1
+    assert len(list(reader.rows_of(("a", datetime(2024, 1, 1, microsecond=1, tzinfo=UTC), b"", 7), unit))) == 1
     with pytest.raises(InvalidRequest, match="has another time"):
-        list(reader.items_of(("a", datetime(2024, 1, 1, microsecond=2, tzinfo=UTC), b""), unit))
+        list(reader.rows_of(("a", datetime(2024, 1, 1, microsecond=2, tzinfo=UTC), b"", 7), unit))
 
 
 @pytest.mark.parametrize("uncut_rows", [0, 500])

@@ -17,7 +17,7 @@ import pyarrow.parquet
 from timetier.cluster.catalog.owner_pages import OwnerFacts, OwnersPage
 from timetier.cluster.client.types import AddressLike, Put, PutLike
 from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
-from timetier.cluster.keys import owner_bytes
+from timetier.cluster.keys import MIN_TIMESTAMP, owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.timelines.packed_items import Item
 from timetier.cluster.transport.pages import Page
@@ -30,6 +30,8 @@ COLUMNS = Columns("who", "at", ("id",))
 
 class MemoryTable:
     """Keeps items in a dict; tests can make calls fail."""
+
+    name = "t"
 
     def __init__(self, per_second: int = 1_000_000, retention: int = 0) -> None:
         self.policy = TablePolicy(per_second, 0, 1, retention)
@@ -97,6 +99,12 @@ class MemoryTable:
                 version = self.versions[owner] or int(owner in by_owner)
                 pages.append(Page(items, version, cast(str, keys[limit - 1]) if len(keys) > limit else None))
         return pages
+
+    def highest_horizon(self) -> int:
+        return MIN_TIMESTAMP
+
+    def horizons(self, owners: Sequence[bytes]) -> dict[bytes, int]:
+        return {}
 
     def owners(self, *, after: str | None, limit: int) -> OwnersPage:
         return OwnersPage([OwnerFacts(owner, at, 1, False) for owner, at, _ in islice(self.items, 1)], None)

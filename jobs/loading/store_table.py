@@ -1,0 +1,42 @@
+"""The `LoadTable` of a store. A horizon that can't be found out is left to the writes: the store still refuses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ...cluster.client.arguments import timeline_of
+from ...cluster.client.sync_store import run_script
+from ...cluster.errors import Unavailable
+from ...cluster.keys import MIN_TIMESTAMP
+from ...cluster.messages import AskHorizons, Horizons
+from ...cluster.scripting.effects import Script
+from ...cluster.scripting.replicas import Query, ask_majority
+from ...cluster.scripting.view import View
+from ...cluster.transport.current_versions import current_versions
+from .guarded_writes import TableWithGuards
+
+
+class StoreTable(TableWithGuards):
+    """A horizon is the time below which a bucket's items have expired, even if the retention has grown since."""
+
+    def highest_horizon(self) -> int:
+        """Return the highest that the table has in any bucket."""
+
+        def ask(view: View) -> Script[int]:
+            highest = MIN_TIMESTAMP
+            for group in range(view.routing.topology.storage_groups):
+                with suppress(Unavailable):
+                    nodes = view.routing.storage_nodes(group)
+                    for answer in (yield from ask_majority(view, nodes, Query(AskHorizons(), Horizons))).values():
+                        highest = max(highest, answer.highest.get(self.asynchronous._raw, MIN_TIMESTAMP))
+            return highest
+
+        return run_script(self.store, ask)
+
+    def horizons(self, owners: Sequence[bytes]) -> dict[bytes, int]:
+        """Return those of the owners' buckets."""
+        table = self.asynchronous
+        named = {timeline_of(table._raw, owner, table._buckets): owner for owner in owners}
+        found = run_script(self.store, lambda view: current_versions(view, list(named), view.settings.timeout_s))
+        return {named[timeline]: horizon for timeline, horizon in found.horizons.items()}
