@@ -234,13 +234,34 @@ def test_a_sink_whose_task_dies_midway_writes_each_row_once(ray_store: timetier.
             timetier.AsyncTable.put_many = fatal  # type: ignore[assignment, method-assign]
         return {"owner": ["a"] * 2_500, "timestamp": [*range(2_500)], "value": [f"{at}" for at in range(2_500)]}
 
-    ray.data.range(1).map_batches(rows).write_datasink(timetier.TableSink(table))
+    ray.data.range(1).map_batches(rows).write_datasink(timetier.TableSink(table, repeats="all"))
     assert 0 < int(died.read_text()) < 2_500
     assert [item.value for item in table.iterate("a", oldest_first=True)] == [b"%d" % at for at in range(2_500)]
 
     copy = ray_store.table("sunk-copy")
     table.ray_dataset(times=True, parallelism=1).write_datasink(timetier.TableSink(copy.asynchronous))
     assert [item[:3] for item in copy.iterate("a")] == [item[:3] for item in table.iterate("a")]
+
+
+@pytest.mark.full
+def test_a_sink_keeps_rows_of_one_time_and_hands_bad_ones_to_the_driver(ray_store: timetier.Store) -> None:
+    import ray.data
+
+    table, errors = ray_store.table("payments"), list[timetier.Rejected]()
+    rows = [
+        {"owner": owner, "timestamp": "2024-01-15", "value": f"{at}"} for at, owner in enumerate(["a", "a", "", "a"])
+    ]
+    with pytest.raises(Exception, match=r"no column 'id'.*repeats='all'"):
+        ray.data.from_items(rows).write_datasink(timetier.TableSink(table))
+    assert table.count("a") == 0
+    for blocks in (1, 3):
+        sink = timetier.TableSink(table, repeats="all", rejects=errors.append)
+        ray.data.from_items(rows, override_num_blocks=blocks).write_datasink(sink)
+    assert sorted(item.value for item in table.iterate("a")) == [b"0", b"1", b"3"]
+    assert [error.record for error in errors] == [rows[2]] * 2
+    copied = {"owner": "b", "timestamp": 1_700_000_000, "id": b"", "value": b""}  # as a bare number it is refused
+    ray.data.from_items([copied]).write_datasink(timetier.TableSink(table))
+    assert table.count("b") == 1
 
 
 def test_the_program_of_the_readme_prints_what_its_comments_say(typed, tmp_path):

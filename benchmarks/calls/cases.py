@@ -180,7 +180,7 @@ case("Table.cold_ray_dataset", SCANS, ON_RAY)(lambda c, size: _scan_by_ray(c, c.
 
 @case("TableSink", SCANS, ON_RAY)
 async def _table_sink(c: Caller, size: int) -> None:
-    rows = [dict(zip(("owner", "timestamp", "value"), row, strict=True)) for row in c.new_rows(size)]
+    rows = [dict(zip(("owner", "timestamp", "value"), row, strict=True), id="") for row in c.new_rows(size)]
     dataset = _ray_data().from_items(rows, override_num_blocks=1)
     with c.clock(items=size, of_family=True):
         dataset.write_datasink(timetier.TableSink(c.written))

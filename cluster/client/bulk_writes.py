@@ -210,8 +210,7 @@ class BulkWrite:
 
     def _rows(self, data: Any) -> Iterator[Row]:
         try:
-            for part in parts_of(data):
-                yield from self._reader.rows_of(part, self._unit)
+            yield from self._reader.rows_of(parts_of(data), self._unit)
         except WholeRefusal:
             raise
         except Exception as error:
@@ -278,7 +277,9 @@ class BulkWrite:
         backoff, deadline = Backoff(_FIRST_PAUSE_S, _MAX_PAUSE_S), now() + RETRY_S
         while True:
             try:
-                size = await self._table._agree_on_batch(self._key, self._sent, [_new_put(row[:NUMBER]) for row in rows])
+                size = await self._table._agree_on_batch(
+                    self._key, self._sent, [_new_put(row[:NUMBER]) for row in rows]
+                )
                 break
             except TimeTierError as error:
                 if not isinstance(error, self._retried) or now() >= deadline:

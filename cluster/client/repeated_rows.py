@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-import sqlite3
+import marshal
+import tempfile
 import weakref
-from contextlib import ExitStack
+from array import array
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
-from typing import Literal, get_args
+from itertools import product
+from typing import IO, Literal, get_args
 
 from ..errors import InvalidRequest, Unavailable
 from ..keys import owner_text
@@ -14,10 +18,12 @@ from ..keys import owner_text
 Repeats = Literal["all", "last"]
 """Which of the different values under one owner and time are kept."""
 
-MEMORY_KEYS = 100_000  # twice as many are in memory at most: about 40 MB
+MEMORY_KEYS = 100_000  # twice as many are in memory at most: about 25 MB
 ADVICE = "pass repeats='all' to keep all of them, or repeats='last' to keep the last, or give the rows ids"
 
-_Key = tuple[bytes, int]
+_SHARES = 127
+
+_Contents = dict[int, int]  # by the timestamp, followed by 64 bits of the owner's hash
 
 
 def checked_repeats(repeats: Repeats | None) -> Repeats | None:
@@ -36,11 +42,12 @@ def id_of_value(value: bytes, cut_ns: int) -> bytes:
     return b"~%09d-%b" % (cut_ns, digest) if cut_ns else digest
 
 
-def different_rows(owner: bytes, timestamp: int) -> InvalidRequest:
+def different_rows(owner: bytes | None, timestamp: int) -> InvalidRequest:
     """Return the refusal of a call that has such rows."""
+    which = "" if owner is None else f" ({owner_text(owner)})"
     return InvalidRequest(
-        f"rows without an id differ, but have one owner ({owner_text(owner)}) and timestamp ({timestamp}), so that "
-        f"one would replace the other: {ADVICE}"
+        f"rows without an id differ, but have one owner{which} and timestamp ({timestamp}), so that one would replace "
+        f"the other: {ADVICE}"
     )
 
 
@@ -48,19 +55,21 @@ class RepeatCheck:
     """Compares each row with those of at least the last `MEMORY_KEYS` owners and times.
 
     `has_end`: the rows will end, so older keys are kept for `first_difference`, in a temporary file without a name.
+    There they are spread over shares, which are compared one at a time. A database would cost several times as much.
     """
 
     def __init__(self, *, has_end: bool) -> None:
         self._has_end = has_end
-        self._recent: dict[_Key, int] = {}
-        self._before: dict[_Key, int] = {}
-        self._file: sqlite3.Connection | None = None
+        self._recent: _Contents = {}
+        self._before: _Contents = {}
+        self._file: IO[bytes] | None = None
+        self._offsets = array("q", [0])  # of each share of each `_keep`, and of the end
         self._files = ExitStack()
         self.close = weakref.finalize(self, self._files.close)
 
-    def differs(self, key: _Key, content: int) -> bool:
+    def differs(self, owner: bytes, timestamp: int, content: int) -> bool:
         """Add a row, by a hash of its `content`. Return whether an earlier one has another. Raises Unavailable."""
-        recent = self._recent
+        recent, key = self._recent, (timestamp << 64) + hash(owner)
         if recent.setdefault(key, content) != content or self._before.get(key, content) != content:
             return True
         if len(recent) >= MEMORY_KEYS:
@@ -69,29 +78,48 @@ class RepeatCheck:
             self._before, self._recent = recent, {}
         return False
 
-    def first_difference(self) -> _Key | None:
-        """After the last row, return a key of different rows that were too far apart. Raises Unavailable."""
+    def first_difference(self) -> int | None:
+        """After the last row, return the timestamp of different rows that were too far apart. Raises Unavailable."""
         if self._file is None:
             return None
         self._keep(self._before)
         self._keep(self._recent)
-        query = "select owner, time from rows group by time, owner having min(content) != max(content) limit 1"
-        try:
-            found: _Key | None = self._file.execute(query).fetchone()
-        except sqlite3.Error as error:
-            raise _no_room(error) from None
-        return found
+        self._before, self._recent = {}, {}
+        turns = 1 + len(self._offsets) // (4 * _SHARES * _SHARES)  # of each share, so that it fits into memory
+        for share, turn in product(range(_SHARES), range(turns)):
+            known: _Contents = {}
+            for contents in self._kept(self._file, share):
+                if turns > 1:
+                    contents = {key: one for key, one in contents.items() if key // _SHARES % turns == turn}
+                for key in known.keys() & contents.keys():
+                    if known[key] != contents[key]:
+                        return (key + (1 << 63)) >> 64
+                known |= contents
+        return None
 
-    def _keep(self, contents: dict[_Key, int]) -> None:
-        try:
-            if self._file is None:
-                self._file = sqlite3.connect("", check_same_thread=False)  # under asyncio, threads take turns
-                self._files.callback(self._file.close)
-                self._file.execute("create table rows (owner, time, content)")  # an index would cost more than one sort
-            self._file.executemany("insert into rows values (?, ?, ?)", [(*key, one) for key, one in contents.items()])
-        except sqlite3.Error as error:
-            raise _no_room(error) from None
+    def _keep(self, contents: _Contents) -> None:
+        shares: list[_Contents] = [{} for _ in range(_SHARES)]
+        for key, content in contents.items():
+            shares[key % _SHARES][key] = content
+        with _reporting_failures():
+            self._file = self._file or self._files.enter_context(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115
+            for share in shares:
+                data = memoryview(marshal.dumps(share))
+                self._offsets.append(self._offsets[-1] + len(data))
+                while data:
+                    data = data[self._file.write(data) :]
+
+    def _kept(self, file: IO[bytes], share: int) -> Iterator[_Contents]:
+        for at in range(share, len(self._offsets) - 1, _SHARES):
+            with _reporting_failures():
+                file.seek(self._offsets[at])
+                data = file.read(self._offsets[at + 1] - self._offsets[at])
+            yield marshal.loads(data)
 
 
-def _no_room(error: sqlite3.Error) -> Unavailable:
-    return Unavailable(f"can't keep the keys of the rows in a temporary file: {error} (set TMPDIR)")
+@contextmanager
+def _reporting_failures() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise Unavailable(f"can't keep the keys of the rows in a temporary file: {error} (set TMPDIR)") from None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
-from datetime import datetime
+from datetime import date, datetime
 from numbers import Integral
 from typing import Any, cast
 
@@ -68,37 +68,38 @@ class RowReader:
         self._rounded = RoundedTimes()
         self._repeated = RepeatCheck(has_end=has_end)
 
-    def rows_of(self, data: Any, unit: TableUnit) -> Iterator[Row]:
-        """Yield the checked rows of a row or a frame. Raises Rejected and WholeRefusal."""
+    def rows_of(self, parts: Iterable[Any], table_unit: TableUnit) -> Iterator[Row]:
+        """Yield the checked rows of some rows and frames. Raises Rejected and WholeRefusal."""
 
         def choose(names: Collection[Any]) -> tuple[str, ...]:
             nonlocal unit
-            unit = _unit_for(names, unit)
+            unit = _unit_for(names, table_unit)
             return _columns(names)
 
-        each: Iterable[Any] = (data,)
-        convert = self._of_row
-        if is_frame := hasattr(data, "__arrow_c_stream__"):
-            from .frames import FrameTimes, rows_of_frame
+        for part in parts:
+            each: Iterable[Any] = (part,)
+            convert, unit = self._of_row, table_unit
+            if is_frame := hasattr(part, "__arrow_c_stream__"):
+                from .frames import FrameTimes, rows_of_frame
 
-            times = FrameTimes(None if self._keeps_dates else unit.per_second, self._expect_refusal)
-            each, convert = rows_of_frame(data, choose, times), self._of_cells
-        for given in each:
-            try:
-                row = convert(given, unit)
-            except Rejected as error:
-                if self._on_bad_row is None:
-                    raise
-                self._on_bad_row(self.count, error, record_of(given, unit) if is_frame else given)
-                row = None
-            self.count += 1
-            if row is not None:
-                yield row
+                times = FrameTimes(None if self._keeps_dates else unit.per_second, self._expect_refusal)
+                each, convert = rows_of_frame(part, choose, times), self._of_cells
+            for given in each:
+                try:
+                    row = convert(given, unit)
+                except Rejected as error:
+                    if self._on_bad_row is None:
+                        raise
+                    self._on_bad_row(self.count, error, record_of(given, unit) if is_frame else given)
+                    row = None
+                self.count += 1
+                if row is not None:
+                    yield row
 
     def check_all(self) -> None:
         """Call this after the last row, if the rows have an end. Raises WholeRefusal and Unavailable."""
-        if key := self._repeated.first_difference():
-            raise WholeRefusal(different_rows(*key))
+        if (timestamp := self._repeated.first_difference()) is not None:
+            raise WholeRefusal(different_rows(None, timestamp))
 
     def incomplete(self, unit: TableUnit) -> Iterator[tuple[int, Rejected, dict[str, Any]]]:
         """After the last row, yield as for `OnBadRow` the rows of an old export whose values have not come whole."""
@@ -116,9 +117,11 @@ class RowReader:
         self.may_be_refused = True
 
     def _of_row(self, given: Any, unit: TableUnit) -> Row | None:
-        given = _with_names(given)
-        if isinstance(given, tuple | list) and len(given) in (3, 4):
-            _require_clear_order(given)
+        is_plain = type(given) is Put or (type(given) is tuple and len(given) == 3)
+        given = given if is_plain else _with_names(given)
+        if is_plain or (isinstance(given, tuple | list) and len(given) in (3, 4)):
+            if not is_plain:
+                _require_clear_order(given)
             value = given[2] if self._encoding is None else self._encoding.encode(given[2])
             return self._checked(unit, None, given[0], given[1], value, *given[3:])
         if not isinstance(given, Mapping):
@@ -150,7 +153,7 @@ class RowReader:
         if type(time) is RoundedTime:
             rounded, time, given = time, time.timestamp, None
         elif type(time) is not int:
-            if isinstance(time, str | datetime):
+            if isinstance(time, str | date):
                 self.may_be_refused = True
             time, item_id = time_and_id(time, item_id)
         try:
@@ -179,7 +182,7 @@ class RowReader:
             if self._repeats is not None:
                 return owner, time, value, self._id_of(value, cut_ns) if self._repeats == "all" else b"", self.count
             self.may_be_refused = True
-            if self._repeated.differs((owner, timestamp), hash(value) ^ cut_ns):
+            if self._repeated.differs(owner, timestamp, hash(value) ^ cut_ns):
                 raise WholeRefusal(different_rows(owner, timestamp))
         if rounded is not None and self._rounded.collides(owner, timestamp, item_id, cut_ns):
             raise InvalidRequest(

@@ -11,7 +11,7 @@ from ...cluster.errors import Unavailable
 from ...cluster.keys import MIN_TIMESTAMP
 from ...cluster.messages import AskHorizons, Horizons
 from ...cluster.scripting.effects import Script
-from ...cluster.scripting.replicas import Query, ask_majority
+from ...cluster.scripting.replicas import Query, ask_any
 from ...cluster.scripting.view import View
 from ...cluster.transport.current_versions import current_versions
 from .guarded_writes import TableWithGuards
@@ -27,12 +27,12 @@ class StoreTable(TableWithGuards):
             highest = MIN_TIMESTAMP
             for group in range(view.routing.topology.storage_groups):
                 with suppress(Unavailable):
-                    nodes = view.routing.storage_nodes(group)
-                    for answer in (yield from ask_majority(view, nodes, Query(AskHorizons(), Horizons))).values():
-                        highest = max(highest, answer.highest.get(self.asynchronous._raw, MIN_TIMESTAMP))
+                    answer = yield from ask_any(view, view.routing.storage_nodes(group), Query(AskHorizons(), Horizons))
+                    highest = max(highest, answer.highest.get(self.asynchronous._raw, MIN_TIMESTAMP))
             return highest
 
-        return run_script(self.store, ask)
+        is_of_gateway = self.asynchronous.store.keys_every_write
+        return MIN_TIMESTAMP if is_of_gateway else run_script(self.store, ask)
 
     def horizons(self, owners: Sequence[bytes]) -> dict[bytes, int]:
         """Return those of the owners' buckets."""

@@ -391,8 +391,10 @@ class TimeReader:
     def _put_moments(self, times: Numbers, problems: Problems, moments: dict[int, Moment], name: str) -> None:
         places = np.array([at for at, moment in moments.items() if not moment.is_utc], dtype=np.int64)
         local_times = np.array([moments[at].seconds for at in places.tolist()], dtype=np.int64)
-        bare = [moment for moment in moments.values() if not (moment.is_utc or moment.abbreviation)]
-        self._require_zone(np.array([moment.seconds for moment in bare], dtype=np.int64), 1, name)
+        if self._zone is None:
+            bare = [one for one in moments.values() if not (one.is_utc or one.abbreviation)]
+            micros = [one.seconds * 1_000_000 + math.ceil(one.nanos / 1_000) for one in bare]
+            self._require_zone(np.array(micros, dtype=np.int64), 1_000_000, name)
         utc = dict(zip(places.tolist(), self._to_utc(local_times).tolist(), strict=True))
         for at, moment in moments.items():
             seconds = utc.get(at, moment.seconds)
@@ -464,7 +466,7 @@ class TimeReader:
 
     def _to_utc(self, local_times: Numbers) -> Numbers:
         """Convert the seconds that clocks of --time-zone showed to seconds since 1970."""
-        if self._zone is None or not len(local_times):
+        if self._zone is None or self.options.zone == "UTC" or not len(local_times):
             return local_times
         minutes, places = np.unique(np.clip(local_times, *_CALENDAR_S) // 60, return_inverse=True)
         offsets = np.zeros((2, len(minutes)), dtype=np.int64)  # for the first and the second time that clocks show it

@@ -67,7 +67,8 @@ def test_every_kind_of_data_gives_the_same_items(table: Table) -> None:
     tables = [ROWS, zoned, coded]
     kinds = [
         *tables,
-        *[one.to_pandas().set_axis([*"gfedcba"]) for one in tables],
+        *[one.to_pandas().set_axis([*"gfedcba"]) for one in (ROWS, zoned)],
+        zoned.to_pandas().astype("category"),
         ROWS.to_pandas().astype(object),
         zoned.to_pandas(types_mapper=pd.ArrowDtype),
         pl.DataFrame(zoned).with_columns(pl.col("owner").cast(pl.Categorical)),

@@ -15,6 +15,7 @@ import pyarrow as pa
 import pytest
 from fakes.memory_table import load_path
 from timetier import InvalidRequest, Put
+from timetier.cluster.client.held_rows import WholeRefusal
 from timetier.cluster.client.row_sources import RowReader, parts_of
 from timetier.cluster.transport.table_unit import TableUnit
 from timetier.jobs.loading.rows import Columns
@@ -81,7 +82,10 @@ POLARS: list[tuple[Any, dict[str, Any]]] = [
 
 def items(data: Any) -> list[Put]:
     reader, unit = RowReader(None, repeats="last"), TableUnit("t", 1_000_000)
-    return [Put(*row[:4]) for part in parts_of(data) for row in reader.rows_of(part, unit)]
+    try:
+        return [Put(*row[:4]) for row in reader.rows_of(parts_of(data), unit)]
+    except WholeRefusal as refusal:
+        raise refusal.error from None
 
 
 def frame_with(make: Any, name: str, column: Any) -> Any:

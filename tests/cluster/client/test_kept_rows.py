@@ -83,6 +83,18 @@ def test_data_with_an_end_are_checked_before_anything_is_written(table, write, o
     assert stored(table) == {}
 
 
+@pytest.mark.parametrize("shares", [2, 127])
+def test_a_difference_is_found_at_any_distance(monkeypatch, shares):
+    monkeypatch.setattr(repeated_rows, "MEMORY_KEYS", 4)
+    monkeypatch.setattr(repeated_rows, "_SHARES", shares)
+    for odd in (None, -30, -1, 0, 11):
+        check = repeated_rows.RepeatCheck(has_end=True)
+        assert not any(check.differs(b"%d" % (at % 3), at, at) for at in [*range(-30, 30)] * 2)
+        assert odd is None or not check.differs(b"%d" % (odd % 3), odd, 99)
+        assert check.first_difference() == odd
+        check.close()
+
+
 def test_held_rows_come_back_in_their_order_or_nothing_is_written(table, tmp_path):
     rows = [Put("ann", datetime.fromtimestamp(at % 50, UTC), b"%d" % at * 100, "i") for at in range(400)]
     with little_temporary_space(tmp_path):

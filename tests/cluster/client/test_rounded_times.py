@@ -60,9 +60,9 @@ def test_without_ids_the_times_tell_equal_values_apart(form):
 @pytest.mark.parametrize("keeps_dates", [False, True])
 def test_datetimes_are_finer_than_seconds(keeps_dates):
     reader, unit = RowReader(None, keeps_dates=keeps_dates), TableUnit("t", 1)
-    assert len(list(reader.rows_of(("a", datetime(2024, 1, 1, microsecond=1, tzinfo=UTC), b"", 7), unit))) == 1
+    assert len(list(reader.rows_of([("a", datetime(2024, 1, 1, microsecond=1, tzinfo=UTC), b"", 7)], unit))) == 1
     with pytest.raises(InvalidRequest, match="has another time"):
-        list(reader.rows_of(("a", datetime(2024, 1, 1, microsecond=2, tzinfo=UTC), b"", 7), unit))
+        list(reader.rows_of([("a", datetime(2024, 1, 1, microsecond=2, tzinfo=UTC), b"", 7)], unit))
 
 
 @pytest.mark.parametrize("uncut_rows", [0, 500])

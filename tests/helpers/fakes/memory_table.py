@@ -6,6 +6,7 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -22,6 +23,7 @@ from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.timelines.packed_items import Item
 from timetier.cluster.transport.pages import Page
 from timetier.jobs.loading.load import LoadReport, load_file
+from timetier.jobs.loading.options import TimeOptions
 from timetier.jobs.loading.rows import Columns
 
 Key = tuple[bytes, int, bytes]
@@ -115,6 +117,12 @@ def accounted(report: LoadReport) -> int:
     return written + report.duplicates + report.overwritten + report.expired + report.rejected
 
 
+def in_utc(times: TimeOptions | None = None) -> TimeOptions:
+    """Return the options with --time-zone UTC, unless they name a zone."""
+    times = times or TimeOptions()
+    return replace(times, zone=times.zone or "UTC")
+
+
 def write_table(folder: Path, table: pa.Table, name: str) -> Path:
     path = folder / name
     if name.endswith(".parquet"):
@@ -147,7 +155,7 @@ class Loaded:
 
 
 def load_path(path: Path, columns: Columns = COLUMNS, *, per_second: int = 1_000_000, **options: Any) -> Loaded:
-    table = MemoryTable(per_second)
+    table, options["times"] = MemoryTable(per_second), in_utc(options.get("times"))
     rejects = path.parent / "rejects.jsonl"
     report = load_file(table, path, columns, rejects=rejects, **options)
     return Loaded(report, table.items, [json.loads(line) for line in rejects.read_text().splitlines()])

@@ -99,7 +99,7 @@ def test_a_load_says_which_rows_nobody_will_see(
 
 
 def test_the_report_shows_examples_and_what_was_assumed(run: Run, tmp_path: Path) -> None:
-    rows = ["who;at;path", "a;2024-01-15 09:00;x", "a;2024-01-15 09:00;y", "a;soon;z", ";2024-01-16;z"]
+    rows = ["who;at;path", "a;2024-01-15 09:00Z;x", "a;2024-01-15 09:00Z;y", "a;soon;z", ";2024-01-16;z"]
     (tmp_path / "rows.csv").write_text("\n".join(rows))
     status, out, err = run("rows.csv", "--repeats", "merge")
     assert status == 1
@@ -114,7 +114,7 @@ def test_the_report_shows_examples_and_what_was_assumed(run: Run, tmp_path: Path
     assert run("rows.csv", "--id", "path", "--json")[2].count("apart") == 0
 
 
-@pytest.mark.parametrize("bad", ["a,soon,1,x", "a,2024-01-15,1,y", "a,2024-01-15T00:00:00.0000001,1,x"])
+@pytest.mark.parametrize("bad", ["a,soon,1,x", "a,2024-01-15,1,y", "a,2024-01-15T00:00:00.0000001Z,1,x"])
 def test_a_row_is_left_out_only_with_rejects(run: Run, tmp_path: Path, bad: str) -> None:
     (tmp_path / "rows.csv").write_text(f"who,at,n,v\na,2024-01-15,1,x\n{bad}\n")
     rows, rejects = ("rows.csv", "--id", "n"), ("--rejects", "bad.jsonl")

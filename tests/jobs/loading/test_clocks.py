@@ -99,7 +99,7 @@ def test_a_column_with_a_comma_in_its_name_is_one(tmp_path: Path, name: str) -> 
 def test_a_later_file_settles_the_order_of_dates_in_two_columns(tmp_path: Path) -> None:
     for day in ("01", "14"):
         (tmp_path / f"{day}.csv").write_text(f"owner,date,time\na,{day}/02/2024,8:49 p. m.\n")
-    load_file(table := MemoryTable(1_000_000), tmp_path, TWO)
+    load_file(table := MemoryTable(1_000_000), tmp_path, TWO, times=TimeOptions(zone="UTC"))
     assert times_of(table) == ["2024-02-01 20:49", "2024-02-14 20:49"]
     assert "--time DATE,TIME" in load_file(table, tmp_path, Columns("owner", "time")).examples[0]["detail"]
 

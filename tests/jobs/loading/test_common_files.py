@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.ipc
 import pyarrow.parquet
 import pytest
-from fakes.memory_table import MemoryTable, accounted
+from fakes.memory_table import MemoryTable, accounted, in_utc
 from timetier.cluster.errors import InvalidRequest
 from timetier.jobs.loading import load as load_module
 from timetier.jobs.loading.load import load_file
@@ -46,6 +46,7 @@ STATEMENT_TEXT = (
 def loaded(path: Path, columns: Columns = USER, per_second: int = 1_000_000, **options: Any) -> Rows:
     """Load a file; return its items with readable times, sorted. Fail if a row was rejected."""
     table, again = MemoryTable(per_second), MemoryTable(per_second)
+    options["times"] = in_utc(options.get("times"))
     report = load_file(table, find_places([str(path)]), columns, **options)
     assert accounted(report) == report.rows
     assert report.reasons == {}, report.examples
@@ -365,7 +366,7 @@ def test_notices_in_a_chat_and_lines_before_it_are_rejected(tmp_path: Path) -> N
     path = tmp_path / "chat.txt"
     path.write_text("Chat\n2024-01-15, 09:00 - Ada joined\n2024-01-15, 09:00 - Ada: Hi\n")
     table = MemoryTable()
-    report = load_file(table, path, Columns("name", "time"), file_format="whatsapp")
+    report = load_file(table, path, Columns("name", "time"), file_format="whatsapp", times=in_utc())
     assert (report.loaded, report.reasons) == (1, {"no message of a chat": 1, "owner is missing": 1})
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fakes.memory_table import MemoryTable, accounted
+from fakes.memory_table import MemoryTable, accounted, in_utc
 from timetier.cluster.errors import InvalidRequest
 from timetier.jobs.loading import csv_files
 from timetier.jobs.loading.key_memory import KeyMemory, owner_digests
@@ -34,6 +34,7 @@ class Loads:
         paths = [self._folder / f"{at}{'.txt' if columns is CHAT else '.csv'}" for at in range(len(texts))]
         for path, text in zip(paths, texts, strict=True):
             path.write_bytes(text.encode())
+        options["times"] = in_utc(options.get("times"))
         report = load_file(self.table, find_places(list(map(str, paths))), columns, **options)
         assert accounted(report) == report.rows
         return report

@@ -79,7 +79,7 @@ def test_each_row_is_there_as_often_as_in_the_file_that_has_it_most(load, monkey
             for _ in range(chance.randint(1, 3))
         ]
         texts = ["".join(f"{owner},{at},{value}\n" for owner, at, value in rows) for rows in files]
-        options = {"times": TimeOptions("s"), "batch_items": 5}
+        options = {"times": TimeOptions("s"), "batch_items": 5, "relation": "overlaps"}
         table.before_put = interrupt
         with suppress(KeyboardInterrupt):
             load(table, *texts, **options)
@@ -141,7 +141,7 @@ def test_what_0_8_has_loaded_is_completed(load, stored):
         (".jsonl", '{"who":"a","at":"2024-01-15","v":123456789012.123456}', {"v": 123456789012.12346}),
         (".csv", r"a,2024-01-15,{\"text\":\"hi\"}", {"v": '{""text"":""hi""}'}),
         (".csv", r"a,2024-01-15,{\"text\":\"hi\"}", {"v": r"{\"text\":\"hi\"}"}),
-        (".csv", "a,2024-01-15T00:00:00.5,x", {"v": "x"}),
+        (".csv", "a,2024-01-15T00:00:00.5Z,x", {"v": "x"}),
     ],
 )
 @pytest.mark.parametrize("examples", [0, 20])
@@ -157,7 +157,7 @@ def test_a_row_that_0_8_has_read_in_another_way_is_refused(load, monkeypatch, su
 def test_an_item_that_another_row_accounts_for_leaves_no_doubt(load):
     table = MemoryTable(per_second=1)
     load(table, "a,2024-01-15,x\n")
-    assert load(table, "a,2024-01-15T00:00:00.5,x\na,2024-01-15,x\n").loaded == 1
+    assert load(table, "a,2024-01-15T00:00:00.5Z,x\na,2024-01-15,x\n").loaded == 1
 
 
 def test_a_write_whose_outcome_is_unknown_is_not_doubled(load):

@@ -71,7 +71,7 @@ def test_an_interrupted_load_of_overlapping_statements_resumes(bank: Bank) -> No
         if bank.puts == 2:
             raise KeyboardInterrupt
 
-    later = ACCOUNT + "2024-03-31,Fuel,-60\n"
+    later = ACCOUNT + "2024-04-01,Fuel,-60\n"
     bank.before_put = interrupt
     with pytest.raises(KeyboardInterrupt):
         bank.load(ACCOUNT, later, repeats=None)

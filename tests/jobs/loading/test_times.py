@@ -29,7 +29,7 @@ def read(cells: Any, *, per_second: int = US, **options: Any) -> tuple[list[int 
     array = cells if isinstance(cells, pa.Array) else pa.array(cells)
     found = []
     for one_by_one in (False, True):
-        times = TimeReader(TimeOptions(**options), per_second)
+        times = TimeReader(TimeOptions(**{"zone": "UTC", **options}), per_second)
         column, problems = times.of_cells(array.to_pylist(), "at") if one_by_one else times.of_array(array, "at")
         found.append(([None if at in problems else time for at, time in enumerate(column.tolist())], times))
     assert found[0][0] == found[1][0]
@@ -281,11 +281,9 @@ def test_times_without_a_zone_are_of_the_given_one(as_text: bool) -> None:
     found, times = read(array, zone="Europe/Berlin")
     assert found == [us("2024-01-15 09:00"), us("2024-07-15 08:00:00.000005")]
     assert times.notes == []
-    found, times = read(array)
-    assert found == [us(clock) for clock in clocks]
-    assert times.notes == [
-        "the times in column 'at' name no time zone, and are taken as UTC (--time-zone names another)"
-    ]
+    assert read(array, zone="UTC")[0] == [us(clock) for clock in clocks]
+    with pytest.raises(InvalidRequest, match=r"such as 2024-01-15 10:00:00, but no time zone.*--time-zone"):
+        read(array, zone=None)
     assert read(["2024-01-15", "2024-01-15 09:00Z"], zone="Europe/Berlin")[0] == [us("2024-01-14 23:00"), us(NINE)]
     assert read([1_705_309_200], zone="Europe/Berlin")[0] == [us(NINE)]
     assert read([20240115], zone="Europe/Berlin")[0] == [us("2024-01-14 23:00")]
