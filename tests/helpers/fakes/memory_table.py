@@ -6,6 +6,7 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -17,11 +18,12 @@ import pyarrow.parquet
 from timetier.cluster.catalog.owner_pages import OwnerFacts, OwnersPage
 from timetier.cluster.client.types import AddressLike, Put, PutLike
 from timetier.cluster.errors import ItemExists, VersionConflict, WriteManyError
-from timetier.cluster.keys import owner_bytes
+from timetier.cluster.keys import MIN_TIMESTAMP, owner_bytes
 from timetier.cluster.placement.topology import TablePolicy
 from timetier.cluster.timelines.packed_items import Item
 from timetier.cluster.transport.pages import Page
 from timetier.jobs.loading.load import LoadReport, load_file
+from timetier.jobs.loading.options import TimeOptions
 from timetier.jobs.loading.rows import Columns
 
 Key = tuple[bytes, int, bytes]
@@ -30,6 +32,8 @@ COLUMNS = Columns("who", "at", ("id",))
 
 class MemoryTable:
     """Keeps items in a dict; tests can make calls fail."""
+
+    name = "t"
 
     def __init__(self, per_second: int = 1_000_000, retention: int = 0) -> None:
         self.policy = TablePolicy(per_second, 0, 1, retention)
@@ -98,6 +102,12 @@ class MemoryTable:
                 pages.append(Page(items, version, cast(str, keys[limit - 1]) if len(keys) > limit else None))
         return pages
 
+    def highest_horizon(self) -> int:
+        return MIN_TIMESTAMP
+
+    def horizons(self, owners: Sequence[bytes]) -> dict[bytes, int]:
+        return {}
+
     def owners(self, *, after: str | None, limit: int) -> OwnersPage:
         return OwnersPage([OwnerFacts(owner, at, 1, False) for owner, at, _ in islice(self.items, 1)], None)
 
@@ -105,6 +115,12 @@ class MemoryTable:
 def accounted(report: LoadReport) -> int:
     written = report.loaded + report.unchanged
     return written + report.duplicates + report.overwritten + report.expired + report.rejected
+
+
+def in_utc(times: TimeOptions | None = None) -> TimeOptions:
+    """Return the options with --time-zone UTC, unless they name a zone."""
+    times = times or TimeOptions()
+    return replace(times, zone=times.zone or "UTC")
 
 
 def write_table(folder: Path, table: pa.Table, name: str) -> Path:
@@ -139,7 +155,7 @@ class Loaded:
 
 
 def load_path(path: Path, columns: Columns = COLUMNS, *, per_second: int = 1_000_000, **options: Any) -> Loaded:
-    table = MemoryTable(per_second)
+    table, options["times"] = MemoryTable(per_second), in_utc(options.get("times"))
     rejects = path.parent / "rejects.jsonl"
     report = load_file(table, path, columns, rejects=rejects, **options)
     return Loaded(report, table.items, [json.loads(line) for line in rejects.read_text().splitlines()])
