@@ -5,7 +5,8 @@ version and the time of its last write as of that version. The deletion is condi
 write keeps the timeline. No block is read for this, and an empty timeline is left alone.
 
 **`keep_last`** deletes all but the newest items of each timeline. Storage nodes list the timelines with their item
-counts. Only those that have too many, or may have more in blocks than was counted, are trimmed.
+counts. Only those that have too many, or may have more in blocks than was counted, are trimmed. The proposer
+spares the items that appends pass over, as for any call.
 """
 
 from __future__ import annotations

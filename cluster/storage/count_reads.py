@@ -51,5 +51,7 @@ class CountReads:
         assert isinstance(part, SpanPart)
         if part.outcome != OK:
             return CORRUPT if part.outcome == CORRUPT else UNAVAILABLE
-        keys = [item_key(item.timestamp, item.id) for item in reversed(part.items)]
-        return CountedPart(part.end or read.low, read.high, part.version, part.count, keys)
+        items = list(reversed(part.items))
+        keys = [item_key(item.timestamp, item.id) for item in items]
+        writes = [(item.version, item.written_us) for item in items]
+        return CountedPart(part.end or read.low, read.high, part.version, part.count, keys, writes)

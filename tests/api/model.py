@@ -16,6 +16,7 @@ from timetier.cluster.timelines.heads import PART_BYTES, is_head
 
 LEAST, GREATEST = -(2**63), 2**63 - 1
 DAY_S = 86_400
+AHEAD_US = 300_000_000  # appends pass over what a caller has dated further ahead
 START_S = 19_800 * DAY_S  # of the cluster's clock: 18 March 2024
 BOUNDS = ("since", "after", "before")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -40,11 +41,15 @@ Owner = str | bytes | int
 
 
 class Row(NamedTuple):
-    """What an item has besides its key. `day`: on which it was written."""
+    """What an item has besides its key. `day`: on which it was written.
+
+    `is_ahead`: a caller has dated it ahead; None if that depends on the instant within its call.
+    """
 
     value: bytes
     version: int
     day: int
+    is_ahead: bool | None
 
 
 Items = dict[Key, Row]
@@ -83,11 +88,13 @@ class Timeline:
 class Model:
     """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired.
 
-    `policies`: those that were changed. `base`: above which versions go on since a restore.
+    `policies`: those that were changed. `base`: above which versions go on since a restore. `now_us`: the store's clock.
+    `began_us`: what it has shown when the last write began, or before.
     """
 
-    def __init__(self) -> None:
-        self.day = self.base = 0
+    def __init__(self, now_us: Callable[[], int]) -> None:
+        self.now_us = now_us
+        self.day = self.base = self.began_us = 0
         self.timelines: dict[tuple[str, bytes], Timeline] = defaultdict(Timeline)
         self.horizons: dict[str, int] = defaultdict(lambda: LEAST)
         self.policies: dict[str, TablePolicy] = {}
@@ -95,7 +102,7 @@ class Model:
 
     def copy(self) -> Model:
         """Return what a backup has."""
-        copied = Model()
+        copied = Model(self.now_us)
         copied.horizons.update(self.horizons)
         copied.sunk_by_event_time = self.sunk_by_event_time
         for name, timeline in self.timelines.items():
@@ -144,6 +151,32 @@ class Model:
         by_retention = now_us * policy.per_second // 1_000_000 - policy.retention if policy.retention else LEAST
         return max(by_retention, self.horizons[table])
 
+    def is_ahead(self, table: str, key: Key) -> bool | None:
+        """Return `Row.is_ahead` of an item that the last write has made."""
+        if not policy_of(table).has_times or key[0] <= timestamp_at(table, self.began_us + AHEAD_US):
+            return False
+        return None if key[0] <= timestamp_at(table, self.now_us() + AHEAD_US) or key[1].endswith(b".c") else True
+
+    def followed(self, table: str, ahead: Iterable[tuple[Key, bool | None]]) -> tuple[int, int]:
+        """Return the last timestamp that the last write has surely not passed over, and the last that it may not have.
+
+        `ahead`: the items, each with its `Row.is_ahead`.
+        """
+        surely, maybe = timestamp_at(table, self.began_us), timestamp_at(table, self.now_us())
+        for (timestamp, _), is_ahead in ahead:
+            surely = max(surely, timestamp) if is_ahead is False else surely
+            maybe = maybe if is_ahead else max(maybe, timestamp)
+        return surely, maybe
+
+    def counted(self, table: str, owner: Owner, span: Iterable[Key], added: Iterable[Key] = ()) -> tuple[int, int]:
+        """Return how many items of a span, and added ones, `keep_last` counts at least and at most."""
+        stored = [(key, row.is_ahead) for key, row in self.items(table, owner).items()]
+        new = [(key, self.is_ahead(table, key)) for key in added]
+        surely, maybe = self.followed(table, stored)[0], self.followed(table, stored + new)[1]
+        keys = [(key, True) for key in span] + new
+        least = sum(key[0] <= surely or is_ahead is False for key, is_ahead in keys)
+        return least, sum(key[0] <= maybe for key, _ in keys)
+
     def lower_horizon(self, table: str, owners: list[bytes], horizon: int) -> None:
         """Lower a horizon. What had expired is gone from all versions, and each of the owners gets one more."""
         for (name, owner), timeline in list(self.timelines.items()):
@@ -169,7 +202,8 @@ class Model:
         """Make the next version, and return it. `deleted`: single items. `span`: items that are deleted as one."""
         timeline, puts, deleted = self.timeline(table, owner), puts or {}, set(deleted)
         version = self.next_version(table, owner)
-        items = timeline.rows | {key: Row(value, version, self.day) for key, value in puts.items()}
+        rows = {key: Row(value, version, self.day, self.is_ahead(table, key)) for key, value in puts.items()}
+        items = timeline.rows | rows
         timeline.dead += len(puts.keys() & timeline.rows.keys()) + 2 * len(deleted)
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.unread += 1 + len(puts) + len(deleted)
@@ -202,8 +236,8 @@ class Model:
             if name != table:
                 continue
             items = self.items(table, owner)
-            if 0 < policy.keep_last < len(items):
-                self.write(table, owner, span=sorted(items)[: -policy.keep_last])
+            if policy.keep_last and (surplus := self.counted(table, owner, items)[1] - policy.keep_last) > 0:
+                self.write(table, owner, span=sorted(items)[:surplus])
                 items = self.items(table, owner)
             timeline.unswept += len(timeline.rows) - len(items)
             old = {key for key, row in items.items() if LEAST < key[0] < end and row.day < day}
@@ -222,6 +256,10 @@ def parts_of(values: Iterable[bytes]) -> int:
 
 def policy_of(table: str) -> TablePolicy:
     return POLICIES.get(table, DEFAULT_POLICY)
+
+
+def timestamp_at(table: str, time_us: int) -> int:
+    return time_us * policy_of(table).per_second // 1_000_000
 
 
 def raw(name: object) -> bytes:

@@ -58,7 +58,7 @@ class Session:
     """
 
     def __init__(self, shape: Shape) -> None:
-        self.model = Model()
+        self.model = Model(self._now_us)
         self.loop = BlockingLoop()
         self.saved: Model | None = None  # what the last backup has
         self._folder = Path(tempfile.mkdtemp(prefix="api"))

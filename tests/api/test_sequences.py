@@ -259,18 +259,70 @@ def test_failed_work_is_retried_by_an_operator(over_http: bool) -> None:
 
 @both_ways
 @pytest.mark.medium
-def test_a_mistyped_year_and_a_missing_id_are_refused(over_http: bool) -> None:
+def test_a_mistyped_year_is_passed_over_and_a_missing_id_is_refused(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
         api.append("plain", "a", b"post", timestamp=NOW_US)
         api.sink("plain", GREATEST)
         api.wait()
         api.delete("plain", "a", NOW_US)
         api.put("plain", "a", "2099-01-15", b"typo")
-        api.append_many("plain", [("a", b"refused"), ("b", b"written")])
-        assert api.model.timeline("plain", "a").version == 2
+        api.append_many("plain", [("a", b"now"), ("b", b"now")])
         api.delete_many("plain", [("a", "2099-01-15")])
         api.append("plain", "a", b"today")
+        assert len(api.model.items("plain", "a")) == 3
+
+
+@pytest.mark.medium
+def test_appends_pass_over_a_reminder_until_it_is_due() -> None:
+    with checked() as api:
+        for table in ("plain", "expiring"):
+            api.put(table, "a", "2024-03-20", b"reminder")
+            api.append(table, "a", b"another one", timestamp="2024-03-25")
+            api.append_run(table, "a", 3)
+            api.delete_range(table, "a", keep_last=2)
+            api.delete_range(table, "a", after="2024-03-19T00:00Z", keep_last=1)
+            assert len(api.model.items(table, "a")) == 4
+        api.backup()
+        api.restore()
+        api.append("plain", "a", b"after a restore", keep_last=1)
+        api.sink("plain", GREATEST)
+        api.wait()
+        api.append("plain", "a", b"after a sink", keep_last=1)
+        assert len(api.model.items("plain", "a")) == 3
+        api.pass_days(3)
+        for table in ("plain", "expiring"):
+            api.append(table, "a", b"after the first", keep_last=1)
+            assert [row.value for row in api.model.items(table, "a").values()] == [b"another one", b"after the first"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("table", ["plain", "expiring"])
+def test_appends_keep_to_their_last_count_only_until_reminders_are_due(table: str) -> None:
+    with checked() as api:
+        api.put_many(table, [("a", "2024-03-19", b"reminder", number) for number in range(30)])
+        api.append(table, "a", b"first", keep_last=10)
+        api.pass_days(2)
+        api.append(table, "a", b"second", keep_last=10)
+        assert len(api.model.items(table, "a")) == 10
+
+
+@pytest.mark.medium
+def test_shortening_counts_sunk_items_that_are_a_little_ahead() -> None:
+    with checked() as api:
+        api.put_many("plain", [("a", at, b"") for at in ("2024-03-18T00:03Z", "2024-03-18T00:04Z", "2024-03-19")])
+        api.sink("plain", GREATEST)
+        api.wait()
+        api.delete_range("plain", "a", keep_last=1)
         assert len(api.model.items("plain", "a")) == 2
+
+
+@pytest.mark.medium
+def test_a_burst_of_appends_has_a_timestamp_for_each() -> None:
+    with checked() as api:
+        for table in ("plain", "unlisted"):
+            api.append_run(table, "a", 200)
+            api.append_at_once(table, "a", 30)
+            assert len({timestamp for timestamp, _ in api.model.items(table, "a")}) == 230
 
 
 @both_ways

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -21,8 +21,22 @@ from timetier.cluster.transport.table_unit import TableUnit
 from .bad_values import BadValues, stored
 from .horizons import Horizons
 from .installed_client import function_for
-from .model import BOUNDS, GREATEST, LEAST, POLICIES, Key, Owner, between, instant, parts_of, place, policy_of, raw
-from .refusals import IN_THE_WAY, MISSES, is_too_old, latest_append, may_be_blocked, operations_of, would_miss
+from .model import (
+    BOUNDS,
+    GREATEST,
+    LEAST,
+    POLICIES,
+    Key,
+    Owner,
+    between,
+    instant,
+    parts_of,
+    place,
+    policy_of,
+    raw,
+    timestamp_at,
+)
+from .refusals import MISSES, is_too_old, operations_of, would_miss
 from .units import REFUSAL, is_mistaken
 
 
@@ -66,7 +80,7 @@ class Writes(BadValues, Horizons):
             self.model.write_nothing(table, owner)
 
     def apply(self, table: str, owner: Owner, operations: list[Operation], **options: Any) -> None:
-        began_us, timeline = self._now_us(), self.model.timeline(table, owner)
+        timeline = self.model.timeline(table, owner)
         void = [
             one
             for one in operations
@@ -80,14 +94,15 @@ class Writes(BadValues, Horizons):
         if applied is None or (applied == (timeline.version, []) and void == operations):
             return
         lenders, places = set(self.model.items(table, owner)), iter(applied.appended)
-        hot, puts = lenders - timeline.maybe_cold, dict[Key, bytes]()
+        hot, puts, own = lenders - timeline.maybe_cold, dict[Key, bytes](), set[Key]()
         deleted, spanned, spans = set[Key](), set[Key](), 0
         for kind, time, value, item_id, after, before, since in operations:
             if kind in ("put", "append"):
                 key = key_of(table, time, item_id) if kind == "put" else (at := next(places))[:2]
                 if kind == "append":
-                    self._check_place(table, owner, at, time, began_us, lenders, hot)
+                    self._check_place(table, owner, at, time, lenders, hot, own)
                 puts[key] = value
+                own.add(key)
                 lenders.add(key)
                 hot.add(key)
                 continue
@@ -207,7 +222,8 @@ class Writes(BadValues, Horizons):
             return
         if version is None:
             return
-        doomed = keys[:-kept] if kept else keys
+        least, most = self.model.counted(table, owner, keys)
+        doomed = keys[: self._surplus(table, owner, 0, least - kept, most - kept)] if kept else keys
         if not doomed and kept and self._key and _has_room(table, after, before, since):
             assert version == self.model.write_nothing(table, owner)
         elif not doomed and (kept or (version == present and not _has_room(table, after, before, since))):
@@ -222,15 +238,14 @@ class Writes(BadValues, Horizons):
             self.delete_range(table, owner, after=encode_token(item_key(*low)), before=encode_token(item_key(*high)))
 
     def append(self, table: str, owner: Owner, value: bytes, **options: Any) -> None:
-        began_us = self._now_us()
         size = self._looked_at(table, [owner], options.get("keep_last"))
         appended = self._write(table, [owner], 1 + size, "append", owner, value, **options)
         if appended is not None:
             items = [(value, options.get("timestamp"), appended)]
-            self._take_appended(table, owner, items, began_us, options.get("keep_last"))
+            self._take_appended(table, owner, items, options.get("keep_last"))
 
     def append_many(self, table: str, items: Sequence[Any], **options: Any) -> None:
-        began_us, owners = self._now_us(), [item[0] for item in items]
+        owners = [item[0] for item in items]
         size = self._looked_at(table, owners, options.get("keep_last"))
         places = self._write(table, owners, len(items) + size, "append_many", items, **options)
         if places is not None:
@@ -239,7 +254,7 @@ class Writes(BadValues, Horizons):
                 if isinstance(appended, Appended):
                     each[raw(owner)].append((value, rest[0] if rest else None, appended))
             for owner, its in each.items():
-                self._take_appended(table, owner, its, began_us, options.get("keep_last"))
+                self._take_appended(table, owner, its, options.get("keep_last"))
 
     def append_run(self, table: str, owner: Owner, count: int, **options: Any) -> None:
         """Append many items in one call."""
@@ -247,10 +262,7 @@ class Writes(BadValues, Horizons):
 
     def append_at_once(self, table: str, owner: Owner, count: int) -> None:
         """Append in concurrent calls, which the store may merge."""
-        began_us, handle = self._now_us(), self.store.table(table).asynchronous
-        if may_be_blocked(self.model, table, owner, [Operation("append")], began_us):
-            self.append(table, owner, b"alone")
-            return
+        self.model.began_us, handle = self._now_us(), self.store.table(table).asynchronous
 
         async def append() -> list[Appended]:
             return await asyncio.gather(*[handle.append(owner, b"%d" % number) for number in range(count)])
@@ -258,7 +270,7 @@ class Writes(BadValues, Horizons):
         places = sorted((one, b"%d" % number) for number, one in enumerate(self.loop.run(append())))
         for version in sorted({one.version for one, _ in places}):
             items = [(value, None, one) for one, value in places if one.version == version]
-            self._take_appended(table, owner, items, began_us, None)
+            self._take_appended(table, owner, items, None)
 
     def _write(self, table: str, owners: list[Owner], size: int, method: str, *arguments: Any, **options: Any) -> Any:
         """Make a call. Return its result, or None if it is refused."""
@@ -283,6 +295,8 @@ class Writes(BadValues, Horizons):
             with pytest.raises(InvalidRequest, match=MISSES):
                 call(*arguments, **options)
             return None
+        if options.get("keep_last") or any(one.kind == "append" for its in operations.values() for one in its):
+            size += sum(self._items_ahead(table, owner) for owner in owners)  # a replica's first search passes them
         reads = sum(one.kind == "delete" and one.id is None for its in operations.values() for one in its)
         try:
             with self._costs(table, owners, size + reads, pages=1 + 2 * reads, parts=parts_of(_bytes_in(arguments))):
@@ -290,17 +304,9 @@ class Writes(BadValues, Horizons):
         except Expired:
             assert too_old == set(owners)
             return None
-        except InvalidRequest as error:
-            if IN_THE_WAY not in error.message:
-                raise
-            assert may_be_blocked(self.model, table, owners[0], operations[owners[0]], began_us)
-            return None
         except WriteManyError as error:
             for (owner, *_), result in zip(arguments[0], error.results, strict=True):
-                assert isinstance(result, Expired) == (raw(owner) in too_old)
-                if isinstance(result, Exception) and not isinstance(result, Expired):
-                    assert IN_THE_WAY in str(result)
-                    assert may_be_blocked(self.model, table, owner, operations[raw(owner)], began_us)
+                assert isinstance(result, Expired) == isinstance(result, Exception) == (raw(owner) in too_old)
             return error.results
         assert not too_old, "an item is acknowledged that is older than the retention"
         return result
@@ -324,6 +330,7 @@ class Writes(BadValues, Horizons):
             self.loop.run(function_for(handle, with_unit)(handle, former).put(owner, "2024-03-18", b"lost"))
 
     def _call(self, table: str, method: str, /, *arguments: Any, **options: Any) -> Any:
+        self.model.began_us = self._now_us()
         if method == "pop":
             item = self._reader(table).pop(*arguments, **options)
             return item and item._replace(value=stored(item))
@@ -333,38 +340,80 @@ class Writes(BadValues, Horizons):
         """Return how many items may be counted to shorten timelines."""
         return sum(min(2 * (kept or 0), len(self.model.items(table, owner))) for owner in set(owners))
 
+    def _items_ahead(self, table: str, owner: Owner) -> int:
+        return sum(row.is_ahead is not False for row in self.model.items(table, owner).values())
+
+    def _surplus(self, table: str, owner: Owner, added: int, least: int, most: int) -> int:
+        """Return how many items `keep_last` has deleted. The store is asked if the rules leave it a choice."""
+        least, most = max(0, least), max(0, most)
+        if least == most:
+            return most
+        deleted = len(self.model.items(table, owner)) + added - self.store.table(table).count(owner)
+        assert least <= deleted <= most, f"keep_last has deleted {deleted} items"
+        return deleted
+
     def _take_appended(
-        self, table: str, owner: Owner, items: list[tuple[bytes, Any, Appended]], began_us: int, kept: int | None
+        self, table: str, owner: Owner, items: list[tuple[bytes, Any, Appended]], kept: int | None
     ) -> None:
         """Check the places of the items of one entry, given with value and time, and write them to the model."""
-        live = set(self.model.items(table, owner))
+        stored = self.model.items(table, owner)
+        live = set(stored)
         hot = live - self.model.timeline(table, owner).maybe_cold  # items that have sunk are not considered
         puts: dict[Key, bytes] = {}
         for value, time, appended in items:
             key = appended.timestamp, appended.id
-            self._check_place(table, owner, appended, time, began_us, live, hot)
+            self._check_place(table, owner, appended, time, live, hot, puts)
             puts[key] = value
             live.add(key)
             hot.add(key)
-        keys = sorted(live)
-        is_shortened = kept is not None and len(keys) > kept
-        if kept is not None and kept < len(keys) <= kept + kept // 10:  # the store may wait for more
-            is_shortened = self.store.table(table).count(owner) < len(keys)
-        self.model.write(table, owner, puts, span=keys[:-kept] if kept and is_shortened else None)
+        surplus = 0
+        if kept is not None:
+            least, most = self.model.counted(table, owner, stored, puts)
+            may_wait = least - self._followed_early(table, owner) <= kept + kept // 10  # for more items
+            if not (may_wait and kept < most and self.store.table(table).count(owner) == len(live)):
+                surplus = self._surplus(table, owner, len(puts), least - kept, most - kept)
+        self.model.write(table, owner, puts, span=sorted(live)[:surplus] if surplus else None)
+
+    def _followed_early(self, table: str, owner: Owner) -> int:
+        """Return how many items that were dated ahead count before they are due, since a later item is followed."""
+        ahead = [(key, row.is_ahead) for key, row in self.model.items(table, owner).items()]
+        now, followed = timestamp_at(table, self.model.began_us), self.model.followed(table, ahead)[0]
+        return sum(is_ahead is not False and now < key[0] <= followed for key, is_ahead in ahead)
 
     def _check_place(
-        self, table: str, owner: Owner, appended: Appended, time: Any, began_us: int, live: set[Key], hot: set[Key]
+        self,
+        table: str,
+        owner: Owner,
+        appended: Appended,
+        time: Any,
+        live: set[Key],
+        hot: set[Key],
+        own: Container[Key],
     ) -> None:
-        """Check the place of an appended item. It may have the time of one of `live`, and is behind `hot`."""
-        timeline, unit = self.model.timeline(table, owner), policy_of(table).per_second
-        earliest, latest = began_us * unit // 1_000_000, self._now_us() * unit // 1_000_000
+        """Check the place of an appended item. It may follow one of `live`, and must follow those of `hot`.
+
+        Neither holds for the items that it passes over. `own`: what the same call has written before.
+        """
+        model, timeline = self.model, self.model.timeline(table, owner)
         key = appended.timestamp, appended.id
         assert key not in live, "an append replaces nothing"
         if time is None:
-            is_lent = any(key[0] - other[0] in (0, _is_last_id(other[1])) for other in live)
-            assert earliest <= key[0] and (key[0] <= latest or is_lent), f"no item has the time of {appended}"
-            assert key[0] <= latest_append(table, self._now_us()), f"{appended} follows an item far ahead"
-            last = max(hot, default=None)
+            now, rows = timestamp_at(table, model.began_us), timeline.rows
+            assert now <= key[0], f"{appended} is dated back"
+            new = [(one, model.is_ahead(table, one)) for one in live if one[0] >= now and one in own]
+            old = [(one, rows[one].is_ahead) for one in live if one[0] >= now and one in rows]
+            left = [(one, is_ahead) for one, is_ahead in old if one not in own] + new
+            surely = model.followed(table, [(one, is_ahead) for one, is_ahead in left if one in hot])[0]
+            maybe = model.followed(table, old + new)[1]
+            last = max([one for one in hot if one[0] <= surely or one[0] == key[0]], default=None)
+            if policy_of(table).per_second >= 1_000_000:
+                assert key[0] == GREATEST or all(one[0] != key[0] for one in hot), f"{appended} shares its timestamp"
+                ever = [live, *timeline.states.values()] if key[0] > maybe + 1 else []
+                taken = {timestamp for keys in ever for timestamp, _ in keys}  # it takes the next free instant
+                is_in_time = all(timestamp in taken for timestamp in range(maybe + 1, key[0]))
+            else:
+                is_in_time = key[0] <= maybe + any(one[0] == key[0] - 1 and _is_last_id(one[1]) for one in live)
+            assert is_in_time, f"{appended} is dated after {maybe}"
         else:
             assert key[0] == key_of(table, time)[0]
             last = max([other for other in hot if other[0] == key[0]], default=None)

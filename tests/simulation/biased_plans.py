@@ -570,13 +570,16 @@ def time_bounds(seed: int) -> Plan:
 
 
 def mistakes(seed: int) -> Plan:
-    """Items with a mistyped year come and go among appends, and deletions leave out the id, while replicas lag."""
+    """Items with a mistyped year come and go among appends, and deletions leave out the id, while replicas lag.
+
+    With every other seed, appends shorten their timelines.
+    """
     random = stream(seed, "mistakes")
     shape = replace(_plain(seed, random), duration_s=3.0, idle_after_us=0)
     keys = [(MISTYPED_US, b""), *((timestamp, item_id) for timestamp, _ in _KEYS[:2] for item_id in (b"", b"x"))]
     kinds = {"put": 6, "delete": 7, "delete_bare": 6, "append": 8, "append_many": 2, "wipe": 1, "page": 2}
     faults = _faults_and_sinks(random, 16, ["isolate", "isolate", "pause", "crash", "sink"], shape)
-    return Plan(seed, shape, _operations(random, shape, 90, kinds, keys), faults)
+    return with_keep_last(Plan(seed, shape, _operations(random, shape, 90, kinds, keys), faults), 0.5 * (seed % 2))
 
 
 def former_units(seed: int) -> Plan:

@@ -143,7 +143,7 @@ class _Cluster:
 
     async def connect(self) -> AsyncStore:
         store = AsyncStore(self._carrier(), self._topology, _SilentRouter(), random=Random(0))
-        store.view.wall_s = store.warned.wall_s = lambda: self._wall_us() / 1e6
+        store.view.wall_s = lambda: self._wall_us() / 1e6
         self._stack.push_async_callback(store.close)
         return store
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from ...consumers.work_keys import take_origin
-from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable, WriteManyError
+from ...errors import InvalidRequest, OutcomeUnknown, TimeTierError, TooLarge, Unavailable
 from ...transport.keyed_writes import OnceKey
 from ..schema.errors import NoRoute, RateLimited, WrongMethod, code_of
 from ..schema.idempotency_header import (
@@ -58,7 +58,6 @@ class Api:
 
     def __init__(self, store: AsyncStore, max_tables: int) -> None:
         self.store = store
-        store.warned.is_silent = True  # warnings are for the callers, not for this process: see `time_checks.py`
         self.token_cache = TokenCache(store)
         self.health = Health(store)
         self._table_limit = TableLimit(store, max_tables)
@@ -92,8 +91,6 @@ class Api:
             if request.key is not None:
                 self._recent_writes.count(request.key, 1)
             result = await request.route.handler(request)
-            if request.warnings:
-                result.warnings = request.warnings
             return result if isinstance(result, web.StreamResponse) else _with_differed(json_response(result), request)
         except Exception as error:
             if isinstance(error, TimeTierError) and code_of(error)[0] != "internal":
@@ -102,8 +99,6 @@ class Api:
                     error = self._error_of_write(call, error, has_begun=request is not None)
                 if isinstance(error, Unavailable) and route and route.stream and is_event_source(call.request):
                     return retry_response(error)
-                if isinstance(error, WriteManyError) and request is not None and request.warnings:
-                    error.fields["warnings"] = request.warnings
                 if call.request.headers.get("User-Agent") != PYTHON_AGENT:
                     error = in_http_terms(error, None if request is None else request.condition())
                 return _with_differed(error_response(error), request)

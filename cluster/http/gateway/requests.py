@@ -84,7 +84,7 @@ class Request:
     """The argument of a handler: a parsed request, authorized for the table and the owner in its path.
 
     `query` and `body` have the types that the route declares. `table_name`, `table`, `group`, `owner` and `timestamp`
-    are set only if the path contains them. Anything that the handler adds to `warnings` goes into the response.
+    are set only if the path contains them.
     """
 
     __slots__ = (
@@ -102,7 +102,6 @@ class Request:
         "table_name",
         "timestamp",
         "token_cache",
-        "warnings",
     )
     query: Any
     body: Any
@@ -120,7 +119,6 @@ class Request:
         self.store = store
         self.token_cache = token_cache
         self.rights = rights
-        self.warnings: list[types.WriteWarning] = []
 
     def require_owners(self, owners: Sequence[bytes]) -> Sequence[bytes]:
         """Raise Forbidden unless the token has access to all `owners` of a query or body. Return them unchanged."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import cache, partial
 from itertools import repeat
 
@@ -14,7 +13,6 @@ from ...messages import (
     ERASE,
     FENCED,
     FULL,
-    IN_THE_WAY,
     INVALID,
     KEY_REUSED,
     NO_BALLOT,
@@ -34,18 +32,19 @@ from ...timelines.request_stamps import ID_BYTES, any_keyed, applied_id, is_keye
 from ...timelines.version_bases import LEAST_BASE
 from ..state.core import Core
 from ..state.jumps import place_in_log
+from ..state.later_records import records_after
 from ..state.link_index import LinkIndex
 from ..state.rows import ITEM_KEY_END, keys_with_rows
 from ..state.timeline import CATCH_UP, Proposal, Timeline, Waiter
 from ..writes.answers import Answers
-from ..writes.appends import ItemInTheWay, StillSearching, appended_keys
-from ..writes.item_counts import CountedPart, records_after
+from ..writes.appends import appended_keys
+from ..writes.item_counts import CountedPart
+from ..writes.items_ahead import SEARCH_PAUSE_S, StillSearching
 from ..writes.late_retries import check_archive, is_unchecked
 from ..writes.shortening import Shortening
 from .acceptor import Acceptor
 
 MAX_IDS_PER_ENTRY = 256
-_SEARCH_PAUSE_S = 0.001  # for other work, between two slices of a search
 
 
 class EntryValues:
@@ -100,11 +99,9 @@ class EntryValues:
             return None
         if taken[0].times is not None:
             try:
-                taken = self._placed(timeline, ballot, taken)
+                self.answers.appends.place(timeline, ballot, taken)
             except StillSearching:
-                self._postpone(timeline, now + _SEARCH_PAUSE_S)
-                return None
-            if not taken:
+                self._postpone(timeline, now + SEARCH_PAUSE_S)
                 return None
         self.core.counters.add("entries_proposed")
         self.core.counters.add("requests_proposed", len(taken))
@@ -116,24 +113,6 @@ class EntryValues:
             ids += listed_aliases(waiter.alias for waiter in taken)
         jump = self.core.bases.jump_of(timeline.key, timeline.chosen)
         return Value(self.core.life, self.core.wall_us(), ids, kinds, keys, values, taken[0].popped, jump)
-
-    def _placed(self, timeline: Timeline, ballot: Ballot, taken: list[Waiter]) -> list[Waiter]:
-        """Give appends their keys, and return those that enter the entry. Refuse those with an item in their way."""
-        with suppress(ItemInTheWay):
-            self.answers.appends.place(timeline, ballot, taken)
-            return taken
-        for waiter in taken:  # singly, since the item of another request in this entry may never be chosen
-            try:
-                self.answers.appends.place(timeline, ballot, [waiter])
-                return [waiter]
-            except ItemInTheWay as found:
-                if not waiter.confirmed:
-                    break  # a Prepare follows: this replica may be behind, and lack the deletion of that item
-                for job, index in waiter.jobs:
-                    if job.appended is not None:
-                        job.appended[index] = [found.key]
-                self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else IN_THE_WAY, timeline.chosen)
-        return []
 
     def eligible(self, timeline: Timeline, now: float) -> list[Waiter]:
         """Return the queued requests that may enter entry chosen+1, in order; answer and drop the others.
@@ -160,7 +139,7 @@ class EntryValues:
                 first = applied_id(receipt.request_ids, waiter.request_id, waiter.alias) if receipt else b""
                 self.answers.drop(timeline, waiter, KEY_REUSED if receipt and not first else OK, applied, first)
             elif waiter.is_retry and not has_key and is_unchecked(timeline, waiter):
-                self.core.wake_at(now + _SEARCH_PAUSE_S, timeline)
+                self.core.wake_at(now + SEARCH_PAUSE_S, timeline)
             elif timeline.is_stale(waiter.request_id, waiter.seen, self.core.settings.request_id_entries):
                 # With an attempt of our own in progress, "surely not applied" would be a guess.
                 self.answers.drop(timeline, waiter, UNKNOWN if waiter.sent else STALE, timeline.chosen)

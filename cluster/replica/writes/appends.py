@@ -5,13 +5,11 @@ when it forms the entry, so concurrent appends get places of their own, in the o
 entry has plain PUTs. An entry with appends has nothing else, but what they delete (`shortening.py`), or the rest of one
 mixed request. There an append goes after the items of the timeline and the puts before it; only a WIPE lowers that.
 
-**Time.** An item without a time of its own gets the proposer's time, or the newest timestamp of the timeline if that
-is later, since clocks differ; it is never below the retention horizon. Deleted items give no time, however many they
-are.
-
-**Items far ahead.** One mistyped year would date all later appends. So an append is refused that would follow an item
-over a week ahead, if a caller has dated it: it was that far ahead when it was written, too. A clock that was wrong
-leaves items that were not. Those that follow them were, so their ids end with `.c`, and they block nothing either.
+**Time.** An item without a time of its own gets the proposer's time, and never one below the retention horizon. If the
+timeline has an item that late, since clocks differ or writes come fast, it gets the next timestamp in a table of micro-
+or nanoseconds. In a coarser table that would outrun the clock, so it gets the same one. Deleted items give no time,
+however many they are, and neither do those that a caller has dated ahead (`items_ahead.py`). An append that lands over
+five minutes ahead all the same follows a clock that was wrong; its id ends with `.c`.
 
 **Id.** `~` and the number of the entry; the request's place in the entry and the item's place in the request follow
 unless both are 0. Each number has a letter for its number of digits before it, so that ids sort as numbers do: `~b42`,
@@ -31,7 +29,7 @@ the request names itself is left out, and so are the spans that the entry delete
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Container, Iterable, Iterator, Sequence, Set
 from functools import cache
 from itertools import chain, compress, islice
 
@@ -42,30 +40,19 @@ from ..state.core import Core
 from ..state.hidden_spans import LARGE_ROW_BYTES, DescendingScan
 from ..state.link_index import LinkIndex
 from ..state.loops import is_newest
-from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix, written_of
+from ..state.rows import VERSION_BYTES, decode_record, kind_of, log_key, rows_prefix
 from ..state.sink_bounds import table_prefix_of
 from ..state.timeline import ItemPosition, Timeline, Waiter
+from .items_ahead import MOST_AHEAD_US, NO_TIMESTAMP, SEARCH_ROWS, ItemsAhead, StillSearching
 
 MARK = b"~"
 TIMESTAMP_BYTES, UNIT_BYTES = 8, 4  # length of a time in a request: a timestamp, or the units per second of the clock
 MOST_PER_SECOND = 1_000_000_000
-MOST_AHEAD_US = 7 * 86_400_000_000
 FOLLOWS_CLOCK = b".c"
 _END = item_key(0)[TIMESTAMP_BYTES:]  # of an item key
 _FEW_INSTANTS, _ROWS_PER_SCAN = 16, 10
-_HIDDEN_ROWS = 2_000  # hidden rows that one slice of a search passes
+_FINE_PER_SECOND = 1_000_000  # no timeline takes that many appends in a second
 _SEARCHED_ROWS = 10_000  # rows of a timeline that are searched for items of which only the id is known
-
-
-class StillSearching(Exception):
-    """The newest item lies below more deleted ones than one step scans. The next search resumes from there."""
-
-
-class ItemInTheWay(Exception):
-    """An append would follow the item with this `key`, which a caller has dated far ahead."""
-
-    def __init__(self, key: bytes) -> None:
-        self.key = key
 
 
 def is_time(time: bytes) -> bool:
@@ -130,20 +117,17 @@ def id_behind(last: bytes, own: bytes) -> bytes:
 
 
 class Appends:
-    """Gives the items of append requests their keys, for all timelines of one replica.
-
-    `has_times`: whether the timestamps of a timeline are times; set by its node, for each new topology.
-    """
+    """Gives the items of append requests their keys, for all timelines of one replica."""
 
     def __init__(self, core: Core, links: LinkIndex) -> None:
         self._core = core
         self._links = links
-        self.has_times: Callable[[bytes], bool] = lambda _timeline: True
+        self.ahead = ItemsAhead(core)
 
     def place(self, timeline: Timeline, ballot: Ballot, waiters: Sequence[Waiter]) -> None:
         """Set the keys of append requests that are about to be proposed, together, for entry chosen+1 at `ballot`.
 
-        Raises StillSearching or ItemInTheWay, as do `key_for` and `keys_for`.
+        Raises StillSearching, as do `key_for` and `keys_for`.
         """
         entry = self._core.bases.version_after(timeline.key, timeline.chosen)
         kinds = waiters[0].kinds if waiters[0].is_mixed else b""
@@ -155,7 +139,7 @@ class Appends:
     def key_for(self, timeline: Timeline, time: bytes) -> tuple[bytes, ItemPosition]:
         """Return the key of an item that enters entry chosen+1 alone, given its time, and the newest place after it."""
         timestamp = _timestamp_of(time, self._core.wall_us())
-        horizon, sunk = self._horizon_and_newest_sunk(timeline)
+        horizon, sunk = self.horizon_and_newest_sunk(timeline)
         if timestamp < horizon or timestamp <= sunk or timestamp <= self._newest(timeline, timestamp)[0]:
             ((key,),), newest = self.keys_for(timeline, [[time]])
             return key, newest
@@ -172,12 +156,14 @@ class Appends:
         """
         entry, now_us = self._core.bases.version_after(timeline.key, timeline.chosen), self._core.wall_us()
         times = [[_timestamp_of(t, now_us) if is_time(t) else MAX_TIMESTAMP for t in request] for request in requests]
-        horizon, sunk = self._horizon_and_newest_sunk(timeline)
+        horizon, sunk = self.horizon_and_newest_sunk(timeline)
         random_bits = cache(lambda: self._core.rng.getrandbits(64))  # the same for all items, so that they compress
         newest, last = self._newest(timeline, min(map(min, times)))
         given = {_timestamp_of(time, 0) for request in requests for time in request if len(time) == TIMESTAMP_BYTES}
         lasts = self._last_ids(timeline, {timestamp for timestamp in given if timestamp < newest})
         lasts[newest], stored = last, newest
+        followed, latest = self._followed_and_latest(timeline, requests, newest, now_us, horizon)
+        looked_up = taken = NO_TIMESTAMP  # an instant whose last id is known; the next one that may have rows
         named = _named_keys(requests[0]) if kinds else set()
         columns = []
         for place, (request, timestamps) in enumerate(zip(requests, times, strict=True)):
@@ -186,45 +172,66 @@ class Appends:
                 if kinds and not is_time(time):
                     keys.append(time)
                     if kinds[number] == WIPE:
-                        newest = stored = MIN_TIMESTAMP - 1
+                        newest = stored = followed = NO_TIMESTAMP
                         lasts = {newest: b""}
                     elif kinds[number] == PUT:
                         timestamp, own = split_item_key(time)
                         newest, lasts[timestamp] = max(newest, timestamp), max(lasts.get(timestamp, b""), own)
+                        followed = max(followed, timestamp) if timestamp <= latest else followed
                     continue
-                ending = b""
-                if len(time) == UNIT_BYTES and (newest > timestamp or horizon > timestamp):
-                    timestamp = max(timestamp, newest, horizon)
-                    if timestamp > _timestamp_of(time, now_us + MOST_AHEAD_US) and self.has_times(timeline.key):
-                        ending = FOLLOWS_CLOCK
-                        is_in_the_way = newest > horizon and not lasts[newest].endswith(ending)
-                        if is_in_the_way and (newest > stored or not self._was_present(timeline, newest, time)):
-                            raise ItemInTheWay(item_key(newest, lasts[newest]))
+                ending, has_time = b"", len(time) == TIMESTAMP_BYTES
+                if not has_time:
+                    is_fine = int.from_bytes(time, "big") >= _FINE_PER_SECOND
+                    timestamp = min(max(timestamp, followed + is_fine, horizon), MAX_TIMESTAMP)
+                    # Items that are passed over may have this very instant.
+                    if is_fine and timestamp <= newest and (timestamp >= taken or timestamp in lasts):
+                        timestamp, taken = self._free_instant(timeline, timestamp, lasts)
+                    elif not is_fine and looked_up < timestamp < stored:
+                        looked_up, there = timestamp, self._last_ids(timeline, {timestamp})
+                        lasts[timestamp] = max(lasts.get(timestamp, b""), there.get(timestamp, b""))
+                    ending = FOLLOWS_CLOCK if timestamp > latest else b""
                 plain, last = append_id(entry, place, number), lasts.get(timestamp, b"")
                 own = id_behind(last, plain + ending)
                 is_named = bool(named) and item_key(timestamp, own) in named
                 if timestamp <= sunk or own <= last or is_named:  # among ids from elsewhere
                     own = id_behind(last, unique_id(plain, random_bits()) + ending)
-                    if own <= last and len(time) == UNIT_BYTES and timestamp < MAX_TIMESTAMP:
-                        timestamp, last = timestamp + 1, b""  # no id is left at the newest instant
+                    if own <= last and not has_time and timestamp < MAX_TIMESTAMP:
+                        timestamp, last = timestamp + 1, lasts.get(timestamp + 1, b"")  # no id is left at that instant
                 lasts[timestamp] = max(own, last)
                 newest = max(newest, timestamp)
+                followed = max(followed, timestamp) if timestamp <= latest or not has_time else followed
                 keys.append(item_key(timestamp, own))
             columns.append(keys)
         return columns, (newest, lasts[newest])
 
-    def _was_present(self, timeline: Timeline, timestamp: int, unit: bytes) -> bool:
-        """Return whether the first items of an instant were written when the store's clock was near it, or later."""
-        prefix = rows_prefix(timeline.key)
-        rows = self._core.engine.scan(prefix + timestamp_floor(timestamp), prefix + timestamp_floor(timestamp + 1))
-        written = [written_of(row) for _, row in islice(rows, _ROWS_PER_SCAN) if kind_of(row) == PUT]
-        return bool(written) and timestamp <= _timestamp_of(unit, max(written) + MOST_AHEAD_US)
+    def _followed_and_latest(
+        self, timeline: Timeline, requests: Sequence[Sequence[bytes]], newest: int, now_us: int, horizon: int
+    ) -> tuple[int, int]:
+        """Return the timestamp that appends without a time follow, and the last one that is not dated ahead now."""
+        unit = next((time for request in requests for time in request if len(time) == UNIT_BYTES), None)
+        if unit is None or not self.ahead.unit_of(timeline.key):
+            return newest, MAX_TIMESTAMP
+        now = max(_timestamp_of(unit, now_us), horizon)
+        followed = newest if newest <= now else self.ahead.newest_followed(timeline, int.from_bytes(unit, "big"), now)
+        return followed, _timestamp_of(unit, now_us + MOST_AHEAD_US)
 
-    def _horizon_and_newest_sunk(self, timeline: Timeline) -> tuple[int, int]:
+    def _free_instant(self, timeline: Timeline, timestamp: int, used: Container[int]) -> tuple[int, int]:
+        """Return the first instant from `timestamp` on that has no row and is not `used`, and the next with a row."""
+        rows, taken = self.ahead.timestamps_from(timeline, timestamp), NO_TIMESTAMP
+        while timestamp < MAX_TIMESTAMP:
+            if taken < timestamp:
+                taken = next(rows, MAX_TIMESTAMP)
+            elif taken == timestamp or timestamp in used:
+                timestamp += 1
+            else:
+                break
+        return timestamp, taken
+
+    def horizon_and_newest_sunk(self, timeline: Timeline) -> tuple[int, int]:
         """Return the timeline's retention horizon, and a timestamp that none of its items in blocks exceeds."""
         summaries, place = self._core.summaries, table_prefix_of(timeline.key)
         if not summaries.stale and place not in summaries.known:
-            return MIN_TIMESTAMP, MIN_TIMESTAMP - 1
+            return MIN_TIMESTAMP, NO_TIMESTAMP
         bucket, table = bucket_of(place), place[5:]
         return self._links.summary(bucket, table).horizon, self._links.newest_sunk(bucket, table)
 
@@ -238,7 +245,7 @@ class Appends:
             if entry == timeline.chosen and ballot == timeline.ballot:
                 return position
         found = self._last_key(timeline, least, MAX_TIMESTAMP)
-        return split_item_key(found) if found else (MIN_TIMESTAMP - 1, b"")
+        return split_item_key(found) if found else (NO_TIMESTAMP, b"")
 
     def _last_ids(self, timeline: Timeline, instants: Set[int]) -> dict[int, bytes]:
         """Return the last id of each of these instants that has items."""
@@ -274,7 +281,7 @@ class Appends:
                 if kind_of(row) == PUT and not timeline.hides(key, version):
                     walk.sees(key)
                     return key
-                if seen >= _HIDDEN_ROWS:
+                if seen >= SEARCH_ROWS:
                     walk.end(is_whole=False)
                     if first < last:
                         raise StillSearching
@@ -346,13 +353,16 @@ class Appends:
         """Return the keys of items that an entry has written, as far as they are at these times or among the newest."""
         scan, prefix, version = self._core.engine.scan, rows_prefix(timeline.key), entry.to_bytes(VERSION_BYTES, "big")
         spans = [(_timestamp_of(time, 0),) * 2 for time in times if len(time) == TIMESTAMP_BYTES]
-        if len(spans) < len(times):
-            spans.append((MIN_TIMESTAMP, MAX_TIMESTAMP))
-        bounds = [(prefix + timestamp_floor(first), prefix + timestamp_floor(last + 1)) for first, last in spans]
-        rows = chain.from_iterable(scan(low, high, reverse=True) for low, high in bounds)
-        for name, _ in islice(rows, _SEARCHED_ROWS):
-            if name.endswith(version):
-                yield name[len(prefix) : -VERSION_BYTES]
+        searches = [spans]
+        if unit := next((time for time in times if len(time) == UNIT_BYTES), None):
+            present = _timestamp_of(unit, self._core.wall_us() + MOST_AHEAD_US)  # items ahead must not use up the rows
+            searches += [[(MIN_TIMESTAMP, present)], [(present + 1, MAX_TIMESTAMP)]]
+        for search in searches:
+            bounds = [(prefix + timestamp_floor(first), prefix + timestamp_floor(last + 1)) for first, last in search]
+            rows = chain.from_iterable(scan(low, high, reverse=True) for low, high in bounds)
+            for name, _ in islice(rows, _SEARCHED_ROWS):
+                if name.endswith(version):
+                    yield name[len(prefix) : -VERSION_BYTES]
 
 
 def _timestamp_of(time: bytes, now_us: int) -> int:

@@ -4,7 +4,7 @@ Where those items end is decided by the proposer, for the very entry that delete
 as any write, and an append shortens in its own entry.
 
 **Counting.** Some of the items may have sunk, so the node counts them with strong reads (`item_counts.py`). A count is
-used only if it holds at the last chosen entry.
+used only if it holds at the last chosen entry. The items that appends pass over are neither counted nor deleted.
 
 **Progress.** Other writes to the timeline wait for a short count. A long one continues alongside them, and they wait
 only while they have made more than a third of its pass useless. So each pass leaves less than half as much to the next
@@ -29,9 +29,11 @@ from ...keys import MIN_TIMESTAMP, timestamp_floor
 from ...messages import COUNTING, DELETE, ERASE, FULL, OK, PUT, UNAVAILABLE, UNCHANGED, UNKNOWN, WIPE, replica_of
 from ...timelines.deleted_spans import MAX_DELETED_SPANS, DeletedSpan, span_key, span_of, with_span
 from ..state.core import Core
+from ..state.later_records import records_after
 from ..state.timeline import KeepLast, Timeline, Waiter
 from .answers import Answers
-from .item_counts import CountedPart, ItemCounter, PartRead, records_after
+from .item_counts import CountedPart, ItemCounter, PartRead
+from .items_ahead import SEARCH_PAUSE_S, Future, StillSearching, is_dated_ahead
 
 SLACK = 10  # appends may exceed `keep_last` by a tenth before the timeline is shortened
 _HOLD_S = 0.1  # at the beginning of each pass
@@ -85,11 +87,15 @@ class PendingCount:
 
 
 class _Limit(NamedTuple):
-    """At `version` a timeline has at most `items` items, besides those below the key `rest` (b"": there are none)."""
+    """At `version` a timeline has at most `items` items, besides those below the key `rest` (b"": there are none).
+
+    `until_us`: from then on items count that were passed over.
+    """
 
     version: int
     items: int
     rest: bytes
+    until_us: float = math.inf
 
 
 class Shortening:
@@ -119,8 +125,11 @@ class Shortening:
         for keep, group in groups.items():
             if keep is None:
                 return group
-            if group and (ready := self._ready(timeline, keep, group, now)):
-                return ready
+            try:
+                if group and (ready := self._ready(timeline, keep, group, now)):
+                    return ready
+            except StillSearching:
+                self._core.wake_at(now + SEARCH_PAUSE_S, timeline)
             if (holder := self._holder(timeline, now)) is not None:
                 self._core.wake_at(holder.holds_until, timeline)
                 break
@@ -140,6 +149,8 @@ class Shortening:
 
     def _ready(self, timeline: Timeline, keep: KeepLast, group: list[Waiter], now: float) -> list[Waiter]:
         """Return the requests of a group that need not wait for a count; answer those that need no entry."""
+        if (limit := self._limits.get(timeline.key)) is not None and limit.until_us <= self._core.wall_us():
+            del self._limits[timeline.key]  # not in `_room`, which must tell `shorten` the same
         if keep.appends and (fitting := _first(group, self._room(timeline, keep))):
             return fitting
         count = self._count_for(timeline, keep, group, now)
@@ -205,10 +216,12 @@ class Shortening:
             self._core.counters.add("appends_not_shortened")
             return mutations
         self._forget(count)
-        newest, going, staying = count.items.beyond(keys)
+        counted, until_us = self._counted(timeline, keys, count.items.future)
+        newest, going, staying = count.items.beyond(counted)
         _, end = span = _span_to(keep, newest)
         if keep.appends:
-            self._note(timeline.key, _Limit(timeline.chosen, staying - len(keys) + len(going), newest and end))
+            items = staying - len(counted) + len(going)
+            self._note(timeline.key, _Limit(timeline.chosen, items, newest and end, until_us))
         # An added item that goes at once stays in the entry, as a deletion: a retry finds its key there.
         gone = set(going)
         kinds = bytes([DELETE if key in gone else PUT for key in keys])
@@ -217,11 +230,20 @@ class Shortening:
             return kinds, keys, values
         return bytes((ERASE,)) + kinds, [span_key(*span), *keys], [b"", *values]
 
+    def _counted(self, timeline: Timeline, added: list[bytes], future: Future | None) -> tuple[list[bytes], float]:
+        """Return the added keys that are not passed over, and when the first stored item that is will be due."""
+        if future is None:
+            return added, math.inf
+        entry, now_us = self._core.bases.version_after(timeline.key, timeline.chosen), self._core.wall_us()
+        edge = timestamp_floor(future.edge)
+        counted = [key for key in added if key < edge or not is_dated_ahead(key, entry, now_us, future.per_second)]
+        return counted, math.inf if future.first is None else future.first * 1_000_000 // future.per_second
+
     # ---- how many items a timeline has at most
 
     def _room(self, timeline: Timeline, keep: KeepLast) -> int:
         """Return how many items can surely be appended before the timeline has too many."""
-        version, items, rest = self._limits.get(timeline.key) or _Limit(0, 0, b"")
+        version, items, rest, until_us = self._limits.get(timeline.key) or _Limit(0, 0, b"")
         if version != timeline.chosen:
             records = records_after(self._core.engine, timeline, version) if version < timeline.chosen else None
             if records is None:
@@ -234,7 +256,7 @@ class Shortening:
                 ):
                     rest = b""
                 items += record.kinds.count(PUT)
-            self._note(timeline.key, _Limit(timeline.chosen, items, rest))
+            self._note(timeline.key, _Limit(timeline.chosen, items, rest, until_us))
         return 0 if rest else keep.items + keep.items // SLACK - items
 
     def _note(self, timeline: bytes, limit: _Limit) -> None:
@@ -256,13 +278,14 @@ class Shortening:
         if count is None or is_over or count.items.reserve < needed:
             if count is not None:
                 self._forget(count)
+            future = self._future(timeline, keep)
             # Twice the queue leaves room for those that arrive meanwhile.
             queued = 2 * sum([len(waiter.keys) for waiter in group]) if keep.appends else 0
             items = ItemCounter(keep, min(keep.items, queued, settings.entry_items), settings.count_items)
             asked = {waiter.request_id for waiter in group}
             count = PendingCount(timeline.key, items, asked, (group[0].deadline - now) / 3, now, now)
             self._core.counters.add("item_counts")
-            self._begin_pass(count, now)
+            self._begin_pass(count, future, now)
         if count.outcome == OK:  # one that has failed is soon tried again
             count.kept_until = max([waiter.deadline for waiter in group]) + _LINGER_S
         counts[name] = count
@@ -282,13 +305,23 @@ class Shortening:
         ):
             _fail(count, UNAVAILABLE, now)  # the request has to go to the replica that can hold these writers back
             return
+        future = self._future(timeline, count.items.keep)
         count.may_lose = min(count.may_lose, count.items.read) / 2
         count.is_exclusive |= count.items.lost > count.may_lose
-        self._begin_pass(count, now)
+        self._begin_pass(count, future, now)
 
-    def _begin_pass(self, count: PendingCount, now: float) -> None:
+    def _future(self, timeline: Timeline, keep: KeepLast) -> Future | None:
+        """Return what the timeline has in the future; None if the span has no such time. Raises StillSearching."""
+        appends = self._answers.appends
+        per_second = appends.ahead.unit_of(timeline.key)
+        now = self._core.wall_us() * per_second // 1_000_000
+        if not per_second or b"" < keep.high <= timestamp_floor(now + 1):
+            return None
+        return appends.ahead.future(timeline, per_second, now, appends.horizon_and_newest_sunk(timeline)[1])
+
+    def _begin_pass(self, count: PendingCount, future: Future | None, now: float) -> None:
         count.pass_began = now
-        count.steps = count.items.next_pass()
+        count.steps = count.items.next_pass(future)
         self._advance(count, None, now)
 
     def _advance(self, count: PendingCount, part: CountedPart | None, now: float) -> None:

@@ -20,6 +20,9 @@ def pairs(items: Iterable[Item[Any] | FeedItem[Any]]) -> list[tuple[Key, Any]]:
     return [((item.timestamp, item.id), item.value) for item in items]
 
 
+_TYPO_US = 4_072_118_400_000_000  # 2099-01-15
+
+
 class Timeline:
     """The basic calls of a table. `value` makes a value of a unique text."""
 
@@ -58,10 +61,12 @@ class Timeline:
         del self.items[key]
 
     def make_mistakes(self) -> None:
-        """A mistyped year refuses appends until it is deleted, which needs its id."""
+        """A mistyped year dates no append. Its deletion needs its id."""
         self._wrote(self._retry(self._table.put, self.owner, "2099-01-15", self._value(), id="typo"))
-        for call, arguments in ((self._table.append, self._value()), (self._table.delete, "2099-01-15")):
-            expect_error(InvalidRequest, partial(self._retry, call, self.owner, arguments), f"mistake in {self.owner}")
+        self.append()
+        assert max(self.items)[0] < _TYPO_US, f"an append to {self.owner} follows a mistyped year"
+        bare = partial(self._retry, self._table.delete, self.owner, "2099-01-15")
+        expect_error(InvalidRequest, bare, f"mistake in {self.owner}")
         self._wrote(self._retry(self._table.delete, self.owner, "2099-01-15", id="typo"))
 
     def delete_range(self) -> None:

@@ -1,4 +1,4 @@
-"""One mistyped year does not date later appends, directly and through a gateway."""
+"""A reminder or a mistyped year neither stops appends nor dates them, directly and through a gateway."""
 
 from __future__ import annotations
 
@@ -10,11 +10,9 @@ import timetier
 from clusters.storage_cluster import POLICY
 from msgspec.structs import replace
 from servers.gateway import serve_gateway
-from timetier import Batch, InvalidRequest, WriteManyError
+from timetier import Batch
 
-pytestmark = pytest.mark.medium
-
-NAMED = r"timestamp=4072118400000000 \(2099-01-15 00:00:00 UTC\) and id=b'typo'"
+pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("error::UserWarning")]
 
 
 @pytest.fixture(scope="module")
@@ -34,37 +32,46 @@ def store(request, gateway):
     gateway.tiers.store.erase_owner("ann")
 
 
-def test_appends_are_refused_until_the_item_is_deleted(store):
+def values(table):
+    return [item.value for item in table.iterate("ann", oldest_first=True)]
+
+
+def test_every_kind_of_append_passes_over_a_mistyped_year(store):
     table, key = store.table("t"), str(time.time_ns())
-    first = table.append("ann", b"first", idempotency_key=key)
-    version = table.put("ann", "2099-01-15", b"", id="typo")
-    for more in ({}, {"keep_last": 1}, {"idempotency_key": key + "b"}, {"if_version": version}):
-        with pytest.raises(InvalidRequest, match=NAMED):
-            table.append("ann", b"", **more)
-    with pytest.raises(InvalidRequest, match=NAMED):
-        table.apply("ann", Batch().put(1, b"").append(b""))
-    with pytest.raises(WriteManyError, match=NAMED) as partly:
-        table.append_many([("ann", b""), ("bob", b"")])
-    assert [type(result) for result in partly.value.results] == [InvalidRequest, timetier.Appended]
-    assert table.append("ann", b"first", idempotency_key=key) == first
-    assert table.timeline("ann").version == version
-
-    table.append("ann", b"", timestamp=datetime.now(UTC) - timedelta(hours=1))
-    table.delete("ann", "2099-01-15", id="typo")
-    assert abs(table.append("ann", b"", idempotency_key=key + "b").timestamp / 1e6 - time.time()) < 600
+    first = table.append("ann", b"1", idempotency_key=key)
+    version = table.put("ann", "2099-01-15", b"typo")
+    table.append("ann", b"2", if_version=version)
+    table.append_many([("ann", b"3"), ("ann", b"4")])
+    (last,) = table.apply("ann", Batch().put("2098-01-15", b"another").append(b"5")).appended
+    assert table.append("ann", b"1", idempotency_key=key) == first
+    assert values(table) == [b"1", b"2", b"3", b"4", b"5", b"another", b"typo"]
+    assert abs(last.timestamp / 1e6 - time.time()) < 60
 
 
-def test_a_batch_is_judged_in_its_order(store):
+def test_keep_last_neither_counts_nor_deletes_reminders(store):
+    table, now = store.table("t"), datetime.now(UTC)
+    table.append_many([("ann", b"%d" % number) for number in range(4)])
+    for days in (1, 2, 3):
+        table.append("ann", b"reminder", timestamp=now + timedelta(days=days), keep_last=3)
+    assert values(table) == [b"1", b"2", b"3", *[b"reminder"] * 3]
+    table.delete_range("ann", keep_last=2)
+    assert values(table) == [b"2", b"3", *[b"reminder"] * 3]
+    table.append("ann", b"4", keep_last=1)
+    table.delete_range("ann", after=now + timedelta(hours=1), keep_last=1)
+    assert values(table) == [b"4", *[b"reminder"] * 3]
+
+
+def test_paging_by_timestamps_finds_every_appended_item(store):
     table = store.table("t")
-    with pytest.raises(InvalidRequest, match=NAMED):
-        table.apply("ann", Batch().put("2099-01-15", b"", id="typo").append(b""))
-    table.apply("ann", Batch().append(b"").put("2099-01-15", b""))
-    (appended,) = table.apply("ann", Batch().clear().append(b"")).appended
-    assert abs(appended.timestamp / 1e6 - time.time()) < 600
+    table.append_many([("ann", b"")] * 200)
+    seen, before = 0, None
+    while items := table.timeline("ann", before=before).items:
+        seen, before = seen + len(items), items[-1].timestamp
+    assert seen == 200
 
 
-@pytest.mark.filterwarnings("error")
 def test_numbers_that_are_no_times_are_never_ahead(store):
     table = store.table("numbers")
-    table.put("ann", 1 << 62, b"")
-    assert table.append("ann", b"").timestamp == 1 << 62
+    table.put("ann", 1 << 62, b"first")
+    assert table.append("ann", b"second", keep_last=1).timestamp == (1 << 62) + 1
+    assert values(table) == [b"second"]

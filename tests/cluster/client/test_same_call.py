@@ -36,7 +36,7 @@ from timetier.cluster.messages import Write
 from timetier.cluster.transport import reads_and_writes
 from timetier.cluster.transport.write_requests import aliases_in
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:an item was appended")]  # in the unit of that time
+pytestmark = pytest.mark.long
 
 DATE = datetime(2024, 5, 1, 12, 0, 0, 123_456, tzinfo=UTC)
 WAYS = ["direct", "http"]

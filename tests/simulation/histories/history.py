@@ -18,6 +18,10 @@ from typing import IO, Literal
 
 import msgspec
 
+FAR_AHEAD = (
+    3_000_000_000_000_000  # 2065 in microseconds: no clock of a test gets there, so only callers give such times
+)
+
 Key = tuple[int, str]
 
 

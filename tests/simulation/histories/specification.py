@@ -6,7 +6,8 @@ visible, so a read *closes* the entry. A conditional write is alone in its entry
 
 An appended item comes behind all items of its instant, so it replaces none.
 
-A write with `keep_last` is one operation like any other. An erase that finds nothing to delete may be a read.
+A write with `keep_last` is one operation like any other. An erase that finds nothing to delete may be a read. It
+neither counts nor deletes the items from `FAR_AHEAD` on.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from bisect import bisect_left
 from typing import NamedTuple
 
 from .history import (
+    FAR_AHEAD,
     Conflict,
     Count,
     Counted,
@@ -106,15 +108,20 @@ def after(state: State, operation: Operation, gaps: bool = False) -> list[State]
 def _shortened(before: State, states: list[State], operation: Operation, write: Write, gaps: bool) -> list[State]:
     """Return the states after a write with `keep_last`, given those after the same write without."""
     if not any(mutation.action == "erase" for mutation in write.mutations):
-        long = [state for state in states if len(state.rows) > write.keep_last]
-        return states + [state._replace(rows=state.rows[-write.keep_last :]) for state in long]
-    span = [row for row in before.rows if write.mutations[0].changes(row.key)]
-    kept = span[-write.keep_last :]
+        shortened = [state._replace(rows=_kept(state.rows, write.keep_last)) for state in states]
+        return states + [short for short, state in zip(shortened, states, strict=True) if short != state]
+    span = tuple(row for row in before.rows if write.mutations[0].changes(row.key))
+    kept = _kept(span, write.keep_last)
     states = [state._replace(rows=tuple(sorted([*state.rows, *kept], key=lambda row: row.key))) for state in states]
     looked = _look(before, reported_version(operation), gaps)
     if kept == span and looked is not None and write.if_version in (None, looked.version):
         states.append(looked)
     return states
+
+
+def _kept(rows: tuple[Row, ...], keep_last: int) -> tuple[Row, ...]:
+    counted = bisect_left(rows, FAR_AHEAD, key=lambda row: row.key[0])
+    return rows[max(0, counted - keep_last) :]
 
 
 def _finds_its_item(rows: tuple[Row, ...], write: Write) -> bool:

@@ -105,7 +105,7 @@ BUGS = [
     Bug(
         "append below the horizon",
         "a time that the store chooses has not expired",
-        [Edit("Appends.keys_for", "max(timestamp, newest, horizon)", "max(timestamp, newest)")],
+        [Edit("Appends.keys_for", "followed + is_fine, horizon)", "followed + is_fine)")],
         schedule="test_an_append_is_never_given_an_expired_time",
     ),
     Bug(
@@ -249,5 +249,29 @@ BUGS = [
         "an append replaces no item of the copy of a copy",
         [Edit("Appends.keys_for", "self._core.rng.getrandbits(64)", "0")],
         schedule="test_appends_replace_nothing_in_the_copy_of_a_copy",
+    ),
+    Bug(
+        "append is dated like a reminder",
+        "an append gets the store's time while a caller's item lies in the future",
+        [Edit("ItemsAhead._is_followed", "if is_dated_ahead(key, version, written_us, per_second):", "if False:")],
+        schedule="test_appends_pass_over_a_reminder_until_it_is_due",
+    ),
+    Bug(
+        "append goes before those of a wrong clock",
+        "the items that the store has dated keep their order",
+        [Edit("Appends.keys_for", 'FOLLOWS_CLOCK if timestamp > latest else b""', 'b""')],
+        schedule="test_appends_keep_their_order_after_a_clock_that_was_ahead",
+    ),
+    Bug(
+        "appends share a microsecond",
+        "each append without a time has a timestamp of its own, if the unit is fine enough",
+        [Edit("Appends.keys_for", ">= _FINE_PER_SECOND", "< 0")],
+        schedule="test_a_burst_of_appends_has_a_timestamp_for_each",
+    ),
+    Bug(
+        "shortening counts a mistyped year",
+        "`keep_last` neither counts nor deletes the items that appends pass over",
+        [Edit("Shortening._future", "if not per_second or", "if True or")],
+        plans="mistakes",
     ),
 ]

@@ -35,8 +35,9 @@ from timetier.cluster.transport.table_unit import TableUnit
 from ..checks.clocks import IN_FORMER_UNIT
 from ..checks.expiry import EXPIRED_WRITE
 from ..checks.independence import check_error
-from ..checks.refusals import BARE_DELETION, BLOCKED_APPEND, MISSED_DELETION, follows_mistake
+from ..checks.refusals import BARE_DELETION, MISSED_DELETION
 from ..histories.history import (
+    FAR_AHEAD,
     Arguments,
     Conflict,
     Count,
@@ -328,16 +329,16 @@ class Session:
         self._wrote(operation, owner, mutations, outcomes[0].version)
 
     def _check_places(self, owner: str, version: int, times: Sequence[int | None], keys: Sequence[Key]) -> None:
-        """Check that items are at the time that was asked for, or behind all others that have not sunk."""
+        """Check that items are at the time that was asked for, or behind all that are neither sunk nor far ahead."""
         timeline = _timeline(owner)
         history = self._world.checks.truth.of(timeline)
         before = history.items(version - 1) if version <= history.version else {}
         expired = timestamp_floor(self._world.checks.expiry.horizon_of(timeline))
         hot = (key for key, row in before.items() if not self._world.checks.has_sunk(timeline, key, row.version))
-        newest = max((key for key in hot if key >= expired), default=b"")
+        newest = max((key for key in hot if expired <= key < timestamp_floor(FAR_AHEAD)), default=b"")
         for time, key in zip(times, keys, strict=True):
             is_right = item_key(key[0], key[1].encode("latin-1")) > newest if time is None else key[0] == time
-            if follows_mistake(time, key[0]):
+            if time is None and key[0] >= FAR_AHEAD:
                 self._world.report("a mistyped time dates no append", f"{self._name}: version {version} of {owner}")
             if not is_right:
                 told = f"{owner}: version {version} has put {key} with time {time} behind {newest!r}"
@@ -367,8 +368,8 @@ class Session:
             # With a key, an attempt through the other gateway may have come in time, and still be on its way.
             at_call = outcome.expired_before - (self._world.loop.now - operation.called_at + _CLOCKS_DIFFER_S) * 1e6
             result = Unknown() if self._world.plan.shape.has_keys and self._oldest >= at_call else Refused()
-        elif isinstance(outcome, InvalidRequest) and outcome.fields.get("reason") in ("item ahead", "no id"):
-            operation.kind = BLOCKED_APPEND if outcome.fields["reason"] == "item ahead" else MISSED_DELETION
+        elif isinstance(outcome, InvalidRequest) and outcome.fields.get("reason") == "no id":
+            operation.kind = MISSED_DELETION
             self._world.counters[f"{operation.kind}s"] += 1
             result = Refused()
         elif isinstance(outcome, InvalidRequest) and any(

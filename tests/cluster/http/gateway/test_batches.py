@@ -18,8 +18,6 @@ from timetier import Batch, InvalidRequest, ItemExists, Table, TooLarge, Version
 
 pytestmark = pytest.mark.long
 
-FUTURE = time.time_ns() // 1_000 + 20 * 3_600_000_000
-
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServedGateway]:
@@ -61,13 +59,13 @@ def test_a_batch_is_one_version_and_applied_in_its_order(table: Table, owner: st
     assert [(one.version, one.is_last) for one in changes] == [(2, False)] * 6 + [(2, True)]
 
 
-@pytest.mark.filterwarnings("ignore:an item was appended")
 def test_appends_follow_the_puts_of_their_batch_and_begin_anew_after_clear(table: Table, owner: str) -> None:
-    batch = Batch().put(FUTURE, b"a", id="~z").append(b"b").clear().append(b"c")
+    soon = time.time_ns() // 1_000 + 240_000_000  # not so far that appends pass over it
+    batch = Batch().put(soon, b"a", id="~z").append(b"b").clear().append(b"c")
     (_, (late, now)) = table.apply(owner, batch)
-    assert late.timestamp == FUTURE and late.id > b"~z" and now.timestamp < FUTURE
-    assert table.apply(owner, Batch().append(b"d").put(FUTURE, b"e")).appended[0].timestamp < FUTURE
-    assert table.append(owner, b"f").timestamp == FUTURE
+    assert late.timestamp == soon + 1 and now.timestamp < soon
+    assert table.apply(owner, Batch().append(b"d").put(soon, b"e")).appended[0].timestamp < soon
+    assert table.append(owner, b"f").timestamp == soon + 1
     assert values(table, owner) == [b"c", b"d", b"e", b"f"]
 
 

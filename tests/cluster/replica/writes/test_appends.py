@@ -32,7 +32,7 @@ from timetier.cluster.replica.upkeep.maintenance import Maintenance
 from timetier.cluster.replica.writes.appends import append_id, id_behind
 from timetier.cluster.timelines.deleted_spans import span_key
 
-LATER = 10**11  # a day ahead
+LATER = 10**8  # not so far ahead that appends pass over it
 
 
 def keys_of(group: ScriptedGroup, number: int, message: Write) -> list[bytes]:
@@ -80,13 +80,15 @@ def test_items_of_one_instant_get_places_in_the_order_of_their_writes() -> None:
     assert [shown[key] for key in sorted(keys)] == [b"%d" % n for n in range(300)]
 
 
-def test_an_item_comes_behind_what_is_there_whatever_clocks_and_ids_say() -> None:
+@pytest.mark.parametrize(("unit", "later", "step"), [(SECONDS, 100, 0), (MICROSECONDS, LATER, 1)])
+def test_an_item_comes_behind_what_is_there_whatever_clocks_and_ids_say(unit: bytes, later: int, step: int) -> None:
     group = ScriptedGroup(2)
-    newest = item_key(LATER, "é".encode())
-    assert group.put(FIRST, ALICE, rid(1), [(LATER, "é".encode(), b"x"), (LATER, b"a", b"x")])[0] == OK
-    keys = [keys_of(group, number, appending(rid(2 + n), b"y", seen=1 + n))[0] for n, number in enumerate((0, 1, 1, 2))]
+    newest = item_key(later, "é".encode())
+    assert group.put(FIRST, ALICE, rid(1), [(later, "é".encode(), b"x"), (later, b"a", b"x")])[0] == OK
+    requests = [appending(rid(2 + n), b"y", seen=1 + n, times=[unit]) for n in range(4)]
+    keys = [keys_of(group, number, request)[0] for number, request in zip((0, 1, 1, 2), requests, strict=True)]
     assert sorted([newest, *keys]) == [newest, *keys]
-    assert {split_item_key(key)[0] for key in keys} == {LATER}
+    assert [split_item_key(key)[0] for key in keys] == [later + step * n for n in range(1, 5)]
 
 
 def test_deleted_items_do_not_hold_the_time() -> None:
@@ -135,7 +137,7 @@ def test_no_number_of_deleted_items_holds_the_time_or_hides_a_live_one(
     assert split_item_key(key)[0] < LATER
     assert group.put(FIRST, ALICE, rid(4), [(LATER, b"", b"live")], seen=3) == (OK, 4)
     (key,) = keys_of(group, THIRD, appending(rid(5), b"y", seen=4))
-    assert split_item_key(key)[0] == LATER
+    assert split_item_key(key)[0] == LATER + 1
     assert max(rows) < 2_100, "each step is short"
 
 

@@ -192,7 +192,8 @@ class Clients:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_appended_items_exist_once_under_the_key_that_was_answered(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("timetier.cluster.replica.writes.appends.MOST_AHEAD_US", 10**16)  # two units, and far items
+    for module in ("appends", "items_ahead"):  # two units, and far items
+        monkeypatch.setattr(f"timetier.cluster.replica.writes.{module}.MOST_AHEAD_US", 10**16)
     clients = Clients(seed)
     for _ in range(150):
         clients.step()
