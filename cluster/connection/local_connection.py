@@ -80,7 +80,7 @@ class LocalClient(ClusterStore):
 
     def use_clock(self, wall_s: Callable[[], float]) -> None:
         """Go by the store's clock, which a test may move."""
-        self.view.wall_s = self.warned.wall_s = wall_s
+        self.view.wall_s = wall_s
 
     async def _drive(self, script: Script[T]) -> T:
         try:

@@ -41,15 +41,11 @@ Owner = str | bytes | int
 
 
 class Row(NamedTuple):
-    """What an item has besides its key. `day`: on which it was written.
-
-    `is_ahead`: a caller has dated it ahead; None if that depends on the instant within its call.
-    """
+    """What an item has besides its key. `day`: on which it was written."""
 
     value: bytes
     version: int
     day: int
-    is_ahead: bool | None
 
 
 Items = dict[Key, Row]
@@ -62,9 +58,11 @@ class Timeline:
     `cold`: items that have sunk; `maybe_cold`: also those that a run may have missed, on a replica that lagged.
     The others are what a read may have to pass: `dead`: rows that single items have left behind; `unswept`: rows that
     maintenance has yet to remove; `spans`: deleted spans; `unread`: changes that a cached page may lack.
+    `ahead`: whether a caller has dated an item ahead; None if that depends on the instant within its call.
     """
 
     states: dict[int, Items] = field(default_factory=lambda: {0: {}})
+    ahead: Mapping[Key, bool | None] = field(default_factory=dict)
     cold: frozenset[Key] = frozenset()
     maybe_cold: frozenset[Key] = frozenset()
     dead: int = 0
@@ -88,8 +86,8 @@ class Timeline:
 class Model:
     """All timelines by table and owner. `horizons`: by table, the timestamp below which items have expired.
 
-    `policies`: those that were changed. `base`: above which versions go on since a restore. `now_us`: the store's clock.
-    `began_us`: what it has shown when the last write began, or before.
+    `policies`: those that were changed. `base`: above which versions go on since a restore.
+    `now_us`: the store's clock. `began_us`: what it has shown when the last write began, or before.
     """
 
     def __init__(self, now_us: Callable[[], int]) -> None:
@@ -152,15 +150,20 @@ class Model:
         return max(by_retention, self.horizons[table])
 
     def is_ahead(self, table: str, key: Key) -> bool | None:
-        """Return `Row.is_ahead` of an item that the last write has made."""
+        """Return `Timeline.ahead` of an item that the last write has made."""
         if not policy_of(table).has_times or key[0] <= timestamp_at(table, self.began_us + AHEAD_US):
             return False
         return None if key[0] <= timestamp_at(table, self.now_us() + AHEAD_US) or key[1].endswith(b".c") else True
 
+    def ahead(self, table: str, owner: Owner) -> list[tuple[Key, bool | None]]:
+        """Return the items that have not expired, each with its `Timeline.ahead`."""
+        ahead = self.timeline(table, owner).ahead
+        return [(key, ahead[key]) for key in self.items(table, owner)]
+
     def followed(self, table: str, ahead: Iterable[tuple[Key, bool | None]]) -> tuple[int, int]:
         """Return the last timestamp that the last write has surely not passed over, and the last that it may not have.
 
-        `ahead`: the items, each with its `Row.is_ahead`.
+        `ahead`: the items, each with its `Timeline.ahead`.
         """
         surely, maybe = timestamp_at(table, self.began_us), timestamp_at(table, self.now_us())
         for (timestamp, _), is_ahead in ahead:
@@ -170,7 +173,7 @@ class Model:
 
     def counted(self, table: str, owner: Owner, span: Iterable[Key], added: Iterable[Key] = ()) -> tuple[int, int]:
         """Return how many items of a span, and added ones, `keep_last` counts at least and at most."""
-        stored = [(key, row.is_ahead) for key, row in self.items(table, owner).items()]
+        stored = self.ahead(table, owner)
         new = [(key, self.is_ahead(table, key)) for key in added]
         surely, maybe = self.followed(table, stored)[0], self.followed(table, stored + new)[1]
         keys = [(key, True) for key in span] + new
@@ -202,8 +205,8 @@ class Model:
         """Make the next version, and return it. `deleted`: single items. `span`: items that are deleted as one."""
         timeline, puts, deleted = self.timeline(table, owner), puts or {}, set(deleted)
         version = self.next_version(table, owner)
-        rows = {key: Row(value, version, self.day, self.is_ahead(table, key)) for key, value in puts.items()}
-        items = timeline.rows | rows
+        items = timeline.rows | {key: Row(value, version, self.day) for key, value in puts.items()}
+        timeline.ahead = {**timeline.ahead, **{key: self.is_ahead(table, key) for key in puts}}
         timeline.dead += len(puts.keys() & timeline.rows.keys()) + 2 * len(deleted)
         assert all(key[0] >= self.horizons[table] for key in puts), "a write is acknowledged, and can't be read"
         timeline.unread += 1 + len(puts) + len(deleted)

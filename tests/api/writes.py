@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -341,7 +341,7 @@ class Writes(BadValues, Horizons):
         return sum(min(2 * (kept or 0), len(self.model.items(table, owner))) for owner in set(owners))
 
     def _items_ahead(self, table: str, owner: Owner) -> int:
-        return sum(row.is_ahead is not False for row in self.model.items(table, owner).values())
+        return sum(is_ahead is not False for _, is_ahead in self.model.ahead(table, owner))
 
     def _surplus(self, table: str, owner: Owner, added: int, least: int, most: int) -> int:
         """Return how many items `keep_last` has deleted. The store is asked if the rules leave it a choice."""
@@ -357,14 +357,15 @@ class Writes(BadValues, Horizons):
     ) -> None:
         """Check the places of the items of one entry, given with value and time, and write them to the model."""
         stored = self.model.items(table, owner)
-        live = set(stored)
+        live, own = set(stored), set[Key]()
         hot = live - self.model.timeline(table, owner).maybe_cold  # items that have sunk are not considered
         puts: dict[Key, bytes] = {}
         for value, time, appended in items:
             key = appended.timestamp, appended.id
-            self._check_place(table, owner, appended, time, live, hot, puts)
+            self._check_place(table, owner, appended, time, live, hot, own)
             puts[key] = value
             live.add(key)
+            own.add(key)
             hot.add(key)
         surplus = 0
         if kept is not None:
@@ -376,7 +377,7 @@ class Writes(BadValues, Horizons):
 
     def _followed_early(self, table: str, owner: Owner) -> int:
         """Return how many items that were dated ahead count before they are due, since a later item is followed."""
-        ahead = [(key, row.is_ahead) for key, row in self.model.items(table, owner).items()]
+        ahead = self.model.ahead(table, owner)
         now, followed = timestamp_at(table, self.model.began_us), self.model.followed(table, ahead)[0]
         return sum(is_ahead is not False and now < key[0] <= followed for key, is_ahead in ahead)
 
@@ -388,7 +389,7 @@ class Writes(BadValues, Horizons):
         time: Any,
         live: set[Key],
         hot: set[Key],
-        own: Container[Key],
+        own: set[Key],
     ) -> None:
         """Check the place of an appended item. It may follow one of `live`, and must follow those of `hot`.
 
@@ -401,7 +402,7 @@ class Writes(BadValues, Horizons):
             now, rows = timestamp_at(table, model.began_us), timeline.rows
             assert now <= key[0], f"{appended} is dated back"
             new = [(one, model.is_ahead(table, one)) for one in live if one[0] >= now and one in own]
-            old = [(one, rows[one].is_ahead) for one in live if one[0] >= now and one in rows]
+            old = [(one, timeline.ahead[one]) for one in live if one[0] >= now and one in rows]
             left = [(one, is_ahead) for one, is_ahead in old if one not in own] + new
             surely = model.followed(table, [(one, is_ahead) for one, is_ahead in left if one in hot])[0]
             maybe = model.followed(table, old + new)[1]

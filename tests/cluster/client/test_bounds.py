@@ -35,7 +35,7 @@ def values(items: Any) -> bytes:
 
 def test_every_call_goes_on_behind_an_item(tiers: BlockingTiers) -> None:
     table = tiers.table()
-    second = table.append_many([("alice", b"%d" % number) for number in range(1, 5)])[1]
+    second = table.append_many([("alice", b"%d" % number, "2024-01-15") for number in range(1, 5)])[1]
     item = table.get("alice", second.timestamp, id=second.id)
     assert item is not None and table.count("alice", after=item.timestamp) == 0, "all have one timestamp"
     of_feed = table.feed(["alice"]).items[2]

@@ -11,6 +11,9 @@ from clusters.storage_cluster import POLICY
 from msgspec.structs import replace
 from servers.gateway import serve_gateway
 from timetier import Batch
+from timetier.cluster.keys import item_key
+from timetier.cluster.messages import IN_THE_WAY
+from timetier.cluster.replica.paxos.entry_values import EntryValues
 
 pytestmark = [pytest.mark.medium, pytest.mark.filterwarnings("error::UserWarning")]
 
@@ -68,6 +71,18 @@ def test_paging_by_timestamps_finds_every_appended_item(store):
     while items := table.timeline("ann", before=before).items:
         seen, before = seen + len(items), items[-1].timestamp
     assert seen == 200
+
+
+def test_the_refusal_of_a_node_of_the_previous_release_is_explained(store, monkeypatch):
+    def refuse(self, timeline, _ballot, _now):
+        for waiter in list(timeline.waiting.values()):
+            for job, index in waiter.jobs:
+                job.appended[index] = [item_key(4_072_118_400_000_000, b"typo")]
+            self.answers.drop(timeline, waiter, IN_THE_WAY, timeline.chosen)
+
+    with monkeypatch.context() as patch, pytest.raises(timetier.InvalidRequest, match=r"2099-01-15 .* id=b'typo'"):
+        patch.setattr(EntryValues, "form", refuse)
+        store.table("t").append("ann", b"", keep_last=1_000)  # which leaves it to the proposer
 
 
 def test_numbers_that_are_no_times_are_never_ahead(store):

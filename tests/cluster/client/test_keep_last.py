@@ -34,7 +34,7 @@ from timetier.cluster.messages import (
     pack_u32,
     unpack_i64,
 )
-from timetier.cluster.replica.writes import shortening
+from timetier.cluster.replica.writes import items_ahead, shortening
 from timetier.cluster.storage.anti_entropy import AntiEntropy
 from timetier.cluster.storage.count_reads import CountReads
 from timetier.cluster.timelines.deleted_spans import span_key
@@ -297,6 +297,48 @@ def test_appends_succeed_while_older_items_cannot_be_read(
     run(tmp_path, body)
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_replica_that_lags_counts_no_reminder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+) -> None:
+    """It has missed the reminder itself, or the deletion of a later item, which appends would have followed."""
+    monkeypatch.setattr(AntiEntropy, "start", lambda _: None)  # it would catch up by itself
+
+    async def body(tiers: ThreeTiers) -> None:
+        table, timeline = tiers.table, timeline_key(b"t", b"alice", tiers.storage.topology.buckets)
+        first, reminder = int(tiers.store.view.routing.storage_order(timeline)[0][-1]), MAX_TIMESTAMP - 1
+        await table.put_many([("alice", NOW_US + at, b"x") for at in range(3)])
+        if is_deleted:
+            reminder = 4 * 10**15
+            await table.put("alice", reminder, b"x")
+            with monkeypatch.context() as wrong_clock:
+                for service in tiers.storage.services.values():
+                    assert service._life.replica is not None
+                    wrong_clock.setattr(service._life.replica.core, "wall_us", lambda: reminder + 1)
+                await table.put("alice", reminder + 1, b"x")
+        await tiers.agree()
+        await tiers.storage.stop(first)
+        await (table.delete("alice", reminder + 1, id=b"") if is_deleted else table.put("alice", reminder, b"x"))
+        await tiers.storage.start(first)
+        await tiers.storage.ready()
+        assert (await send(tiers, ERASE, span_key(b"", b""), pack_i64([1]), is_retry=False))[0] == OK
+        assert await stamps(table) == [NOW_US + 2, reminder]
+
+    run(tmp_path, body)
+
+
+def test_a_count_waits_for_a_long_search_among_reminders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(items_ahead, "SEARCH_ROWS", 20)
+
+    async def body(tiers: ThreeTiers) -> None:
+        reminders = list(range(MAX_TIMESTAMP - 100, MAX_TIMESTAMP))
+        await tiers.table.put_many([("alice", at, b"x") for at in (NOW_US, NOW_US + 1, *reminders)])
+        await tiers.table.delete_range("alice", keep_last=1)
+        assert await stamps(tiers.table) == [NOW_US + 1, *reminders]
+
+    run(tmp_path, body)
+
+
 @pytest.mark.medium
 def test_random_calls_in_all_tiers_leave_what_a_list_would(tmp_path: Path) -> None:
     async def body(tiers: ThreeTiers) -> None:
@@ -309,7 +351,9 @@ def test_random_calls_in_all_tiers_leave_what_a_list_would(tmp_path: Path) -> No
                 items = [("alice", b"x", chance.choice(times)) for _ in range(chance.choice([1, 3, 12]))]
                 shortens = turn < 0.4
                 appended = await table.append_many(items, keep_last=most if shortens else None)
-                keys = sorted(keys + [(one.timestamp, one.id) for one in appended])[-most if shortens else 0 :]
+                keys = sorted(keys + [(one.timestamp, one.id) for one in appended])
+                going = [key for key in keys if key[0] < MAX_TIMESTAMP][:-most] if shortens else []  # not those ahead
+                keys = keys[len(going) :]
             elif turn < 0.9:
                 after, before = chance.choice([MIN_TIMESTAMP, OLD + 3]), chance.choice([NOW_US + 4, MAX_TIMESTAMP])
                 await table.delete_range("alice", after=after, before=before, keep_last=most)

@@ -36,13 +36,16 @@ def test_a_run_leaves_the_newest_items_of_each_timeline_in_whatever_tier_they_ar
             await table.put_many([("both", NOW_US + at, b"x") for at in range(4)])
             await table.put_many([(f"few-{number}", NOW_US, b"x") for number in range(40)])
             await table.put_many([(f"many-{number}", NOW_US + at, b"x") for number in range(40) for at in range(8)])
+            reminders = [NOW_US + years * YEAR_US for years in range(50, 56)]
+            await table.put_many([(owner, at, b"x") for owner in ("few-0", "many-0") for at in reminders])
             report = await run(tiers, "first")
             assert (report.errors, report.shortened_timelines) == ([], 42)
             assert [item.timestamp - OLD for item in (await table.timeline("sunk")).items] == [8, 7, 6, 5, 4]
             both = [item.timestamp for item in (await table.timeline("both")).items]
             assert both == [NOW_US + at for at in (3, 2, 1, 0)] + [OLD + 2]
-            assert await table.count("few-3") == 1
-            assert [await table.count(f"many-{number}") for number in range(40)] == [5] * 40
+            assert [await table.count(owner) for owner in ("few-3", "few-0")] == [1, 7]
+            assert [await table.count(f"many-{number}") for number in range(40)] == [11] + [5] * 39
+            assert [await table.count(owner, since=reminders[0]) for owner in ("few-0", "many-0")] == [6, 6]
             assert (await run(tiers, "second")).shortened_timelines == 0
 
     virtual_time.run(asyncio.wait_for(main(), 300))

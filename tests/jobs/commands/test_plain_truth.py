@@ -97,6 +97,9 @@ def test_a_deletion_says_each_time_what_was_there(store: timetier.LocalStore, ru
         assert "nothing was deleted" in run(f"delete --table t {what}")
     for what, said in {"6": "1 item", "--keep-last 3": "2 items", "--all": "3 items"}.items():
         assert f"deleted {said} version" in run(f"delete --table t alice {what} --must-exist")
+    store.table("t").put_many([("alice", at, b"x") for at in (1, 2, "2098-01-15", "2099-01-15")])
+    assert "deleted 1 item version" in run("delete --table t alice --keep-last 1 --must-exist")
+    assert "nothing was deleted" in run("delete --table t alice --keep-last 1 --must-exist", 1)
 
 
 @pytest.mark.medium

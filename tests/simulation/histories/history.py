@@ -18,9 +18,7 @@ from typing import IO, Literal
 
 import msgspec
 
-FAR_AHEAD = (
-    3_000_000_000_000_000  # 2065 in microseconds: no clock of a test gets there, so only callers give such times
-)
+FAR_AHEAD = 3_000_000_000_000_000  # 2065 in microseconds: only callers give such times, no clock of a test
 
 Key = tuple[int, str]
 

@@ -254,7 +254,7 @@ BUGS = [
         "append is dated like a reminder",
         "an append gets the store's time while a caller's item lies in the future",
         [Edit("ItemsAhead._is_followed", "if is_dated_ahead(key, version, written_us, per_second):", "if False:")],
-        schedule="test_appends_pass_over_a_reminder_until_it_is_due",
+        schedule="test_an_item_is_passed_over_for_as_long_as_it_lies_in_the_future",
     ),
     Bug(
         "append goes before those of a wrong clock",
@@ -266,7 +266,7 @@ BUGS = [
         "appends share a microsecond",
         "each append without a time has a timestamp of its own, if the unit is fine enough",
         [Edit("Appends.keys_for", ">= _FINE_PER_SECOND", "< 0")],
-        schedule="test_a_burst_of_appends_has_a_timestamp_for_each",
+        schedule="test_a_burst_leaves_out_the_instants_of_reminders_and_the_clock_catches_up",
     ),
     Bug(
         "shortening counts a mistyped year",

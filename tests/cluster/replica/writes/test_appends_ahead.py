@@ -50,15 +50,21 @@ class Room:
         return self.append(number=number)[0][0]
 
 
-@pytest.mark.parametrize("number", [FIRST, SECOND])
-def test_an_item_is_passed_over_for_as_long_as_it_lies_in_the_future(number):
+def test_an_item_is_passed_over_for_as_long_as_it_lies_in_the_future():
     room = Room()
     room.put(TYPO)
     room.append(DAY)
-    for room.now_us in (MINUTE, DAY - MINUTE, DAY - 1):
+    for room.now_us, number in ((MINUTE, FIRST), (DAY - MINUTE, SECOND), (DAY - 1, SECOND)):
         assert room.next_time(number) == room.now_us
     room.now_us = DAY
-    assert room.next_time(number) == DAY + 1
+    assert room.next_time(SECOND) == DAY + 1
+
+
+def test_an_append_follows_what_another_replica_has_written_since_the_last_one():
+    room = Room()
+    room.append()
+    room.append(2 * MINUTE, number=SECOND)
+    assert room.next_time() == 2 * MINUTE + 1
 
 
 @pytest.mark.parametrize(("ahead", "expected"), [(5 * MINUTE, 6 * MINUTE + 1), (5 * MINUTE + 1, MINUTE)])

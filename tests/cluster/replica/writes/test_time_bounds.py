@@ -108,9 +108,9 @@ def test_deletions_retries_and_the_stores_own_times_are_not_refused(tmp_path: Pa
             await cluster.ready()
             assert await cluster.put(0, room, b"1" * 16, items) == (OK, 1)
             assert (await cluster.put(0, room, b"2" * 16, items))[0] == TOO_FAR_AHEAD
-            assert (await table.append("room", b"")).timestamp == far
+            assert (await table.append("room", b"")).timestamp == NOW_US
             await table.delete("room", far)
-            await table.delete_range("room", after=far - 1)
+            await table.delete_range("room", after=NOW_US - 1, before=far + 1)
             assert await table.count("room") == 0
 
     virtual_time.run(body())
