@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from copy import copy
+
 import pytest
 from groups.append_requests import MICROSECONDS, SECONDS, appending, merged
 from groups.replica_group import write_message
 from groups.scripted_group import ALICE, FIRST, SECOND, ScriptedGroup
 from timetier.cluster.keys import item_key, split_item_key, timestamp_floor
-from timetier.cluster.messages import APPEND, DELETE, OK, PUT, pack_i64
+from timetier.cluster.messages import APPEND, DELETE, OK, PUT, Written, pack_i64
 from timetier.cluster.replica.state.hidden_spans import DescendingScan
 from timetier.cluster.replica.state.log_archive import LogArchive
 from timetier.cluster.replica.state.settings import ReplicaSettings
@@ -34,17 +36,16 @@ class Room:
         """Return timestamp and id of the items that a message appends."""
         message.seen = pack_i64([self.group.chosen(number)] * len(message.timelines))
         answer = self.group.call(number, message)
-        assert set(answer.outcomes) == {OK}
+        assert isinstance(answer, Written) and set(answer.outcomes) == {OK}
         return [split_item_key(key) for keys in answer.appended for key in keys]
 
     def put(self, *places, kind=PUT):
-        places = [(place, b"") if isinstance(place, int) else place for place in places]
-        items = [(*place, b"") for place in places]
+        items = [(place, b"", b"") if isinstance(place, int) else (place[0], place[1], b"") for place in places]
         self.call(write_message(ALICE, self.name(), items, kinds=bytes((kind,)) * len(items)))
 
     def append(self, *times, number=FIRST):
-        times = [timestamp_floor(time) if isinstance(time, int) else time for time in times or [MICROSECONDS]]
-        return self.call(appending(self.name(), *[b"y"] * len(times), times=times), number)
+        keys = [timestamp_floor(time) if isinstance(time, int) else time for time in times or [MICROSECONDS]]
+        return self.call(appending(self.name(), *[b"y"] * len(keys), times=keys), number)
 
     def next_time(self, number=FIRST):
         return self.append(number=number)[0][0]
@@ -108,12 +109,14 @@ def test_a_retry_gets_its_first_answer_from_below_many_reminders(monkeypatch):
     monkeypatch.setattr(LogArchive, "add", lambda *_: None)  # as if it had dropped these entries
     monkeypatch.setattr(appends, "_SEARCHED_ROWS", 50)
     message = appending(room.name(), b"y")
-    first = room.group.call(FIRST, message).appended
+    first = room.call(copy(message))
     for start in range(0, 200, 20):
         room.put(*range(TYPO + start, TYPO + start + 20))
     room.group.run(1)
     assert room.group.replica(FIRST).core.timeline(ALICE).floor > 1
-    assert [room.group.call(number, message).appended for number in range(3)] == [first] * 3
+    for number in range(3):
+        answer = room.group.call(number, message)
+        assert isinstance(answer, Written) and answer.appended == [[item_key(*first[0])]]
 
 
 def test_appends_keep_their_order_after_a_clock_that_was_ahead():
