@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
 
@@ -80,9 +81,9 @@ class Consumers(Writes):
         with self.store.table(table).consume("g", concurrency=3, drain=True, timeout_s=_STUCK_S) as consumer:
             works = consumer.take_many()
             for work in works[::2]:
-                with work:
-                    for _ in work.changes:
-                        break  # at the first change, so the work has failed
+                with pytest.raises(InvalidRequest, match="first change") if work.changes else nullcontext(), work:
+                    for _ in (change for change in work.changes):
+                        break  # so the work has failed
                     else:
                         work.retry()
             for work in works[1::2]:

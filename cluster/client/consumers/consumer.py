@@ -7,7 +7,6 @@ tell the worker before they note that they have, and tell it again if they are i
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -31,8 +30,6 @@ from .tracked_changes import TrackedChanges
 from .worker import Worker
 
 T = TypeVar("T")
-
-logger = logging.getLogger(__name__)
 
 _place_of = attrgetter("version", "kind", "timestamp", "id", "end")
 
@@ -169,7 +166,7 @@ class BaseWork(Generic[V]):
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 
     def _outcome_of_block(self, error: BaseException | None) -> Outcome | None:
-        """Return what the end of `with` has to report, if anything."""
+        """Return what the end of `with` has to report, if anything. Raises InvalidRequest."""
         if self._ended_by or _is_inherited(self._worker):
             return None
         if error is not None:
@@ -181,13 +178,12 @@ class BaseWork(Generic[V]):
         if stopped_at:  # the change at which the loop was left may not have been handled
             self._report(self._delivery.start + stopped_at)
             return Outcome.RETURNED
-        logger.warning(
-            "%s left the loop over work.changes of owner %r at the first change, so the work comes again: "
-            "call work.done() before `break` or `return` if it is finished",
-            self._worker,
-            self.owner,
+        self._report(Outcome.FAILED)
+        raise InvalidRequest(  # a `break` must not lose the change, and a search would get it again for ever
+            f"a loop over work.changes of owner {self.owner!r} has stopped at the first change, as by `break`, any(), "
+            "next() or zip(), so `with work:` can't tell whether the work is finished. It comes again. Call "
+            "work.done() in the block if it is finished, and else work.retry()"
         )
-        return Outcome.FAILED
 
     def _report(self, outcome: Outcome | int) -> None:
         """Tell the worker an outcome, without waiting until it is saved."""
@@ -353,9 +349,9 @@ class Work(BaseWork[V]):
     `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which propagates, and else
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
 
-    If `break` or `return` leaves a loop over `changes`, and no other loop has reached their end, only the changes
-    before the current one are done. If there are none, the work has failed. To give up at any other point of the block,
-    call `retry()`.
+    If a loop over `changes` stops early, and no later one reaches their end, only the changes before the last one that
+    it has fetched are done. If there are none, the work has failed, and the end of the block raises `InvalidRequest`.
+    `any`, `next` and `zip` stop early too: call `done()` after them. To give up at any point, call `retry()`.
     """
 
     def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:

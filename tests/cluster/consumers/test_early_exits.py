@@ -7,9 +7,9 @@ import pickle
 import re
 import sys
 import textwrap
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
-from itertools import count, product
+from itertools import count, islice, product
 from pathlib import Path
 
 import pytest
@@ -78,20 +78,49 @@ def test_no_exit_from_the_loop_of_the_guide_skips_a_change_under_asyncio(tmp_pat
 # ------------------------------------------------------------ `with work:`
 
 
-@pytest.mark.parametrize("at", range(3))
-def test_a_block_whose_loop_is_left_has_done_only_the_changes_before(local, caplog, at):
-    table = local.table("t", values="text")
-    table.append_many([("ann", value) for value in values_with_parcel(at)])
-    with consume(table) as consumer:
-        with next(consumer) as work:
-            for change in work.changes:
-                if change.value == "parcel":
-                    break
-        assert ("call work.done() before `break`" in caplog.text) == (at == 0)
-        with next(consumer) as work:
-            assert [change.value for change in work.changes] == values_with_parcel(at)[at:]
-            assert work.failures == (at == 0)
-    assert drained(table) == []
+def loop_after_a_whole_one(work):
+    assert all(change.kind == "put" for change in work.changes)
+    return work.changes
+
+
+def loop_around_others(work):
+    for change in work.changes:
+        assert any(one.is_last for one in work.changes) and list(work.changes)
+        yield change
+
+
+LOOPS = [
+    lambda work: work.changes,
+    lambda work: filter(None, work.changes),
+    lambda work: (change for change in work.changes if change.kind == "put"),
+    loop_after_a_whole_one,
+    loop_around_others,
+]
+
+
+def unclear():
+    return pytest.raises(InvalidRequest, match=r"first change.*work\.done\(\).*work\.retry\(\)")
+
+
+def test_a_block_whose_loop_is_left_has_done_only_the_changes_before(tmp_path):
+    async def main(cluster):
+        table = cluster.store.table("t", values="text")
+        async with table.consume("g") as consumer:
+            for loop, at, is_kept in product(LOOPS, range(3), (False, True)):
+                await table.append_many([("ann", value) for value in values_with_parcel(at)])
+                with nullcontext() if at else unclear():
+                    async with await anext(consumer) as work:
+                        changes = loop(work)
+                        for change in changes:
+                            if change.value == "parcel":
+                                break
+                        if not is_kept:
+                            del changes
+                async with await anext(consumer) as work:
+                    assert [change.value for change in work.changes] == values_with_parcel(at)[at:]
+                    assert work.failures == (at == 0)
+
+    play(tmp_path, main)
 
 
 def test_a_block_that_returns_from_its_loop_skips_no_change_under_asyncio(tmp_path):
@@ -113,7 +142,21 @@ def test_a_block_that_returns_from_its_loop_skips_no_change_under_asyncio(tmp_pa
     play(tmp_path, main)
 
 
-def test_a_block_that_only_searches_or_pairs_its_changes_has_done_all(local):
+@pytest.mark.parametrize("search", [any, next])
+def test_a_block_that_only_searches_is_told_to_end_its_work(local, search):
+    table = local.table("t")
+    table.append_many([("ann", b""), ("ann", b"found"), ("ann", b"")])
+    with unclear(), consume(table) as consumer:
+        for work in islice(consumer, 2):
+            with work:
+                search(change for change in work.changes if change.value)
+    with consume(table) as consumer, next(consumer) as work:
+        assert search(change for change in work.changes if change.value) and len(work.changes) == 2
+        work.done()
+    assert drained(table) == []
+
+
+def test_a_block_that_leaves_no_loop_unfinished_has_done_all(local):
     def done_early(work):
         for _ in work.changes:
             work.done()
@@ -121,8 +164,9 @@ def test_a_block_that_only_searches_or_pairs_its_changes_has_done_all(local):
 
     table = local.table("t")
     for handle in (
-        lambda work: any(change.kind == "put" for change in work.changes),
-        lambda work: list(zip([change.value for change in work.changes], work.changes, strict=False)),
+        lambda work: any(change.kind == "put" for change in work.changes) and list(work.changes),
+        lambda work: [any(one == change for one in work.changes) for change in work.changes],
+        lambda work: list(zip([change.value for change in work.changes], work.changes, strict=True)),
         lambda work: work.changes[0],
         lambda work: work.owner,
         done_early,
