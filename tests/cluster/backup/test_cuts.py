@@ -15,6 +15,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from clusters.three_tiers import SINK
 from fakes.memory_network import MemoryCarrier, MemoryNetwork
 from support import virtual_time
+from timetier.cluster.backup import cut_dump
 from timetier.cluster.backup.cut import renew_cut, take_cut
 from timetier.cluster.backup.cut_dump import CutDump
 from timetier.cluster.backup.order import BackupSettings
@@ -183,7 +184,11 @@ def test_a_replica_that_has_flushed_since_its_rows_were_frozen_does_not_count(tm
     play(tmp_path, steps)
 
 
-def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(tmp_path: Path) -> None:
+def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cut_dump, "_SETTLE_S", 0.01)  # or the client would go on to another replica
+
     async def steps(cluster):
         key, view = timeline_key(b"t", b"new", 256), cluster.store.view
         first, *others = view.routing.storage_order(key)

@@ -1,0 +1,50 @@
+"""A change keeps its version, and so its `work.key`, through a restore."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from clusters.clocked_cluster import play
+from clusters.scripted_cluster import QUICK
+from timetier.cluster.backup.reader import find_backup
+from timetier.cluster.backup.restore import restore_backup
+from timetier.cluster.backup.take import take_backup
+from timetier.cluster.backup.target import Target
+from timetier.cluster.messages import Chosen, ChosenAll, Entries, PeerBatch
+
+pytestmark = pytest.mark.medium
+
+
+def lose_notices(node, message):
+    if isinstance(message, PeerBatch):
+        message.messages = [one for one in message.messages if not isinstance(one, Chosen | ChosenAll | Entries)]
+
+
+def test_a_write_that_only_its_stopped_proposer_knew_to_be_chosen_keeps_its_key(tmp_path: Path) -> None:
+    """The second cluster was restored, so the entry of its write jumps."""
+    target, keys = Target.of(str(tmp_path / "backups")), {}
+
+    async def keys_of_waiting_work(cluster):
+        async with cluster.table.consume("g", concurrency=2) as consumer:
+            works = [await anext(consumer) for _ in owners]
+            return {work.owner: [str(work.key(change)) for change in work.changes] for work in works}
+
+    async def steps(cluster):
+        if owners:
+            backup = find_backup(target, owners[-1])
+            await restore_backup(cluster.store.view, cluster.client, cluster, target, backup, settings=QUICK)
+            await asyncio.sleep(1)
+            assert await keys_of_waiting_work(cluster) == keys
+        if len(owners) < 2:
+            owners.append(owner := f"owner-{len(owners)}")
+            cluster.intercept = lose_notices
+            await cluster.table.append(owner, b"pay")
+            keys.update(await keys_of_waiting_work(cluster))
+            await cluster.stop_nodes(cluster.names[cluster.first_replica(owner)])
+            await take_backup(cluster.store.view, cluster.client, target, owner)
+
+    owners: list[str] = []
+    for name in ("first", "second", "third"):
+        play(tmp_path / name, steps)
