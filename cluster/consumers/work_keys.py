@@ -35,19 +35,26 @@ _Place = tuple[Annotated[int, msgspec.Meta(gt=0)], msgspec.Raw, msgspec.Raw, msg
 _decode_origin = msgspec.msgpack.Decoder(tuple[tuple[str, str, str, bytes, _Place], msgspec.Raw]).decode
 
 
-def work_key(table: str, group: str, generation: str, owner: bytes, change: Change[Any], part: str) -> OnceKey:
-    """Return `Work.key`. Receipts of it are on disk, so it must stay the same in later releases."""
+def work_key(
+    table: str, group: str, generation: str, owner: bytes, change: Change[Any], part: str, deleted_at: int = 0
+) -> OnceKey:
+    """Return `Work.key`. Receipts of it are on disk, so it must stay the same in later releases.
+
+    `deleted_at`: for the gap of a sweep, the last version among the deletions that it stands for. The same gap comes
+    again for later ones, and a logged deletion may have the same bounds.
+    """
     try:
         place = change.version, change.kind, change.timestamp, change.id, change.end
     except AttributeError:
         raise InvalidRequest(f"change is a {type(change).__name__}: pass one of the work's `changes`") from None
     meant = table, group, generation.partition(RESTORED)[0], owner, place
+    sweep = (deleted_at,) if deleted_at else ()
     try:
-        key = OnceKey(sha256(msgspec.msgpack.encode((meant, part))).hexdigest())
+        key = OnceKey(sha256(msgspec.msgpack.encode((meant, part, *sweep))).hexdigest())
     except (TypeError, ValueError, OverflowError):
         raise InvalidRequest(f"part={part!r:.80}: pass valid text") from None
     short = sha256(part.encode()).digest() if isinstance(part, str) and len(part) > _LONGEST_PART else part
-    key.origin = msgspec.msgpack.encode((meant, short))
+    key.origin = msgspec.msgpack.encode((meant, {deleted_at: short} if sweep else short))
     key.hold_in = partial(_hold_in, *meant[:4], change.version)
     return key
 

@@ -19,6 +19,7 @@ from typing import Any, Generic, Self, TypeVar
 from ...catalog.table_changes import as_text
 from ...consumers.group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ...consumers.state import Delivery, Options, Outcome
+from ...consumers.sweeps import Sweep
 from ...consumers.work_keys import work_key
 from ...errors import InvalidRequest, OutcomeUnknown
 from ...support.public_names import public
@@ -121,13 +122,17 @@ class BaseWork(Generic[V]):
         `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new. The
         group's cluster remembers the key for as long as the change can come again.
         """
+        portion, deleted_at = self._delivery.portion, 0
+        if portion.missed_deletions and getattr(change, "kind", "") == "clear_range":
+            deleted_at = max((span.version for span in Sweep.decode(portion.sweep).spans), default=0)
         return work_key(
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
-            self._delivery.portion.owner,
+            portion.owner,
             change,
             part,
+            deleted_at,
         )
 
     def retry(self) -> None:
