@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -23,6 +24,7 @@ from ..timelines.chunks import is_whole
 from ..timelines.packed_items import Item
 from ..transport.batch import describe_timeline
 from ..transport.keyed_writes import IdempotencyKey, after_doubt, nothing_instead_of
+from ..transport.work_attempts import one_in_attempt
 from ..transport.write_requests import UnsureConflict, WriteRequest
 from .store_interface import TableStore
 from .whole_values import WholeValues
@@ -59,10 +61,13 @@ async def put_if_absent_once(store: TableStore, read: ReadStored, request: Write
         item, version = await read(request.timeline, request.keys[0])
         return replace(request, if_version=version, if_absent=True) if item is None else nothing_instead_of(request)
 
-    attempt, version = await _attempt_once(store, request, key, prepare)
-    if attempt.is_unchanged:
-        raise item_exists(request, version)
-    return version
+    async def put() -> int:
+        attempt, version = await _attempt_once(store, request, key, prepare)
+        if attempt.is_unchanged:
+            raise item_exists(request, version)
+        return version
+
+    return await one_in_attempt(key.written, store.cluster_id, request, put)
 
 
 async def pop_once(
@@ -85,7 +90,8 @@ async def pop_once(
                 await values.keep_for_pop(request.timeline, stored)
                 return replace(request, if_version=version, popped=msgspec.msgpack.encode(stored), known_size_bytes=-1)
 
-    attempt, version = await _attempt_once(store, request, key, prepare)
+    send = partial(_attempt_once, store, request, key, prepare)
+    attempt, version = await one_in_attempt(key.written, store.cluster_id, request, send)
     if attempt.is_unchanged:
         return None
     popped = msgspec.msgpack.decode(attempt.popped, type=Item) if attempt.popped else None

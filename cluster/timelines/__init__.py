@@ -2,6 +2,7 @@
 
 - Items: `packed_items.py`; large values: `heads.py`, and their earlier form in `chunks.py`.
 - Deleted spans: `deleted_spans.py`. Protection against late and repeated writes: `fences.py`, `request_stamps.py`.
+- What the receipt of a `work.key` also has: `holds.py`, `extents.py`.
 - The store's own timelines: `internal.py`, and which of them a backup has: `backed_up.py`. The rows of one:
   `revocation_rows.py`.
 - Times as callers give them: `times.py`.

@@ -7,8 +7,11 @@ the workers or of the cluster. When the receipt would expire, each replica reads
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
+from .extents import EXTENTS
 from .packed_items import Item
 from .request_stamps import HOLD, ID_BYTES, is_keyed
 
@@ -16,14 +19,18 @@ _PIECE_BYTES = ID_BYTES - len(HOLD)
 _END = b"\x01"  # before the zeros that fill the last piece
 
 
-class Hold(msgspec.Struct, array_like=True, frozen=True):
-    """Lasts until the item `position` of a `timeline` reaches `version`, or its `record` has another `generation`."""
+class Hold(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
+    """Lasts until the item `position` of a `timeline` reaches `version`, or its `record` has another `generation`.
+
+    `extent`: of its request, see `extents.py`.
+    """
 
     timeline: bytes
     position: bytes
     version: int
     record: bytes
     generation: str
+    extent: Annotated[bytes, EXTENTS] = b""
 
     def listed(self) -> bytes:
         """Return the ids that stand for it, in one string."""
@@ -54,6 +61,12 @@ def holds_in(listed: list[bytes]) -> set[Hold]:
     """Return the holds of the requests that an entry or its receipt lists."""
     pieces, requests = [one for one in listed if one.startswith(HOLD)], sum(map(is_keyed, listed))
     return {hold_of(pieces[place::requests]) for place in range(requests if pieces else 0)}
+
+
+def extent_in(listed: list[bytes], request_id: bytes) -> bytes:
+    """Return the extent of one of the requests that a receipt lists; b"" if it has none."""
+    pieces, requests = [one for one in listed if one.startswith(HOLD)], sum(map(is_keyed, listed))
+    return hold_of(pieces[listed.index(request_id) :: requests]).extent if pieces and request_id in listed else b""
 
 
 def is_sound(ids: list[bytes]) -> bool:

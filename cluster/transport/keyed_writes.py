@@ -12,7 +12,8 @@ Each batch of `Table.write` has a key of its own for its id and alias. Its tags 
 the number of batches that each owner has had before (`idempotency/owner_turns.py`).
 
 A `OnceKey` has no tag. Its alias is a hash of the key alone. So the first call with it answers all others, and a
-replica that finds the alias with another id says that the call has differed.
+replica that finds the alias with another id says that the call has differed. A `work.key` is such a key with two more
+rules: see `further_items.py`, and `work_attempts.py`.
 
 An attempt that finds nothing to do still gets an entry, which changes no item. Otherwise a delayed attempt could take
 effect after the caller was told that none did.
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from itertools import repeat
 from operator import add
@@ -34,17 +36,26 @@ from msgspec.structs import replace
 from xxhash import xxh32_digest
 
 from ..errors import InvalidRequest, ItemExists, KeyReused, OutcomeUnknown, TimeTierError, Unavailable, VersionConflict
-from ..keys import MAX_VALUE_BYTES, split_timeline
-from ..messages import APPEND, DELETE, ONLY_REPLAY, PUT
+from ..keys import split_timeline
+from ..messages import APPEND, DELETE, ONLY_REPLAY
 from ..placement.topology import Topology
 from ..support.public_names import public
+from ..timelines.extents import EXTENTS
 from ..timelines.fences import NO_GUARD, NO_ITEM_KEY
-from ..timelines.heads import HEAD_BYTES, Head, checksum_of, fingerprint
 from ..timelines.holds import Hold
 from ..timelines.request_stamps import KEYED, TAG, TAG_KEY_BYTES, without_tag
-from ..timelines.times import MICROSECONDS
 from .batch import version_conflict
-from .write_requests import PlainPuts, UnsureConflict, WriteRequest, are_versions, mutations_in, timelines_in
+from .further_items import Pieces, as_a_whole
+from .request_contents import (
+    content_for_timeline,
+    content_of,
+    extent_of_first,
+    has_other_unit,
+    in_usual_unit,
+    shortened_all,
+)
+from .work_attempts import Written, all_in_attempt, one_in_attempt
+from .write_requests import PlainPuts, UnsureConflict, WriteRequest, are_versions, timelines_in
 
 Outcomes = list[int | TimeTierError]
 WriteOne = Callable[[WriteRequest], Awaitable[int]]
@@ -52,7 +63,6 @@ ReadVersion = Callable[[bytes], Awaitable[int]]
 WriteAll = Callable[[Sequence[WriteRequest]], Awaitable[Outcomes]]
 
 _HASH_BYTES = 16 - len(KEYED)
-_USUAL_UNIT = MICROSECONDS.to_bytes(4, "big")  # the key of an append without a time
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -62,7 +72,8 @@ class IdempotencyKey(str):
     `is_first`: the caller says that there is no other attempt. `refusal`: if set, the call is not allowed any more; it
     gets the answer of an earlier attempt, or else this error. `digest`: of the call, if it needs one. `unordered_form`:
     of the stored values of a typed table, see `typed/unordered.py`. `origin`: see `work_keys.py`.
-    `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets.
+    `hold_in`: gives the hold of a `work.key` in a cluster with that many buckets. `written`: see
+    `work_attempts.py`. `skipped`: it is the key of one of the `Pieces` of a batch, which follows so many items.
 
     For a batch of `Table.write`, `whole` is the caller's key. `turns`: by owner, how many batches it has had before;
     `turn` for the owners that are not in it.
@@ -71,6 +82,8 @@ class IdempotencyKey(str):
     scope = ""
     origin = b""
     hold_in: Callable[[int], Hold] | None = None
+    written: Written | None = None
+    skipped: int | None = None
     whole: IdempotencyKey | None = None
     turns: Mapping[bytes, int] = MappingProxyType({})
     turn = 0
@@ -107,7 +120,7 @@ class IdempotencyKey(str):
         """Give the requests of a call, at most one for each timeline, their ids. Large values may be heads already."""
         request_id = self._id_for(requests)
         alias = self._alias_for(requests)
-        last_ids = self._last_ids(requests, topology.buckets)
+        last_ids = self._last_ids(requests, topology)
         if type(requests) is PlainPuts and self.refusal is None and not alias:
             requests.request_id, requests.tags = request_id, last_ids
             return requests
@@ -118,12 +131,12 @@ class IdempotencyKey(str):
                 request.if_version = ONLY_REPLAY
         return each
 
-    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
+    def _last_ids(self, requests: Sequence[WriteRequest], topology: Topology) -> list[bytes]:
         """Return for each request what follows its alias; [] for nothing."""
         if type(requests) is PlainPuts:
-            contents = map(add, requests.keys, _shortened_all(requests.values))
+            contents = map(add, requests.keys, shortened_all(requests.values))
         else:
-            contents = map(_content_for_timeline, requests)
+            contents = map(content_for_timeline, requests)
         if not self.turns:
             return list(map(self._start_of_tag(self.turn).__add__, map(xxh32_digest, contents)))
         turns = list(map(self.turn_of, timelines_in(requests)))
@@ -139,7 +152,7 @@ class IdempotencyKey(str):
         return (TAG + sha256(_encode((self.scope, key, turn) if turn else (self.scope, key))).digest())[:TAG_KEY_BYTES]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
-        return self.request_id_for(_content_of(requests))
+        return self.request_id_for(content_of(requests))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
         """Return the alias of a call, b"" if it needs none.
@@ -150,10 +163,10 @@ class IdempotencyKey(str):
             # A digest may come over HTTP. No receipt could answer a call with other appends.
             appends = [(one.timeline, one.kinds.count(APPEND)) for one in requests if APPEND in one.kinds]
             return self.request_id_for(("call", self.digest, appends))
-        if type(requests) is PlainPuts or not any(APPEND in one.kinds and _has_other_unit(one) for one in requests):
+        if type(requests) is PlainPuts or not any(APPEND in one.kinds and has_other_unit(one) for one in requests):
             return b""
-        usual = [replace(one, keys=_in_usual_unit(one.keys)) for one in requests]
-        return self.request_id_for(_content_of(usual))
+        usual = [replace(one, keys=in_usual_unit(one.keys)) for one in requests]
+        return self.request_id_for(content_of(usual))
 
     def note_answer(self, *, differed: bool) -> None:
         """Record whether a call with this key was answered in the place of one with another id."""
@@ -178,7 +191,7 @@ class OnceKey(IdempotencyKey):
 
     The first call with it is applied. Later calls write nothing to that timeline and get the first one's answer, for
     `storage.keys_for` (24 hours). If they append more items than the first, its last position is repeated for these.
-    `Table.write` does not take such a key.
+    `Table.write` does not take such a key. `Work.key` has other rules for further items.
     """
 
     _differed: list[bool]  # shared with the copies that a call makes
@@ -190,24 +203,33 @@ class OnceKey(IdempotencyKey):
 
     @property
     def differed(self) -> bool:
-        """Whether the last call with this object was not applied, because a call with other arguments came first."""
+        """Whether the last call with this object got the answer of a call with other arguments, which came first."""
         return self._differed[0]
 
     def _id_for(self, requests: Sequence[WriteRequest]) -> bytes:
         # Calls that are equal by their digests must not count as different.
-        return self._of_group().request_id_for(("once", self.digest or _content_of(requests)))
+        return self._of_group().request_id_for(("once", self.digest or content_of(requests)))
 
     def _alias_for(self, requests: Sequence[WriteRequest]) -> bytes:
         return self._of_group().request_id_for("once")
 
-    def _last_ids(self, requests: Sequence[WriteRequest], buckets: int) -> list[bytes]:
-        return [] if self.hold_in is None else [self.hold_in(buckets).listed()] * len(requests)
+    def _last_ids(self, requests: Sequence[WriteRequest], topology: Topology) -> list[bytes]:
+        if self.hold_in is None:
+            return []
+        hold = self.hold_in(topology.buckets)
+        if not EXTENTS.is_open(topology.cluster_version):
+            return [hold.listed()] * len(requests)
+        return [replace(hold, extent=extent_of_first(one, len(one.keys))).listed() for one in requests]
 
     def _of_group(self) -> IdempotencyKey:
-        return IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
+        key = IdempotencyKey(sha256(self.origin).hexdigest()) if self.origin else self
+        if self.skipped:
+            key = IdempotencyKey(key.request_id_for(("after", self.skipped)).hex()).with_(scope=key.scope)
+        return key
 
     def note_answer(self, *, differed: bool) -> None:
-        self._differed[0] = differed
+        if not self.skipped:
+            self._differed[0] = differed
 
 
 def after_doubt(error: TimeTierError, if_version: int = -1) -> TimeTierError:
@@ -232,47 +254,6 @@ def _cause_in(error: TimeTierError) -> str:
     return error.message.replace("; the write was not applied", "")
 
 
-def _has_other_unit(request: WriteRequest) -> bool:
-    return any(len(key) == len(_USUAL_UNIT) and key != _USUAL_UNIT for key in request.keys)
-
-
-def _content_of(requests: Sequence[WriteRequest]) -> object:
-    """Return all that a call writes. Ids made from it are on disk, so it must stay the same in later releases."""
-    first = requests[0]
-    columns: Sequence[object]
-    if len(requests) == 1:
-        columns, values = (first.timeline, first.if_version, first.kinds, first.keys), first.values
-    else:
-        conditions, counts, kinds, keys, values = mutations_in(requests, range(len(requests)))
-        columns = timelines_in(requests), conditions, counts, kinds, keys
-    return columns, _shortened_all(values), first.keep_last, first.by_item
-
-
-def _content_for_timeline(request: WriteRequest) -> bytes:
-    """Return what a tag is made from, which must stay the same too. A version as a condition is no part of it."""
-    values, asks_for_item = _shortened_all(request.values), request.by_item and request.if_version < 0
-    if request.kinds == bytes((PUT,)) and not asks_for_item:
-        return request.keys[0] + values[0]
-    return _encode((request.kinds, _in_usual_unit(request.keys), values, request.keep_last, asks_for_item))
-
-
-def _in_usual_unit(keys: list[bytes]) -> list[bytes]:
-    return [_USUAL_UNIT if len(key) == len(_USUAL_UNIT) else key for key in keys]
-
-
-def _shortened_all(values: list[bytes]) -> list[bytes]:
-    for value in values:
-        if len(value) == HEAD_BYTES or len(value) > MAX_VALUE_BYTES:
-            return [shortened(one) if len(one) == HEAD_BYTES or len(one) > MAX_VALUE_BYTES else one for one in values]
-    return values
-
-
-def shortened(value: bytes) -> bytes:
-    """Return the same bytes for a large value and for the head of any upload of it."""
-    is_large = len(value) > MAX_VALUE_BYTES
-    return fingerprint(Head(b"", 0, 0, len(value), checksum_of(value)).encode() if is_large else value)
-
-
 def nothing_instead_of(request: WriteRequest) -> WriteRequest:
     """Return an attempt of a keyed request that changes nothing. It ends with `is_unchanged` unless another has won."""
     if_version = ONLY_REPLAY if request.if_version == ONLY_REPLAY else -1
@@ -288,6 +269,9 @@ async def write_one_once(
 
     `read_version`: a strong read, whose result `write` then passes on as seen.
     """
+    if key.hold_in is not None and key.skipped is None:
+        send = partial(_one_in_pieces, partial(write_one_once, write, read_version, topology), request, key)
+        return await one_in_attempt(key.written, topology.cluster_id, request, send)
     (attempt,) = key.applied_to([request], topology)
     is_in_doubt = False
     try:
@@ -335,6 +319,9 @@ async def write_all_once(
     write: WriteAll, topology: Topology, requests: Sequence[WriteRequest], key: IdempotencyKey
 ) -> Outcomes:
     """Do the same as `write_one_once` for the requests of one call. Return the version or the error of each."""
+    if key.hold_in is not None and key.skipped is None:
+        send = partial(_all_in_pieces, partial(write_all_once, write, topology), key)
+        return await all_in_attempt(key.written, topology.cluster_id, requests, send)
     try:
         outcomes = await write(attempts := key.applied_to(requests, topology))
     except TimeTierError as error:
@@ -348,3 +335,37 @@ async def write_all_once(
     if isinstance(first := outcomes[0], KeyReused) and all(isinstance(one, KeyReused) for one in outcomes):
         raise first
     return outcomes
+
+
+async def _one_in_pieces(
+    write: Callable[[WriteRequest, IdempotencyKey], Awaitable[int]], request: WriteRequest, key: IdempotencyKey
+) -> int:
+    async def write_all(requests: Sequence[WriteRequest], its_key: IdempotencyKey) -> Outcomes:
+        return [await write(requests[0], its_key)]
+
+    if isinstance(outcome := as_a_whole((await _all_in_pieces(write_all, key, [request]))[0]), TimeTierError):
+        raise outcome
+    return outcome
+
+
+async def _all_in_pieces(
+    write: Callable[[Sequence[WriteRequest], IdempotencyKey], Awaitable[Outcomes]],
+    key: IdempotencyKey,
+    requests: Sequence[WriteRequest],
+) -> Outcomes:
+    """Write the requests of a call under a `work.key`, and then their further items."""
+    ways = [Pieces(request) for request in requests]
+    while left := [way for way in ways if way.next is not None]:
+        skipped = min(way.answered for way in left)
+        due = [way for way in left if way.answered == skipped]
+        try:
+            outcomes = await write([way.next for way in due if way.next], key.with_(skipped=skipped))
+        except TimeTierError as error:
+            if not skipped:
+                raise
+            outcomes = [error] * len(due)
+        for way, outcome in zip(due, outcomes, strict=True):
+            way.take(outcome)
+    # One that only asks for the answer of an earlier attempt has none, unless all its items have.
+    pairs = zip(ways, requests, strict=True)
+    return [as_a_whole(way.outcome()) if key.refusal or one.only_replays else way.outcome() for way, one in pairs]

@@ -53,6 +53,8 @@ class Checked(Consumers, Keys, Reads, Tokens, Watches):
             for work in works:
                 work.retry()
         self.wait()  # or late messages would count towards the cost of the next call
+        for key in keys[:1]:
+            self.write_in_attempts(key)
         for key in keys:
             self.with_key(key, "put", "plain", "effects", 0, b"once")
         held = self.keyed[known:]

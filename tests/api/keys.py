@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown, VersionConflict
+from timetier.cluster.errors import ItemExists, KeyReused, OutcomeUnknown, VersionConflict, WriteManyError
 from timetier.cluster.transport.keyed_writes import OnceKey
 
 from .cluster import Shape
@@ -65,6 +65,22 @@ class Keys(Writes):
             self._with_other_content(make)
         if not (method.endswith("_many") or method in ("pop", "write") or make.keywords.get("if_absent")):
             assert make(if_version=if_version) == answer
+
+    def write_in_attempts(self, key: OnceKey) -> None:
+        """Write a batch under a `work.key` that has written nothing to its timeline. It grows with each attempt."""
+        table, items = self.store.table("plain"), [("further", number % 2, b"%d" % number) for number in range(4)]
+        versions = []
+        for count, (owner, timestamp, value) in enumerate(items[:3], 1):
+            attempt = key.with_(written={})
+            versions.append(self.model.write("plain", owner, {(timestamp, b""): value}))
+            assert table.put_many(items[:count], idempotency_key=attempt) == versions
+            with pytest.raises(KeyReused, match="`part`"):
+                table.put(owner, 9, b"a second write", idempotency_key=attempt)
+        with pytest.raises(WriteManyError) as raised:
+            table.put_many([("further", 0, b"other"), *items[1:]], idempotency_key=key.with_(written={}))
+        *answered, left_out = raised.value.results
+        assert answered == versions and isinstance(left_out, KeyReused)
+        self.wait()  # or late messages would count towards the cost of the next call
 
     def _with_other_content(self, make: partial[Any], **options: Any) -> None:
         table, method, first = make.args[:3]

@@ -26,6 +26,7 @@ from ...support.public_names import public
 from ...timelines.packed_items import V
 from ...transport.changes import Change
 from ...transport.keyed_writes import OnceKey
+from ...transport.work_attempts import Written
 from ..changes import checked_timeout
 from .tracked_changes import TrackedChanges
 from .worker import Worker
@@ -72,6 +73,7 @@ class BaseWork(Generic[V]):
         self._failures = turn.owner.failures
         self._reached = turn.start  # the index in the portion up to which it is done
         self._ended_by = ""
+        self._written: dict[str, Written] = {}  # by key
         self._changes: TrackedChanges[Change[V]] | None = None  # a fork can leave the lock of `cached_property` held
         # Not `__del__`, which would run for ended work too: Python swallows a Ctrl-C that comes within a finalizer.
         turn.on_drop = weakref.ref(self, lambda _: _soon(worker, worker.report, turn, Outcome.FAILED))
@@ -119,13 +121,17 @@ class BaseWork(Generic[V]):
     def key(self, change: Change[Any], part: str = "") -> OnceKey:
         """Return an `idempotency_key` for the effect of a `change`: the same one whenever the group hands it out.
 
-        `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new. The
-        group's cluster remembers the key for as long as the change can come again.
+        `part`: tells apart several writes to one timeline for the same change. Once one has succeeded under a key of
+        this work, another one to that timeline raises `KeyReused`. If the work comes again, the first attempt wins. But
+        if a batch then has further items after the same first ones, these are written; after other first ones they get
+        `KeyReused`. After a reset all keys are new. The group's cluster remembers the key for as long as the change can
+        come again.
         """
         portion, deleted_at = self._delivery.portion, 0
         if portion.missed_deletions and getattr(change, "kind", "") == "clear_range":
-            deleted_at = max((span.version for span in Sweep.decode(portion.sweep).spans), default=0)
-        return work_key(
+            sweep = Sweep.decode(portion.sweep)  # after an erasure it does not know which deletions have followed
+            deleted_at = sweep.through if sweep.cleared else max((span.version for span in sweep.spans), default=0)
+        key = work_key(
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
@@ -134,6 +140,8 @@ class BaseWork(Generic[V]):
             part,
             deleted_at,
         )
+        key.written = self._written.setdefault(str(key), {})
+        return key
 
     def retry(self) -> None:
         """Give the work up. It comes again after a pause, which doubles from half a second to five minutes.

@@ -22,7 +22,8 @@ from ...errors import InvalidRequest
 from ...keys import TEXT_OR_BYTES, check_id, check_value, decode_token, owner_bytes
 from ...support.iso_times import NS_PER_SECOND
 from ...timelines.times import is_digits, timestamp_of
-from ...transport.keyed_writes import IdempotencyKey, shortened
+from ...transport.keyed_writes import IdempotencyKey
+from ...transport.request_contents import shortened
 from ..arguments import checked_if_version
 from ..types import in_put_order
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from ...messages import CONFLICT, NO_BALLOT, OK, STALE, UNCHANGED, UNKNOWN, Settled, Written, pack_i64
+from ...timelines.extents import items_in
+from ...timelines.holds import extent_in, hold_of
+from ...timelines.request_stamps import HOLD, ids_in
 from ..state.core import Core
 from ..state.link_index import LinkIndex
 from ..state.receipts import CHANGED_NOTHING, DELETED_ONE
@@ -39,6 +42,8 @@ class Answers:
             self.appends.report_keys(timeline, applied, version, may_differ=applied is not waiter)
         if outcome == OK and waiter.terms is not None:
             outcome = self._report_effect(timeline, applied, version)
+        if outcome == OK and applied is not waiter:
+            self._report_extent(timeline, waiter, applied_id, version)
         after = timeline.last_write_batch if outcome in (OK, CONFLICT, STALE, UNCHANGED) else 0
         assert outcome != OK or after >= timeline.last_write_batch, "A write is answered after its rows are durable"
         del timeline.waiting[waiter.request_id]
@@ -56,10 +61,16 @@ class Answers:
             # If its own condition holds right before that entry, it has brought the item, whatever was erased since.
             own = waiter.popped if waiter.if_version == version - 1 else b""
             if popped := own or receipts.popped(timeline.key, waiter.request_id, version):
-                for job, index in waiter.jobs:
-                    job.popped = job.popped or {}
-                    job.popped[index] = popped
+                _report_popped(waiter, popped)
         return UNCHANGED if receipt.effect == CHANGED_NOTHING else OK
+
+    def _report_extent(self, timeline: Timeline, waiter: Waiter, applied_id: bytes, version: int) -> None:
+        """Tell a batch that has an extent that of the attempt which was applied in its place."""
+        pieces = [one for one in ids_in(waiter.alias) if one.startswith(HOLD)]
+        is_batch = bool(pieces) and items_in(hold_of(pieces).extent) > 1
+        receipt = self.core.receipts.get(timeline.key, version) if is_batch else None
+        if receipt and (extent := extent_in(receipt.request_ids, applied_id)):
+            _report_popped(waiter, extent)
 
     def answer(self, waiter: Waiter, outcome: int, version: int, after: int) -> None:
         """Set the outcome of a request in each message that contained it."""
@@ -87,3 +98,9 @@ class Answers:
             rest = job.appended or [], job.popped or {}, job.differed or []
             answer = Settled(outcomes, versions) if job.settle else Written(outcomes, versions, *rest)
             self.core.reply(job.reply_id, answer, job.after)
+
+
+def _report_popped(waiter: Waiter, popped: bytes) -> None:
+    for job, index in waiter.jobs:
+        job.popped = job.popped or {}
+        job.popped[index] = popped

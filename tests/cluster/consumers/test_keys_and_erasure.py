@@ -63,6 +63,7 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
         work = next(consumer)
         for owner, part in (("short", ""), ("long", "ü" * 10_000)):
             key = pickle.loads(pickle.dumps(work.key(work.changes[0], part)))
+            key.written = None  # each write stands for another attempt
             writer.table("a").append(owner, b"before", idempotency_key=key)
             first = blue.table("a").append(owner, b"yes", idempotency_key=key)
             for store, value in ((green, b"yes"), (green, b"no"), (local, b"yes"), (local, b"no")):
@@ -73,7 +74,7 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
 
         with pytest.raises(InvalidRequest, match="does not belong"):
             stranger.table("a").append("long", b"", idempotency_key=key.with_(origin=b"\xc1"))
-        key = work.key(work.changes[0])
+        key = work.key(work.changes[0]).with_(written=None)
         forged = key.with_(origin=work_key("a", "g", "", b"ann", work.changes[0], "").origin)
         stranger.table("a").append("forged", b"yes", idempotency_key=forged)
         first = local.table("a").append("forged", b"yes", idempotency_key=key)
@@ -81,7 +82,7 @@ def test_a_key_belongs_to_the_workers_of_its_group_and_to_nobody_else(local: tim
         assert local.table("a").count("forged") == 2
 
         table = blue.table("a")
-        keys = [work.key(work.changes[0], str(part)) for part in range(12)]
+        keys = [work.key(work.changes[0], str(part)).with_(written=None) for part in range(12)]
         with ThreadPoolExecutor(len(keys)) as threads:  # so that some share an entry
             firsts = list(threads.map(lambda one: table.append("many", b"yes", idempotency_key=one), keys))
         assert [table.append("many", b"no", idempotency_key=one) for one in keys] == firsts

@@ -102,6 +102,6 @@ BUGS = [
     _bug(
         "a OnceKey depends on the content",
         "the alias of a OnceKey is a hash of the key alone",
-        Edit("OnceKey._alias_for", 'request_id_for("once")', "request_id_for(_content_of(requests))"),
+        Edit("OnceKey._alias_for", 'request_id_for("once")', "request_id_for(content_of(requests))"),
     ),
 ]

@@ -106,7 +106,7 @@ BUGS = [
     Bug(
         "a version counts as content",
         "a key that returns with another version gets its first answer",
-        [Edit("_content_for_timeline", "request.keep_last, asks_for_item", "request.keep_last, request.if_version")],
+        [Edit("content_for_timeline", "request.keep_last, asks_for_item", "request.keep_last, request.if_version")],
         plans="reused keys",
     ),
     Bug(

@@ -195,7 +195,7 @@ class SimConsumers:
         await asyncio.sleep(random.choice([0.0, 0.0, 0.0, 0.01, 0.01, 0.0 if self._is_calm else 0.4]))
         try:
             for change in work.changes[:1] + work.changes[-1:]:  # a single one twice, as by a handler that retries
-                key = work.key(change)
+                key = work.key(change).with_(written=None)  # each write stands for another attempt
                 effect = WriteRequest(EFFECTS, bytes((PUT,)), [item_key(0, key[:12].encode())], [random.randbytes(4)])
                 self._check_effect(work.owner, change.version, key, await store.write_one(effect, key))
         except (Unavailable, OutcomeUnknown):

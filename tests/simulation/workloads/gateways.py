@@ -24,8 +24,8 @@ class _KeyOfOtherBytes(IdempotencyKey):
     def request_id_for(self, content: Any) -> bytes:
         return super().request_id_for(content if content[0] == "call" else (content, self.attempt))
 
-    def _last_ids(self, requests: Any, buckets: int) -> list[bytes]:
-        return [tag[:-1] + bytes((self.attempt,)) for tag in super()._last_ids(requests, buckets)]
+    def _last_ids(self, requests: Any, topology: Any) -> list[bytes]:
+        return [tag[:-1] + bytes((self.attempt,)) for tag in super()._last_ids(requests, topology)]
 
 
 class TwoGateways:
