@@ -67,7 +67,7 @@ async def put_if_absent_once(store: TableStore, read: ReadStored, request: Write
             raise item_exists(request, version)
         return version
 
-    return await one_in_attempt(key.written, store.cluster_id, request, put)
+    return await one_in_attempt(key.written, store.view.routing.topology.cluster_id, request, put)
 
 
 async def pop_once(
@@ -91,7 +91,7 @@ async def pop_once(
                 return replace(request, if_version=version, popped=msgspec.msgpack.encode(stored), known_size_bytes=-1)
 
     send = partial(_attempt_once, store, request, key, prepare)
-    attempt, version = await one_in_attempt(key.written, store.cluster_id, request, send)
+    attempt, version = await one_in_attempt(key.written, store.view.routing.topology.cluster_id, request, send)
     if attempt.is_unchanged:
         return None
     popped = msgspec.msgpack.decode(attempt.popped, type=Item) if attempt.popped else None

@@ -19,7 +19,7 @@ _PIECE_BYTES = ID_BYTES - len(HOLD)
 _END = b"\x01"  # before the zeros that fill the last piece
 
 
-class Hold(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
+class Hold(msgspec.Struct, array_like=True, frozen=True):
     """Lasts until the item `position` of a `timeline` reaches `version`, or its `record` has another `generation`.
 
     `extent`: of its request, see `extents.py`.
@@ -34,7 +34,8 @@ class Hold(msgspec.Struct, array_like=True, omit_defaults=True, frozen=True):
 
     def listed(self) -> bytes:
         """Return the ids that stand for it, in one string."""
-        data = _encode(self) + _END
+        fields = msgspec.structs.astuple(self)
+        data = _encode(fields if self.extent else fields[:-1]) + _END
         data += bytes(-len(data) % _PIECE_BYTES)
         return b"".join([HOLD + data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)])
 

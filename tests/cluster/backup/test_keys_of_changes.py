@@ -24,7 +24,7 @@ def lose_notices(node, message):
 
 def test_a_write_that_only_its_stopped_proposer_knew_to_be_chosen_keeps_its_key(tmp_path: Path) -> None:
     """The second cluster was restored, so the entry of its write jumps."""
-    target, keys = Target.of(str(tmp_path / "backups")), {}
+    target, keys = Target.of(str(tmp_path / "backups")), dict[str, list[str]]()
 
     async def keys_of_waiting_work(cluster):
         async with cluster.table.consume("g", concurrency=2) as consumer:
