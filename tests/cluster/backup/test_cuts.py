@@ -6,6 +6,7 @@ import asyncio
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -184,11 +185,7 @@ def test_a_replica_that_has_flushed_since_its_rows_were_frozen_does_not_count(tm
     play(tmp_path, steps)
 
 
-def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cut_dump, "_SETTLE_S", 0.01)  # or the client would go on to another replica
-
+def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(tmp_path: Path) -> None:
     async def steps(cluster):
         key, view = timeline_key(b"t", b"new", 256), cluster.store.view
         first, *others = view.routing.storage_order(key)
@@ -204,7 +201,8 @@ def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(
             (found,) = (await cluster.run(dump.page(dump.start, b""))).states
             return found.version, found.is_doubtful, found.fingerprint
 
-        assert await state() == (2, True, b"")
+        with patch.object(cut_dump, "_SETTLE_S", 0.01):  # or the client would go on to another replica
+            assert await state() == (2, True, b"")
         cluster.network.heal()
         assert await write == 2
         await cluster.agree()
