@@ -7,7 +7,6 @@ tell the worker before they note that they have, and tell it again if they are i
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -20,19 +19,19 @@ from typing import Any, Generic, Self, TypeVar
 from ...catalog.table_changes import as_text
 from ...consumers.group_calls import LEAST_TAKEOVER_S, MOST_AT_ONCE, MOST_TAKEOVER_S, checked_group
 from ...consumers.state import Delivery, Options, Outcome
+from ...consumers.sweeps import Sweep
 from ...consumers.work_keys import work_key
 from ...errors import InvalidRequest, OutcomeUnknown
 from ...support.public_names import public
 from ...timelines.packed_items import V
 from ...transport.changes import Change
 from ...transport.keyed_writes import OnceKey
+from ...transport.work_attempts import Written
 from ..changes import checked_timeout
 from .tracked_changes import TrackedChanges
 from .worker import Worker
 
 T = TypeVar("T")
-
-logger = logging.getLogger(__name__)
 
 _place_of = attrgetter("version", "kind", "timestamp", "id", "end")
 
@@ -74,6 +73,7 @@ class BaseWork(Generic[V]):
         self._failures = turn.owner.failures
         self._reached = turn.start  # the index in the portion up to which it is done
         self._ended_by = ""
+        self._written: dict[str, Written] = {}  # by key
         self._changes: TrackedChanges[Change[V]] | None = None  # a fork can leave the lock of `cached_property` held
         # Not `__del__`, which would run for ended work too: Python swallows a Ctrl-C that comes within a finalizer.
         turn.on_drop = weakref.ref(self, lambda _: _soon(worker, worker.report, turn, Outcome.FAILED))
@@ -121,17 +121,27 @@ class BaseWork(Generic[V]):
     def key(self, change: Change[Any], part: str = "") -> OnceKey:
         """Return an `idempotency_key` for the effect of a `change`: the same one whenever the group hands it out.
 
-        `part`: tells apart several writes to one timeline for the same change. After a reset all keys are new. The
-        group's cluster remembers the key for as long as the change can come again.
+        `part`: tells apart several writes to one timeline for the same change. Once one has succeeded under a key of
+        this work, another one to that timeline raises `KeyReused`. If the work comes again, the first attempt wins. But
+        if a batch then has further items after the same first ones, these are written; after other first ones they get
+        `KeyReused`. After a reset all keys are new. The group's cluster remembers the key for as long as the change can
+        come again.
         """
-        return work_key(
+        portion, deleted_at = self._delivery.portion, 0
+        if portion.missed_deletions and getattr(change, "kind", "") == "clear_range":
+            sweep = Sweep.decode(portion.sweep)  # after an erasure it does not know which deletions have followed
+            deleted_at = sweep.through if sweep.cleared else max((span.version for span in sweep.spans), default=0)
+        key = work_key(
             self._worker.table,
             self._worker.options.group,
             self._delivery.behind.lease.generation,
-            self._delivery.portion.owner,
+            portion.owner,
             change,
             part,
+            deleted_at,
         )
+        key.written = self._written.setdefault(str(key), {})
+        return key
 
     def retry(self) -> None:
         """Give the work up. It comes again after a pause, which doubles from half a second to five minutes.
@@ -169,7 +179,7 @@ class BaseWork(Generic[V]):
         raise InvalidRequest(f"through: pass one of the `changes` of this work of owner {self.owner!r}")
 
     def _outcome_of_block(self, error: BaseException | None) -> Outcome | None:
-        """Return what the end of `with` has to report, if anything."""
+        """Return what the end of `with` has to report, if anything. Raises InvalidRequest."""
         if self._ended_by or _is_inherited(self._worker):
             return None
         if error is not None:
@@ -181,13 +191,12 @@ class BaseWork(Generic[V]):
         if stopped_at:  # the change at which the loop was left may not have been handled
             self._report(self._delivery.start + stopped_at)
             return Outcome.RETURNED
-        logger.warning(
-            "%s left the loop over work.changes of owner %r at the first change, so the work comes again: "
-            "call work.done() before `break` or `return` if it is finished",
-            self._worker,
-            self.owner,
+        self._report(Outcome.FAILED)
+        raise InvalidRequest(  # a `break` must not lose the change, and a search would get it again for ever
+            f"a loop over work.changes of owner {self.owner!r} has stopped at the first change, as by `break`, any(), "
+            "next() or zip(), so `with work:` can't tell whether the work is finished. It comes again. Call "
+            "work.done() in the block if it is finished, and else work.retry()"
         )
-        return Outcome.FAILED
 
     def _report(self, outcome: Outcome | int) -> None:
         """Tell the worker an outcome, without waiting until it is saved."""
@@ -353,9 +362,9 @@ class Work(BaseWork[V]):
     `with work:` ends it, unless you have: by `retry()` if an exception leaves the block, which propagates, and else
     by `done()`. After `done(through=...)` the end of the block adds nothing to that, and the rest comes again.
 
-    If `break` or `return` leaves a loop over `changes`, and no other loop has reached their end, only the changes
-    before the current one are done. If there are none, the work has failed. To give up at any other point of the block,
-    call `retry()`.
+    If a loop over `changes` stops early, and no later one reaches their end, only the changes before the last one that
+    it has fetched are done. If there are none, the work has failed, and the end of the block raises `InvalidRequest`.
+    `any`, `next` and `zip` stop early too: call `done()` after them. To give up at any point, call `retry()`.
     """
 
     def __init__(self, worker: Worker, turn: Delivery, decode: Decode | None, run: Callable[..., Any]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from clusters.scripted_cluster import ScriptedCluster
 from clusters.three_tiers import SINK
 from fakes.memory_network import MemoryCarrier, MemoryNetwork
 from support import virtual_time
+from timetier.cluster.backup import cut_dump
 from timetier.cluster.backup.cut import renew_cut, take_cut
 from timetier.cluster.backup.cut_dump import CutDump
 from timetier.cluster.backup.order import BackupSettings
@@ -199,7 +201,8 @@ def test_an_entry_that_may_never_be_chosen_is_doubtful_until_it_is(tmp_path: Pat
             (found,) = (await cluster.run(dump.page(dump.start, b""))).states
             return found.version, found.is_doubtful, found.fingerprint
 
-        assert await state() == (2, True, b"")
+        with patch.object(cut_dump, "_SETTLE_S", 0.01):  # or the client would go on to another replica
+            assert await state() == (2, True, b"")
         cluster.network.heal()
         assert await write == 2
         await cluster.agree()
