@@ -72,13 +72,15 @@ class Rejected(TimeTierError):
     """The request can't succeed as it is.
 
     If the time of one item is the reason, `owner` (text if it is UTF-8), `timestamp` and `id` name that item, and
-    `index` is its place in a call of many. Otherwise they are None.
+    `index` is its place in a call of many. Otherwise they are None. `row`, `record`: see `Table.write`.
     """
 
     owner: str | bytes | None = None
     timestamp: int | None = None
     id: bytes | None = None
     index: int | None = None
+    row: int | None = None
+    record: Any = None
 
 
 class VersionConflict(Rejected):

@@ -40,6 +40,7 @@ from ..support.lazy_numpy import is_numpy
 from ..timelines.chunks import chunks_at
 from ..timelines.times import MICROSECONDS, Time, checked_timestamp
 from ..transport.columns import item_columns, put_columns, timeline_keys_of
+from ..transport.further_items import ItemOutcomes
 from ..transport.item_refusals import named, refusal_of_request
 from ..transport.read_requests import ReadQueries
 from ..transport.table_unit import TO_COPY, TableUnit, are_plain
@@ -222,7 +223,14 @@ def appended_items(request: WriteRequest, outcome: int | TimeTierError) -> list[
     if request.differed and not any(keys):
         message = f"the first write with this idempotency key, version {outcome}, has appended nothing"
         return [InvalidRequest(f"{message}, so this one has not: give each write a key of its own")] * len(keys)
+    if type(outcome) is ItemOutcomes:
+        pairs = zip(keys, outcome.of_appends, strict=True)
+        return [one if isinstance(one, TimeTierError) else _appended(key, one) for key, one in pairs]
     return [Appended(*split_item_key(key), outcome) if key else _lost_key(outcome) for key in keys]
+
+
+def _appended(key: bytes, version: int) -> Appended | TimeTierError:
+    return Appended(*split_item_key(key), version) if key else _lost_key(version)
 
 
 def _lost_key(version: int) -> OutcomeUnknown:
@@ -235,15 +243,23 @@ def _lost_key(version: int) -> OutcomeUnknown:
 
 
 def put_requests(
-    table: bytes, buckets: int, items: Iterable[PutLike[Any]], unit: TableUnit = _ANY_MICROSECONDS
+    table: bytes,
+    buckets: int,
+    items: Iterable[PutLike[Any]],
+    unit: TableUnit = _ANY_MICROSECONDS,
+    *,
+    keeps_all: bool = False,
 ) -> GroupedWrites:
-    """Create requests for many items; of two with one key the later wins. Raises InvalidRequest or TooLarge."""
+    """Create requests for many items; of two with one key the later wins. Raises InvalidRequest or TooLarge.
+
+    `keeps_all`: the earlier stays in the request too, so that a longer call begins with the same mutations.
+    """
     each = _iterator("items", items)
     first = list(islice(each, MAX_BATCH_ITEMS + 1)) if isinstance(items, (list, tuple)) else _read_ahead(each)
     plain = _plain_puts(table, buckets, first, unit)
     if plain is not None:
         return plain
-    grouping, per_second = _Grouping(table, buckets, PUT, unit), unit.per_second
+    grouping, per_second = (_AppendGrouping if keeps_all else _Grouping)(table, buckets, PUT, unit), unit.per_second
     for item in chain(first, each):
         try:
             if type(item) is tuple and len(item) == 3:
@@ -304,10 +320,15 @@ def _plain_puts(table: bytes, buckets: int, items: list[Any], unit: TableUnit) -
 
 
 def delete_requests(
-    table: bytes, buckets: int, addresses: Iterable[AddressLike], unit: TableUnit = _ANY_MICROSECONDS
+    table: bytes,
+    buckets: int,
+    addresses: Iterable[AddressLike],
+    unit: TableUnit = _ANY_MICROSECONDS,
+    *,
+    keeps_all: bool = False,
 ) -> GroupedWrites:
-    """Create requests that delete many items. Raises InvalidRequest or TooLarge."""
-    grouping = _Grouping(table, buckets, DELETE, unit)
+    """Create requests that delete many items. `keeps_all`: see `put_requests`. Raises InvalidRequest or TooLarge."""
+    grouping = (_AppendGrouping if keeps_all else _Grouping)(table, buckets, DELETE, unit)
     without_id: defaultdict[int, set[bytes]] = defaultdict(set)  # by request
     for address in _iterator("keys", addresses):
         owner, timestamp, item_id = _unpack(len(grouping.places), address, None)
@@ -481,7 +502,7 @@ class _Grouping:
 
 
 class _AppendGrouping(_Grouping):
-    """Groups appended items: none replaces another."""
+    """Groups items as appends need it: none replaces another."""
 
     def _join(self, place: int, request: WriteRequest, key: bytes, value: bytes) -> None:
         request.kinds += self._kind

@@ -1,8 +1,8 @@
 """Hands out the deletions that have left the log. *Pure* (scripts, see `effects.py`).
 
 Their keys are gone, but a replica knows in which spans of time they were (`messages/deletion_summary.py`). A *sweep*
-hands out as "clear_range" the gaps that the existing items leave in these spans, or a "clear" if the whole timeline was
-deleted. So no item comes again for it. It takes as many portions as it needs, and leaves the position where it is.
+hands out as "clear_range" the gaps that the existing items leave in these spans, after a "clear" if the whole timeline
+was deleted. So no item comes again for it. It takes as many portions as it needs, and leaves the position where it is.
 
 1. A sweep covers the deletions up to a version, `through`. It ends before any item after the position is handed out.
 2. Up to `through`, these items come from strong reads, not from a log, which could bring back what the sweep removed.
@@ -94,20 +94,21 @@ class OwnerToSweep(NamedTuple):
 def new_sweep(summary: DeletionSummary, position: int, *, was_tried: bool) -> Sweep | None:
     """Return the sweep that a position needs, None if nothing was deleted since. `was_tried`: see `Wanted`.
 
-    If it is `cleared`, a "clear" is all that it has to hand out.
+    A "clear" does not stand for the deletions after it: a worker may have applied it, and the puts that followed, under
+    their keys. It would skip the "clear", or with a new key for that, skip the puts.
     """
-    if summary.cleared > position:
-        return Sweep(summary.through, summary.cleared, tuple(summary.spans), _END)
     spans = tuple(span for span in summary.spans if span.version > position)
     if summary.unknown > position and (position or was_tried):  # a new group needs no gaps between all old items
         spans += (all_times(summary.unknown),)
-    return Sweep(summary.through, 0, spans) if spans or summary.unknown > position else None
+    cleared = summary.cleared if summary.cleared > position else 0
+    return Sweep(summary.through, cleared, spans) if cleared or spans or summary.unknown > position else None
 
 
 def clearing(place: Place, sweep: Sweep, *, has_items: bool) -> OwnerChanges:
     """Return the portion with the "clear" of a sweep."""
-    change = Change(place.owner, sweep.cleared, "clear", 0, b"", b"", 0, not has_items)
-    version = place.position if has_items else sweep.through
+    is_last = not (has_items or sweep.is_unfinished)
+    change = Change(place.owner, sweep.cleared, "clear", 0, b"", b"", 0, is_last)
+    version = sweep.through if is_last else place.position
     return OwnerChanges(place.owner, place.position, version, [change], True, False, "", place.done_us, sweep.encode())
 
 

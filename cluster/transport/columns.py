@@ -10,6 +10,7 @@ from ..keys import (
     MAX_ID_BYTES,
     MAX_TIMESTAMP,
     MIN_TIMESTAMP,
+    NO_ID,
     encode_tokens,
     item_key,
     item_keys,
@@ -114,7 +115,7 @@ def put_columns(items: list[Any], timelines: TimelineKeys, put: type) -> PutColu
 
 
 def _is_empty(item_id: object) -> bool:
-    return type(item_id) is bytes and not item_id
+    return item_id is NO_ID or (type(item_id) is bytes and not item_id)
 
 
 def page_tokens(pages: list[list[Item]], more: bytes) -> list[str | None] | None:

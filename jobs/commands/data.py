@@ -191,7 +191,7 @@ def delete(
             found = store.run(if_quick(opened.asynchronous.count(name, **bounds)))
             if found is None and must_exist:  # there are many, or this raises the cause
                 found = None if opened.timeline(name, limit=1, **bounds).items else 0
-            found = None if found is None else max(0, found - (keep_last or 0))
+            total, found = found, None if found is None else max(0, found - (keep_last or 0))
         else:
             found = _count_item(opened, name, timestamp, os.fsencode(item_id), is_needed=must_exist)
         nothing = (
@@ -201,6 +201,12 @@ def delete(
             raise InvalidRequest(nothing)
         if is_span:
             version = opened.delete_range(name, **bounds, keep_last=keep_last, if_version=if_version)
+            if keep_last and total and found:  # items that are dated ahead have stayed too
+                left = store.run(if_quick(opened.asynchronous.count(name, **bounds)))
+                if left is not None and opened.timeline(name, limit=1).version == version:
+                    found = max(0, total - left)
+                if found == 0 and must_exist:
+                    raise InvalidRequest(nothing)
         elif timestamp is None:
             version = opened.delete_timeline(name, if_version=if_version)
         else:

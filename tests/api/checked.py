@@ -9,15 +9,17 @@ from typing import Any
 import pytest
 from timetier.cluster.errors import InvalidRequest, TooLarge
 
+from .batches import Batches
 from .cluster import Shape
 from .consumers import Consumers
 from .keys import Keys
 from .reads import Reads
+from .rows import Rows
 from .tokens import Tokens
 from .watches import Watches
 
 
-class Checked(Consumers, Keys, Reads, Tokens, Watches):
+class Checked(Batches, Consumers, Keys, Reads, Rows, Tokens, Watches):
     """All steps."""
 
     def refused(self, table: str, method: str, **arguments: Any) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 from timetier.cluster.client.batches import Operation
 
-from .model import DAY_S, Model, Owner, between, instant, policy_of, raw
+from .model import Model, Owner, between, instant, raw
 
-IN_THE_WAY, MISSES = "over a week ahead", "has items with an id"
+MISSES = "has items with an id"
 
 
 def operations_of(method, arguments, options):
@@ -40,25 +40,6 @@ def is_too_old(model: Model, table: str, operations: list[Operation], now_us: in
     """Return whether an item is older than the table's retention or horizon."""
     times = [one.timestamp for one in operations if one.kind in ("put", "append") and one.timestamp is not None]
     return any(_timestamp(table, time) < model.takes_from(table, now_us) for time in times)
-
-
-def latest_append(table: str, now_us: int) -> float:
-    """Return the greatest timestamp that an append without a time may get."""
-    policy = policy_of(table)
-    return (now_us + 7 * DAY_S * 1_000_000) * policy.per_second // 1_000_000 if policy.has_times else float("inf")
-
-
-def may_be_blocked(model: Model, table: str, owner: Owner, operations: list[Operation], now_us: int) -> bool:
-    """Return whether an append without a time comes after an item that lies far ahead."""
-    timestamps = [timestamp for timestamp, _ in model.items(table, owner)]
-    for one in operations:
-        if one.kind == "clear":
-            timestamps = []
-        elif one.kind in ("put", "append") and one.timestamp is not None:
-            timestamps.append(_timestamp(table, one.timestamp))
-        elif one.kind == "append" and max(timestamps, default=0) > latest_append(table, now_us):
-            return True
-    return False
 
 
 def would_miss(model: Model, table: str, owner: Owner, operations: list[Operation]) -> bool:

@@ -16,6 +16,7 @@ from timetier.cluster.timelines.packed_items import Item
 from .checked import Checked
 from .cluster import Shape
 from .model import BOUNDS, DAY_S, EPOCH, GREATEST, LEAST, START_S, Key, Owner, instant, policy_of
+from .rows import some_rows
 
 TABLES = ["plain", "plain", "plain", "expiring", "expiring", "expiring", "short", "unlisted"]
 OWNERS: list[Owner] = ["a", b"a", "ab", "é", b"\x00", b"\xff" * 255, 7]
@@ -135,6 +136,7 @@ class Steps:
             (0 if size > MOST_ITEMS else 1 if size > 100 else 5, self._write_run),
             (3, self._delete),
             (3, self._mixed),
+            (1, self._rows),
             (2, self._sink),
             (2, self._watch),
             (2, self._inspect),
@@ -172,6 +174,11 @@ class Steps:
                 return step("append_many", table, items, **self._shortening())
             case _:
                 return step("append_at_once", table, owner, self._random.choice([2, 30]))
+
+    def _rows(self) -> Step:
+        owners, times = [self._owner, self._any_owner()], [self._timestamp() for _ in range(3)]
+        rows, options = some_rows(self._random, owners, times)
+        return step("write", self._table, rows, **options)
 
     def _repeat(self) -> Step:
         number = self._random.randrange(len(self._api.keyed))
@@ -381,6 +388,9 @@ class Steps:
         model, choice = self._api.model, self._random.choice
         if self._once_in(4):
             return choice([LEAST, LEAST, GREATEST, GREATEST, LEAST + 1, GREATEST - 1, 0, -1])
+        if self._once_in(8):  # around the five minutes beyond which appends pass over an item, today or tomorrow
+            seconds = choice([60, 290, 310, 3_600, DAY_S, DAY_S + 120])
+            return (model.now_us() // 1_000_000 + seconds) * policy_of(self._table).per_second
         if self._once_in(6):
             return START_S * choice([1, 1_000, 1_000_000, 1_000_000_000])  # mostly in another unit
         days = choice([-1, 0, -3, -9, -10, -10, -11, -30, 2])

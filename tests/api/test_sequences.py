@@ -65,7 +65,7 @@ def test_a_page_does_not_read_the_blocks_of_a_deleted_span(oldest_first: bool, o
 @both_ways
 def test_changes_tell_of_written_rows_and_of_a_timeline_that_is_emptied_after_it_has_sunk(over_http: bool) -> None:
     with checked(over_http=over_http) as api:
-        api.write("plain", [("a", NOW_US, b"first"), ("b", NOW_US, b"other"), ("a", NOW_US, b"later")])
+        api.write("plain", [("a", NOW_US, b"first"), ("b", NOW_US, b"other"), ("a", NOW_US, b"later")], "last")
         cursor = api.changes("plain", None, ["a", "b"])
         api.sink("plain", GREATEST)
         api.delete_timeline("plain", "a")

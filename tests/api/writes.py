@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 import pytest
-from timetier import Put
 from timetier.cluster.client.batches import Batch, Operation
 from timetier.cluster.client.table import with_unit
 from timetier.cluster.client.types import Appended
@@ -131,18 +129,6 @@ class Writes(BadValues, Horizons):
                 puts[raw(owner)][key_of(table, timestamp, *rest)] = value
             expected = {owner: self.model.write(table, owner, its) for owner, its in puts.items()}
             assert all(version == expected[raw(item[0])] for item, version in written)
-
-    def write(self, table: str, items: Sequence[Any]) -> None:
-        """Write items that fit into one batch."""
-        puts: dict[bytes, dict[Key, bytes]] = defaultdict(dict)
-        for owner, timestamp, value, *rest in items:
-            puts[raw(owner)][key_of(table, timestamp, *rest)] = value
-        taken = {owner: its for owner, its in puts.items() if not self._is_too_old(table, its)}
-        with nullcontext() if taken == puts else pytest.raises(Expired):
-            rows = [Put(*item) if len(item) == 4 else item for item in items]
-            assert self._call(table, "write", rows if self._key else iter(rows)) == len(items)
-        for owner, its in taken.items():
-            self.model.write(table, owner, its)
 
     def put_run(self, table: str, owner: Owner, first: int, step: int, count: int) -> None:
         """Put many items at equal distances; those of one instant get ids."""

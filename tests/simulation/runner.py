@@ -502,7 +502,7 @@ class _Run:
     def _check_history(self) -> None:
         self.workload.place_appends()
         operations = self.workload.history.operations
-        check_refusals(self.plan, operations, self.world.checks.truth, self.report)
+        check_refusals(operations, self.world.checks.truth, self.report)
         later = operations[self._before_losses :]
         for owner in self.plan.shape.owners:
             history = self.world.checks.truth.of(timeline_key(TABLE.encode(), owner.encode(), BUCKETS))

@@ -32,7 +32,7 @@ export class Table<V> {
 
   // ------------------------------------------------------------ writes
 
-  /** Write an item after all others. `keepLast`: and delete all but that many of the newest. */
+  /** Write an item after all others, except reminders. `keepLast`: and delete all but that many of the newest. */
   async append(
     owner: t.Name,
     value: Body<V>,

@@ -173,15 +173,28 @@ test("days add up, and mistaken times are refused", async () => {
   assert.deepEqual(valuesOf((await table.timeline(owner)).items), ["2024-01-01"]);
 });
 
+/** Adds a warning to each answer, as a gateway of another release may. */
+const warningFetch = async (url: string, init: RequestInit) => {
+  const answer = (await (await fetch(url, init)).json()) as object;
+  const body = JSON.stringify({ ...answer, warnings: [{ code: "later", message: "of a later release" }] });
+  return new Response(body, { headers: { "Content-Type": "application/json" } });
+};
+
 test("warnings are passed on", async () => {
   const warnings: Warning[] = [];
-  const table = connect(url, { token, onWarning: (one) => warnings.push(one) }).table("t");
-  await table.put("ahead", new Date(Date.now() + 3 * 86_400_000), "a");
-  await table.append("ahead", "b");
+  await connect(url, { token, fetch: warningFetch, onWarning: (one) => warnings.push(one) })
+    .table("t")
+    .append("warned first", "a");
   assert.deepEqual(
     warnings.map((one) => one.code),
-    ["future_append"],
+    ["later"],
   );
+});
+
+test("an append passes over a reminder", async () => {
+  await table.put("ahead", new Date(Date.now() + 30 * 86_400_000), "reminder");
+  await table.append("ahead", "now", { keepLast: 1 });
+  assert.deepEqual(valuesOf((await table.timeline("ahead")).items), ["reminder", "now"]);
 });
 
 test("an issued token has the rights that were asked for", async () => {
@@ -282,8 +295,8 @@ test("a write does not fail by its warning, nor by text that was cut within an e
   const onWarning = () => {
     throw new Error("expected");
   };
-  await store.table("t").put("warned", new Date(Date.now() + 3 * 86_400_000), "a");
-  assert.equal((await connect(url, { token, onWarning }).table("t").append("warned", "b")).version, 2);
+  const warned = connect(url, { token, fetch: warningFetch, onWarning }).table("t");
+  assert.equal((await warned.append("warned", "b")).version, 1);
   const issued = await store.issueToken("ann", {
     tables: ["t"],
     verbs: ["append", "read"],

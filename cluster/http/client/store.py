@@ -62,12 +62,14 @@ from ...messages import APPEND, DELETE, ERASE, PUT, WIPE
 from ...placement.topology import TablePolicy
 from ...timelines.deleted_spans import span_of
 from ...timelines.packed_items import Item
+from ...transport.further_items import ItemOutcomes, as_a_whole
 from ...transport.item_refusals import refusal_of_request
 from ...transport.keyed_writes import IdempotencyKey
 from ...transport.pages import Page
 from ...transport.read_requests import ItemResults, PageResults, ReadQueries, ReadResults
 from ...transport.spans import TimelineSpan
 from ...transport.time_limits import Limit, token_limits
+from ...transport.work_attempts import all_in_attempt, one_in_attempt
 from ...transport.write_requests import WriteRequest
 from ..schema import erasures, types
 from ..schema.errors import NoItem
@@ -125,7 +127,7 @@ class RemoteStore(TableStore):
     keys_every_write = True
 
     def __init__(self, gateway: GatewayClient, facts: types.TokenFacts) -> None:
-        self.warned = Warned()
+        self._warned: Warned = set()
         self.is_abandoned = self._closed = False
         self.random = Random()
         self.workers = {}
@@ -343,6 +345,14 @@ class RemoteStore(TableStore):
     # ------------------------------------------------------------ writes
 
     async def write_one(self, request: WriteRequest, key: IdempotencyKey | None = None) -> int:
+        return await self._in_attempt(request, key, partial(self._write_one, request, key))
+
+    def _in_attempt(
+        self, request: WriteRequest, key: IdempotencyKey | None, send: Callable[[], Awaitable[T]]
+    ) -> Awaitable[T]:
+        return one_in_attempt(None if key is None else key.written, self.cluster_id, request, send)
+
+    async def _write_one(self, request: WriteRequest, key: IdempotencyKey | None) -> int:
         if request.by_item:
             path = _path_of_item(request.timeline, request.keys[0], unchanged_since=request.if_version)
             method, value = ("PUT", request.values[0]) if request.kinds[0] == PUT else ("DELETE", None)
@@ -354,7 +364,7 @@ class RemoteStore(TableStore):
         if len(request.kinds) > 1 and set(request.kinds) not in ({PUT}, {APPEND}, {DELETE}):
             return await self._apply(request, key)
         if request.kinds[0] not in (WIPE, ERASE):
-            (outcome,) = await self.write_all([request], key)
+            (outcome,) = map(as_a_whole, await self._write_all([request], key))
             if isinstance(outcome, TimeTierError):
                 raise outcome
             return outcome
@@ -372,14 +382,15 @@ class RemoteStore(TableStore):
 
     async def put_if_absent_once(self, request: WriteRequest, key: IdempotencyKey) -> int:
         path = _path_of_item(request.timeline, request.keys[0])
-        written = await self._write(request, key, "PUT", path, types.Written, request.values[0], if_absent=True)
+        send = partial(self._write, request, key, "PUT", path, types.Written, request.values[0], if_absent=True)
+        written = await self._in_attempt(request, key, send)
         self._forward_warnings(request, written.warnings)
         return written.version
 
     async def pop_once(self, request: WriteRequest, key: IdempotencyKey) -> Item[Any] | None:
         timestamp, item_id = split_item_key(request.keys[0])
         path = _path_of(request.timeline, f"/items/{timestamp}/pop", id=item_id)
-        popped = await self._write(request, key, "POST", path, types.Popped)
+        popped = await self._in_attempt(request, key, partial(self._write, request, key, "POST", path, types.Popped))
         return None if popped.item is None else _item(popped.item)
 
     async def check_deletions(self, requests: Sequence[WriteRequest]) -> dict[int, TimeTierError]:
@@ -415,12 +426,23 @@ class RemoteStore(TableStore):
         applied = await self._write(request, key, "POST", path, types.Applied, body, if_version=request.if_version)
         request.appended = [item_key(int(one.timestamp), _id(one)) for one in applied.appended]
         self._forward_warnings(request, applied.warnings)
-        return applied.version
+        versions = [one.version for one in applied.appended]  # under a `work.key` some may be of earlier attempts
+        if versions.count(applied.version) == len(versions):
+            return applied.version
+        outcome = ItemOutcomes(applied.version)
+        outcome.each, outcome.of_appends = [*versions], [*versions]
+        return outcome
 
     async def write_all(
         self, requests: Sequence[WriteRequest], key: IdempotencyKey | None = None
     ) -> list[int | TimeTierError]:
         """Write the requests of one table call. They must differ only in their timelines and items."""
+        written = None if key is None else key.written
+        return await all_in_attempt(written, self.cluster_id, requests, partial(self._write_all, key=key))
+
+    async def _write_all(
+        self, requests: Sequence[WriteRequest], key: IdempotencyKey | None
+    ) -> list[int | TimeTierError]:
         if key is None or not any(one.only_replays for one in requests):
             return await write_in_parts(requests, partial(self._write_batch, key=key), is_keyed=key is not None)
         # No request can say that of some items only. A key is known to each timeline, whatever else its call had.
@@ -485,8 +507,7 @@ class RemoteStore(TableStore):
 
     def _forward_warnings(self, request: WriteRequest, warnings: types.Warnings) -> None:
         for warning in warnings or ():
-            if warning.code != types.FUTURE_APPEND:  # the table issues this warning itself, with advice for Python
-                pass_on(self.warned, split_timeline(request.timeline)[1], warning.code, warning.message)
+            pass_on(self._warned, split_timeline(request.timeline)[1], warning.code, warning.message)
 
     # ------------------------------------------------------------ reads
 
@@ -648,16 +669,21 @@ def _given_id(request: WriteRequest, key: bytes) -> types.Base64:
 
 def _outcome(request: WriteRequest, results: list[Any]) -> int | TimeTierError:
     """Combine the results of a request's items into one outcome, and record the keys of appended items."""
-    first: int | TimeTierError | types.Appended = results[0]
-    is_applied = isinstance(first, OutcomeUnknown) and "version" in first.fields  # see `arguments.appended_items`
+    first: int | TimeTierError = results[0]
     if isinstance(first, Rejected) and first.timestamp is not None:
         return refusal_of_request(results)
-    if not isinstance(first, types.Appended) and not is_applied:
-        return first
+    if not _is_applied(first):
+        return ItemOutcomes.of(request.kinds, results) if isinstance(first, int) else first
     request.appended = [
         item_key(int(one.timestamp), _id(one)) if isinstance(one, types.Appended) else b"" for one in results
     ]
-    return int(results[0].version)
+    each = [int(one.version) if _is_applied(one) else one for one in results]
+    return ItemOutcomes.of(request.kinds, each)
+
+
+def _is_applied(result: object) -> bool:
+    """Return whether an item was appended. Its position may be lost: see `arguments.appended_items`."""
+    return isinstance(result, types.Appended) or (isinstance(result, OutcomeUnknown) and "version" in result.fields)
 
 
 def _path(table: bytes, rest: str = "", **query: object) -> str:

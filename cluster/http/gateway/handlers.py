@@ -26,7 +26,6 @@ from ...errors import (
     TooLarge,
     Unavailable,
     VersionConflict,
-    WriteManyError,
     with_results,
 )
 from ...keys import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, MAX_VALUE_BYTES, NO_ID, PlainId, item_key, owner_bytes
@@ -51,7 +50,7 @@ from .downloads import item_response
 from .requests import Request
 from .responses import not_modified
 from .rights import DerivedRights
-from .time_checks import check_appended, check_times, limited_table
+from .time_checks import check_times, limited_table
 from .value_checks import check_value
 
 # The size of a result is unknown in advance, so a batch is read in pieces of at most 32 MiB: 32 rows of up to 1 MiB, or
@@ -206,7 +205,7 @@ async def _put(request: Request, value: bytes) -> types.Written:
 
 
 async def append_item(request: Request) -> types.Appended:
-    """Append the request body to a timeline as its newest item.
+    """Append the request body to a timeline.
 
     With `keep_last`, the token also needs the right to delete.
     """
@@ -218,7 +217,6 @@ async def append_item(request: Request) -> types.Appended:
         table.append, request.owner, timestamp=at, if_version=if_version, keep_last=keep, idempotency_key=request.key
     )
     found = await write_value(request, at, append)
-    check_appended(request, [(request.owner, at)], [found])
     return results.appended(found)
 
 
@@ -311,12 +309,10 @@ async def apply_batch(request: Request) -> types.Applied:
     """
     operations = request.body.operations
     batch = Batch([_operation(request, one) for one in operations])
-    appends = [(request.owner, _time(one.timestamp)) for one in operations if isinstance(one, types.AppendOperation)]
     check_times(request, [(one.timestamp, one.id) for one in batch.operations if one.kind in ("put", "append")])
     version, appended = await request.table.apply(
         request.owner, batch, if_version=request.if_version, idempotency_key=request.key
     )
-    check_appended(request, appends, appended)
     return types.Applied(version, list(map(results.appended, appended)))
 
 
@@ -380,15 +376,9 @@ async def append_many(request: Request) -> types.AppendedMany:
     """
     items, keep = request.body.items, _keep_last(request, request.body.keep_last)
     appends = [(o, _value(request, i), _time(i.timestamp)) for o, i in zip(_owners(request, items), items, strict=True)]
-    times = [(owner, at) for owner, _, at in appends]
-    try:
-        found = await limited_table(request).append_many(
-            appends, if_version=request.if_version, keep_last=keep, idempotency_key=request.key
-        )
-    except WriteManyError as error:
-        check_appended(request, times, error.results)
-        raise
-    check_appended(request, times, found)
+    found = await limited_table(request).append_many(
+        appends, if_version=request.if_version, keep_last=keep, idempotency_key=request.key
+    )
     return types.AppendedMany(list(map(results.appended, found)))
 
 

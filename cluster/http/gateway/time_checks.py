@@ -1,4 +1,4 @@
-"""Checks a write's timestamps against the token's bounds, and warns of appends in the future.
+"""Checks a write's timestamps against the token's bounds.
 
 The storage nodes check the table's own bounds (`replica/writes/time_bounds.py`, `expired_writes.py`).
 """
@@ -10,11 +10,7 @@ from typing import Any
 
 from ...client.refused_writes import unless_refused
 from ...client.table import AsyncTable, unit_of, with_limits, with_unit
-from ...client.types import Appended
-from ...client.warned import AHEAD_S
 from ...errors import InvalidRequest
-from ...keys import owner_text
-from ...support.formatting import instant
 from ...timelines.times import checked_timestamp
 from ...transport.table_unit import changed_unit
 from ...transport.time_limits import TimeLimits
@@ -23,8 +19,6 @@ from .requests import Request
 
 GivenItem = tuple[Any, Any]
 """The time of an item as the caller has sent it, None if the store is to choose it; and its id."""
-GivenTime = tuple[bytes, int | str | None]
-"""The owner of an item, and its time as the caller has sent it; None if the store is to choose it."""
 
 
 def take_stated_unit(request: Request) -> None:
@@ -68,23 +62,3 @@ def _limits_of(request: Request) -> TimeLimits | None:
     if rights.max_ahead_s is None and rights.max_behind_s is None:
         return None
     return rights.time_limits(request.table.policy.per_second, int(request.store.view.wall_s() * 1e6))
-
-
-def check_appended(request: Request, items: Iterable[GivenTime], outcomes: Iterable[object]) -> None:
-    """Warn if an item that was appended without a timestamp was assigned one far in the future."""
-    if not request.table.policy.has_times:
-        return
-    far = (request.store.view.wall_s() + AHEAD_S) * request.table.policy.per_second
-    for (owner, given), outcome in zip(items, outcomes, strict=True):
-        if given is None and isinstance(outcome, Appended) and outcome.timestamp >= far:
-            message = (
-                f"an item of owner {owner_text(owner)} was appended at timestamp={outcome.timestamp}, which is "
-                f"{_date(request, outcome.timestamp)}: appends go behind the newest item, and that lies in the future "
-                "(or a clock is wrong). Delete the items after the present time, and write again those that you need"
-            )
-            request.warnings.append(types.WriteWarning(types.FUTURE_APPEND, message))
-            return
-
-
-def _date(request: Request, timestamp: int) -> str:
-    return instant(timestamp * 1_000_000 // request.table.policy.per_second)

@@ -36,8 +36,7 @@ TIMESTAMP_HEADER = "Item-Timestamp"
 UNIT_HEADER = "Units-Per-Second"  # of a request: the unit that its numbers are known to be in
 MIN_BYTES_PER_S = 16 << 10  # of a token; clients give up on much slower uploads
 PYTHON_AGENT = "timetier-python"  # the light client's User-Agent, which gets error messages in Python's terms
-FUTURE_APPEND = "future_append"  # codes of `WriteWarning`
-RECORD_PENDING = "record_pending"
+RECORD_PENDING = "record_pending"  # a code of `WriteWarning`
 
 
 class Strict(Struct, forbid_unknown_fields=True, gc=False):
@@ -347,9 +346,8 @@ class RevokeBody(Strict):
 class WriteWarning(Struct):
     """A warning about a write. A response has at most one warning for each `code`. Later releases may add codes.
 
-    `future_append` means that an appended item got a timestamp more than a day ahead, because the timeline's newest
-    item is that far in the future. `record_pending` means that an erasure has succeeded, but a folder of backups has
-    yet to get its record, which follows by itself.
+    `record_pending` means that an erasure has succeeded, but a folder of backups has yet to get its record, which
+    follows by itself.
     """
 
     code: str

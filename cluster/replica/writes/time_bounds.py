@@ -72,11 +72,6 @@ class TimeBounds:
                     found[at] = OutOfBounds(UNIT_CHANGED, policy.per_second)
         return found
 
-    def has_times(self, timeline: bytes) -> bool:
-        """Return whether the timestamps of a timeline are times."""
-        policy = self._policy_of(timeline)
-        return policy is None or policy.has_times
-
     def _policy_of(self, timeline: bytes) -> TablePolicy | None:
         """Return None for the store's own timelines."""
         table = _table_of(timeline)

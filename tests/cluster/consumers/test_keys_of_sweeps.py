@@ -31,6 +31,22 @@ async def copied(cluster):
     return [item.value for item in (await cluster.table.timeline("copy")).items]
 
 
+def test_a_clear_keeps_its_key_and_the_deletions_after_it_have_their_own(tmp_path):
+    async def main(cluster):
+        await cluster.table.put("ann", OLD, b"cleared")
+        await copy_under_keys(cluster, is_done=True)
+        await cluster.table.delete_timeline("ann")
+        await cluster.table.put_many([("ann", OLD + 1, b"goes"), ("ann", OLD + 2, b"stays")])
+        await copy_under_keys(cluster, is_done=False)
+        assert await copied(cluster) == [b"stays", b"goes"]
+        await cluster.table.delete("ann", OLD + 1)
+        await stay_away(cluster)
+        await copy_under_keys(cluster, is_done=True)
+        assert await copied(cluster) == [b"stays"]
+
+    play(tmp_path, main)
+
+
 def test_a_gap_that_stands_for_later_deletions_has_another_key(tmp_path):
     async def main(cluster):
         await cluster.table.put("ann", OLD + 9, b"stays")

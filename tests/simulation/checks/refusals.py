@@ -1,4 +1,4 @@
-"""Appends behind an item far ahead, and deletions without an id: each is refused exactly when the timeline says so."""
+"""Deletions without an id: each is refused exactly when the timeline says so."""
 
 from __future__ import annotations
 
@@ -8,29 +8,21 @@ from math import inf
 from timetier.cluster.keys import split_item_key, timeline_key
 
 from ..histories.history import Done, Operation, Write
-from ..plan import BUCKETS, MISTYPED_US, TABLE, Plan
+from ..plan import BUCKETS, TABLE
 from .truth import History, Report, Truth
 
-BLOCKED_APPEND, BARE_DELETION, MISSED_DELETION = "blocked append", "delete_bare", "missed deletion"
-"""Kinds of operations. A session gives the first and the last to calls that were refused."""
-
-_WEEK_US = 7 * 86_400_000_000
+BARE_DELETION, MISSED_DELETION = "delete_bare", "missed deletion"
+"""Kinds of operations. A session gives the second to calls that were refused."""
 
 
-def check_refusals(plan: Plan, operations: Sequence[Operation], truth: Truth, report: Report) -> None:
+def check_refusals(operations: Sequence[Operation], truth: Truth, report: Report) -> None:
     """Judge each call by the versions that its timeline may have had during it."""
-    planned = [part for one in plan.operations for part in (one, *one.parts)]
-    given = {timestamp for one in planned for timestamp, _ in one.keys}
     for one in operations:
-        if one.kind not in (BLOCKED_APPEND, BARE_DELETION, MISSED_DELETION):
+        if one.kind not in (BARE_DELETION, MISSED_DELETION):
             continue
         assert isinstance(one.arguments, Write)
         history = truth.of(timeline_key(TABLE.encode(), one.timeline.encode(), BUCKETS))
         versions = list(_versions_during(one, operations, history))
-        if one.kind == BLOCKED_APPEND:
-            if not any(_has_item_ahead(history, version, given) for version in versions):
-                report("only a mistyped time blocks appends", f"{one.client}: {one.timeline} in versions {versions}")
-            continue
         key, is_refused = one.arguments.mutations[0].key, one.kind == MISSED_DELETION
         assert key is not None
         timestamp = key[0]
@@ -38,11 +30,6 @@ def check_refusals(plan: Plan, operations: Sequence[Operation], truth: Truth, re
         if (is_refused or isinstance(one.result, Done)) and is_refused not in misses:
             told = f"{one.client}: {one.kind} at {timestamp} of {one.timeline} in versions {versions}"
             report("a deletion without an id is refused if it would miss", told)
-
-
-def follows_mistake(time: int | None, timestamp: int) -> bool:
-    """Return whether an append without a time has got that of a mistyped item. No clock is ever that wrong."""
-    return time is None and timestamp >= MISTYPED_US
 
 
 def _versions_during(call: Operation, operations: Sequence[Operation], history: History) -> Iterator[int]:
@@ -54,12 +41,6 @@ def _versions_during(call: Operation, operations: Sequence[Operation], history: 
     first = max((version for one, version in done if (one.returned_at or inf) < call.called_at), default=0)
     later = [version - 1 for one, version in done if one.called_at > (call.returned_at or inf) or one is call]
     return (version for version in history.states if first <= version <= min(later, default=history.version))
-
-
-def _has_item_ahead(history: History, version: int, given: set[int]) -> bool:
-    items = history.items(version)
-    timestamp = split_item_key(max(items))[0] if items else 0
-    return timestamp in given and timestamp > history.entries[items[max(items)].version].written + _WEEK_US
 
 
 def _has_ids(history: History, version: int, timestamp: int) -> bool:

@@ -153,18 +153,10 @@ def test_a_wrong_clock_of_the_gateway_loses_no_item(
 
 
 @pytest.mark.parametrize("way", APPENDS)
-def test_an_append_that_lands_in_the_future_has_a_warning(gateway: ServedGateway, way: str) -> None:
+def test_an_append_passes_over_an_item_in_the_future(gateway: ServedGateway, way: str) -> None:
     writer = Writer(gateway, way, "t")
-    assert warnings_in(writer.write(None)) == warnings_in(writer.write(NOW_US + 3 * DAY_US)) == []
-    assert warnings_in(writer.write(None)) == warnings_in(writer.write(None)) == ["future_append"]
-
-
-def test_a_request_that_is_written_in_part_has_its_warnings(gateway: ServedGateway) -> None:
-    gateway.tiers.table("bounded").put("ann", NOW_US + 3 * DAY_US // 2, b"")
-    items = [{"owner": "ann", "value": ""}, {"owner": "bob", "value": "", "timestamp": "1"}]
-    reply = gateway.request("POST", "/v1/tables/bounded/append", {"items": items})
-    assert warnings_in(reply, 500) == ["future_append"]
-    assert [list(result) for result in reply.json["results"]] == [["appended"], ["error"]]
+    assert warnings_in(writer.write(NOW_US + 30 * DAY_US)) == warnings_in(writer.write(None)) == []
+    assert gateway.tiers.table("t").count(writer.owner, before=NOW_US + DAY_US) == 1
 
 
 @pytest.mark.parametrize("way", WRITES)

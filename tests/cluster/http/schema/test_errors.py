@@ -30,7 +30,7 @@ def test_every_error_keeps_its_class_message_and_fields(kind: type[TimeTierError
         "expired_before": -(2**63),
     }
     examples |= {"group": "storage group 2", "owner": b"\xff", "timestamp": -(2**63), "id": "é".encode()}
-    fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow", "index"}}
+    fields = {name: examples[name] for name in kind._defaults.keys() - {"results", "allow", "index", "row", "record"}}
     back = sent(kind("é\0", **fields))
     assert (type(back), back.message, back.fields) == (kind, "é\0", fields)
 
