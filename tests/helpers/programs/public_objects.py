@@ -39,7 +39,9 @@ def _described(one: Any) -> str:
     assert kind is getattr(timetier, kind.__name__)
     if one is kind:
         return str(kind.__name__)
-    return repr((kind.__name__, None if kind is timetier.Batch else one, getattr(one, "__dict__", None)))
+    # A field of an error that only one release declares is None there.
+    attributes = sorted(pair for pair in getattr(one, "__dict__", {}).items() if pair[1] is not None)
+    return repr((kind.__name__, None if kind is timetier.Batch else one, attributes))
 
 
 def main(action: str, file: str) -> None:
