@@ -70,6 +70,8 @@ class RowReader:
 
     def rows_of(self, parts: Iterable[Any], table_unit: TableUnit) -> Iterator[Row]:
         """Yield the checked rows of some rows and frames. Raises Rejected and WholeRefusal."""
+        unit = table_unit
+        convert: Callable[[Any, TableUnit], Row | None]
 
         def choose(names: Collection[Any]) -> tuple[str, ...]:
             nonlocal unit

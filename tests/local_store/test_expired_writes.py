@@ -39,14 +39,14 @@ def test_the_name_of_a_dropped_table_takes_old_items_again(store: timetier.Local
 def test_a_load_rejects_only_the_rows_below_the_horizon_until_the_sink_has_run(
     store: timetier.LocalStore, tmp_path: Path
 ) -> None:
-    def load() -> tuple[int, int, int]:
-        report = load_file(store.table("t"), tmp_path / "in.csv", Columns("who", "day", (), None))
+    def load(*, dry_run: bool = False) -> tuple[int, int, int]:
+        report = load_file(store.table("t"), tmp_path / "in.csv", Columns("who", "day", (), None), dry_run=dry_run)
         return report.loaded, report.expired, report.rejected
 
     days = [(OLD + timedelta(days=days)).date() for days in (0, 1, 90, 91, 92)]
     (tmp_path / "in.csv").write_text("who,day,total\n" + "".join(f"bob,{day},5\n" for day in days))
     store.set_policy("t", retention=None)
-    assert load() == (3, 0, 2)
+    assert load(dry_run=True) == load() == (3, 0, 2)
     store.sink()
     assert load() == (2, 0, 0)
     assert (store.table("t").count("bob"), store.table("t").count("ann")) == (5, 1)

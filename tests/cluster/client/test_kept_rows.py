@@ -67,7 +67,8 @@ def test_rows_with_ids_and_equal_rows_need_no_argument(table):
     assert table.write([("ann", 1, b"x"), ("ann", 1, b"x"), Put("ann", 2, b"x", b""), Put("ann", 2, b"y", b"")]) == 4
     assert table.write(PAYMENTS.assign(id=""), repeats="all") == 4
     assert stored(table) == {(1, b""): b"x", (2, b""): b"y", (DAY_US, b""): b"7.20"}
-    for options in ({"repeats": "keep"}, {"rejects": []}, {"rejects": table.asynchronous.write}):
+    wrong: list[dict[str, Any]] = [{"repeats": "keep"}, {"rejects": []}, {"rejects": table.asynchronous.write}]
+    for options in wrong:
         with pytest.raises(InvalidRequest, match=r"^re(peats|jects)="):
             table.write([], **options)
 

@@ -206,8 +206,8 @@ def test_a_bulk_write_that_is_run_again_writes_what_is_missing(tmp_path: Path, m
 
     async def body() -> None:
         async with two_stores(tmp_path) as (_, a, b):
-            assert await a.write(rows[:4], idempotency_key="job") == 4
-            assert await b.write(rows, idempotency_key="job") == 6
+            assert await a.write(rows[:4], repeats="last", idempotency_key="job") == 4
+            assert await b.write(rows, repeats="last", idempotency_key="job") == 6
             page = await b.timeline("alice")
             assert (page.version, page.items[0].value) == (3, b"a")
 

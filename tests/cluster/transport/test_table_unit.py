@@ -135,7 +135,7 @@ def test_what_is_stored_in_another_unit_can_be_read_paged_copied_and_deleted(sto
     copy.write([Put("write", items[0], b"v")])
     rows = {"timestamp": [NOW_S], "value": [b"v"]}
     copy.write(pa.table({"owner": ["dataset"], **rows, "version": [1], "written": [0]}))
-    copy.write(pa.table({"owner": ["times"], **rows, "timestamp": pa.array([NOW_S], pa.timestamp("us"))}))
+    copy.write(pa.table({"owner": ["times"], **rows, "timestamp": pa.array([NOW_S], pa.timestamp("us", "UTC"))}))
     assert all(copy.get_many([(owner, NOW_S) for owner in ("put", "apply", "write", "dataset", "times")]))
 
     table.delete("a", items[0])
@@ -286,6 +286,6 @@ def test_the_loader_keeps_its_own_rule(local, tmp_path):
 
     assert loaded(next(_names), NOW_S) == [NOW_US]
     assert loaded(next(_names), NOW_S, unit="us") == [NOW_S]
-    assert loaded(next(_names), "1970-01-01 00:30") == [1_800_000_000]
+    assert loaded(next(_names), "1970-01-01 00:30Z") == [1_800_000_000]
     local.set_policy(name := next(_names), timestamps="numbers")
     assert loaded(name, NOW_S, SNOWFLAKE) == [SNOWFLAKE, NOW_S]

@@ -118,7 +118,7 @@ def test_split_rows_keep_their_order(narrow: Table) -> None:
     (owner,) = new_owners(1)
     rows = [(owner, NOW + number % 7, b"%02d" % number * 100) for number in range(70)]
     with pytest.raises(TooLarge, match="client_max_body_size") as failed:
-        narrow.write([*rows, (owner, NOW, bytes(5_000))])
+        narrow.write([*rows, (owner, NOW, bytes(5_000))], repeats="last")
     assert failed.value.fields["written"] == 70
     assert [item.value for item in narrow.iterate(owner, oldest_first=True)] == [row[2] for row in rows[-7:]]
 
