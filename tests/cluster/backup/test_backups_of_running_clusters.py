@@ -308,7 +308,7 @@ def test_a_first_write_that_no_replica_at_hand_knows_to_be_chosen_is_in_the_back
             await restore_backup(new.view, new.client, new, target, find_backup(target, None), settings=QUICK)
             version, rows = (await new.pages([timeline]))[timeline]
             assert [value for _, value, _, _ in rows] == [b"acknowledged"]
-            assert version > 1, "for all that the backup knows, another write might have got version 1"
+            assert version == 1, "the backup has had the entry settled"
 
     virtual_time.run(asyncio.wait_for(body(), 600))
 
