@@ -37,10 +37,10 @@ test("a mark is a condition", async () => {
   assert.equal((await table.get("marked", 1n))?.value, "c");
 });
 
-test("a mistyped year refuses appends, and its deletion needs its id", async () => {
+test("a mistyped year misdates no append, and its deletion needs its id", async () => {
   const [owner, timestamp] = ["mistakes", "2099-01-15"];
   await table.put(owner, timestamp, "a", { id: "typo" });
-  await assert.rejects(table.append(owner, "b"), { code: "invalid_request", message: /2099-01-15.*typo/ });
+  assert.ok((await table.append(owner, "b")).timestamp < BigInt(Date.now() + 60_000) * 1_000n);
   const misses = { code: "invalid_request", message: /has items with an id/ };
   await assert.rejects(table.delete(owner, timestamp), misses);
   await assert.rejects(table.deleteMany([{ owner, timestamp }]), misses);
@@ -49,7 +49,7 @@ test("a mistyped year refuses appends, and its deletion needs its id", async () 
   await table.deleteMany([{ owner, timestamp, id: "" }]);
   await table.apply(owner, [{ op: "delete", timestamp, id: "" }]);
   await table.delete(owner, timestamp, { id: "typo" });
-  assert.equal((await table.append(owner, "b")).version, 6);
+  assert.equal((await table.append(owner, "b")).version, 7);
 });
 
 test("each kind of write, with its conditions", async () => {

@@ -124,13 +124,13 @@ BUGS = [
     Bug(
         "item too far ahead",
         "a table takes no item beyond its `max_ahead`",
-        [Edit("TimeBounds.refusals", "timestamp > now + policy.max_ahead", "False")],
+        [Edit("TimeBounds.refusals", "timestamp > latest", "False")],
         plans="time bounds",
     ),
     Bug(
         "item too far behind",
         "a table takes no item beyond its `max_behind`",
-        [Edit("TimeBounds.refusals", "timestamp < now - policy.max_behind", "False")],
+        [Edit("TimeBounds.refusals", "timestamp < earliest", "False")],
         plans="time bounds",
     ),
     Bug(
