@@ -264,6 +264,7 @@ BUGS = [
         "proof ignores an open entry",
         "a replica confirms a version only if it has accepted nothing after it",
         [Edit("Reads._confirms_recent", "timeline.chosen + (ballot is not None)", "timeline.chosen")],
+        schedule="test_a_proof_with_changes_tells_of_an_open_entry",
         plans="duels",
     ),
     Bug(

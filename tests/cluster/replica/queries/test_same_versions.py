@@ -107,6 +107,16 @@ def test_a_timeline_that_was_never_heard_of_is_told_by_key_and_then_by_digest() 
     assert is_same(group, FIRST, 0)
 
 
+def test_a_proof_with_changes_tells_of_an_open_entry() -> None:
+    group = ScriptedGroup(3)
+    write_entries(group, 1)
+    ballot = (1, group.replica(SECOND).core.life)
+    open_accept(group, THIRD, ballot, b"a")
+    group.replica(THIRD).durable(group.now, group.members[THIRD].engine.sync())
+    answer, _ = group.replica(THIRD).reads.same(AskSame(question(1).digests, pack_i64([1]), with_changes=True))
+    assert [(one.asked, one.chosen, one.ballot) for one in answer.changes] == [(1, 1, ballot)]
+
+
 def test_an_open_entry_makes_a_timeline_another_until_it_is_chosen_and_fsynced() -> None:
     group = ScriptedGroup(3)
     write_entries(group, 1)
