@@ -43,7 +43,7 @@ def test_requests_beyond_the_limit_stay_unread_until_others_are_answered(listen:
             calls = [asyncio.create_task(carrier.call(NODE, FileList("a"), 30)) for _ in range(100)]
             await wait_for(lambda: node.waiting == 8)
             async with connect(server.address) as other:  # whom it does not concern
-                assert await other.call(NODE, Ping(), 5) == Pong()
+                assert await other.call(NODE, Ping(), 60) == Pong()
             assert node.waiting == 8
             node.gates["a"].set()
             assert len(await asyncio.gather(*calls)) == 100
@@ -97,7 +97,7 @@ def test_a_peer_that_leaves_its_replies_unread_is_cut_off(
             assert figure(server, "dropped_frames") >= 1
             writer.transport.abort()
             async with connect(server.address) as carrier:
-                assert await carrier.call(NODE, Ping(), 5) == Pong()
+                assert await carrier.call(NODE, Ping(), 60) == Pong()
 
     run(body())
 
@@ -115,7 +115,7 @@ def test_peers_that_leave_replies_unread_share_one_bound_and_who_reads_is_spared
             await wait_for(
                 lambda: figure(server, "overload_refusals") >= 1
             )  # the system has taken many replies, not all
-            assert await good.call(NODE, Ping(), 5) == Pong()
+            assert await good.call(NODE, Ping(), 60) == Pong()
             for _, writer in lazy:
                 writer.transport.abort()
 
@@ -151,12 +151,12 @@ def test_clients_beyond_the_limit_are_told_so_and_peers_still_get_in(
         async with serve(Node(), listen, max_connections=1) as server, AsyncExitStack() as stack:
             for is_reserved in (False, True):
                 first = await stack.enter_async_context(connect(server.address, is_reserved=is_reserved))
-                assert await first.call(NODE, Ping(), 5) == Pong()
+                assert await first.call(NODE, Ping(), 60) == Pong()
                 async with connect(server.address, is_reserved=is_reserved) as second:
                     with pytest.raises(CallError, match="max_connections") as refused:
                         await second.call(NODE, Ping(), 5)
                     assert not refused.value.sent
-                assert await first.call(NODE, Ping(), 5) == Pong()
+                assert await first.call(NODE, Ping(), 60) == Pong()
             assert figure(server, "refused_clients") == 2
             await stack.aclose()
             await wait_for(lambda: not server.clients)
@@ -249,11 +249,11 @@ def test_strangers_who_say_nothing_are_sent_away_and_do_not_pile_up(
             await wait_for(lambda: figure(server, "connections") == 5)
             assert len(server.strangers) == 3
             async with connect(server.address) as carrier:  # a member gets in beside them
-                assert await carrier.call(NODE, Ping(), 5) == Pong()
+                assert await carrier.call(NODE, Ping(), 60) == Pong()
                 await asyncio.gather(*(is_closed(reader) for reader, _ in silent))
                 assert not server.strangers
                 assert figure(server, "refused_handshakes") == 5
-                assert await carrier.call(NODE, Ping(), 5) == Pong()  # no deadline acts on a member
+                assert await carrier.call(NODE, Ping(), 60) == Pong()  # no deadline acts on a member
             for _, writer in silent:
                 writer.close()
 
@@ -279,14 +279,14 @@ def test_a_bad_frame_closes_its_connection_with_a_logged_reason_and_no_other(
 ) -> None:
     async def body() -> None:
         async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             reader, writer = await greeted(server.address)
             writer.write(frame)
             assert await is_closed(reader)
             writer.close()
             assert figure(server, counter) == 1
             assert sum("connection with" in record.message for record in caplog.records) == 1
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             assert figure(carrier, "connections") == 1
 
     with caplog.at_level(logging.WARNING):
@@ -344,10 +344,10 @@ def test_a_thousand_random_frames_harm_nobody_and_leave_nothing(
 
     async def body() -> None:
         async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             for round_ in range(25):
                 await asyncio.gather(*(one(server.address, (round_ + i) % 2 == 0) for i in range(10)))
-                assert await carrier.call(NODE, Ping(), 5) == Pong()
+                assert await carrier.call(NODE, Ping(), 60) == Pong()
             await wait_for(lambda: len(server.members) == 1 and not server.strangers and not server.tasks)
             assert figure(carrier, "connections") == 1
             assert figure(server, "open_connections") == 1

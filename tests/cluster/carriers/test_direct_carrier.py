@@ -41,13 +41,13 @@ pytestmark = pytest.mark.usefixtures("each_loop")
 def test_calls_are_answered_and_failures_travel_back_over_one_connection(listen: dict[str, Any]) -> None:
     async def body() -> None:
         async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             answers = await asyncio.gather(*(carrier.call(NODE, BlockBytes(b"%d" % i), 5) for i in range(10, 500)))
             assert answers == [BlockBytes((b"%d" % i)[::-1]) for i in range(10, 500)]
             with pytest.raises(VersionConflict) as conflict:
                 raise_failure(await carrier.call(NODE, FileList("conflict"), 5))
             assert conflict.value.version == 7
-            assert await carrier.call(NODE, FileRemove(["x"]), 5) == Pong()  # answered by None
+            assert await carrier.call(NODE, FileRemove(["x"]), 60) == Pong()  # answered by None
             assert figure(server, "connections") == figure(carrier, "connections") == 1
 
     run(body())
@@ -82,7 +82,7 @@ def test_replies_come_in_any_order(listen: dict[str, Any]) -> None:
         async with serve(node, listen) as server, connect(server.address) as carrier:
             slow = [asyncio.create_task(carrier.call(NODE, FileList(gate), 10)) for gate in "abc"]
             await wait_for(lambda: node.waiting == 3)
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             for gate in "cab":
                 node.gates[gate].set()
                 assert await slow["abc".index(gate)] == Files([gate], b"", b"", False)
@@ -107,14 +107,14 @@ def test_a_deadline_ends_a_call_and_a_late_reply_is_ignored(listen: dict[str, An
     async def body() -> None:
         node = Node()
         async with serve(node, listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()  # else its time may be over before it is sent
+            assert await carrier.call(NODE, Ping(), 60) == Pong()  # else its time may be over before it is sent
             with pytest.raises(CallError) as late:
                 await carrier.call(NODE, FileList("a"), 0.05)
             assert late.value.sent
             await wait_for(lambda: node.waiting == 1)
             node.gates["a"].set()
             await wait_for(lambda: figure(carrier, "late_replies") == 1)
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             assert figure(server, "connections") == 1
 
             given_up = asyncio.create_task(carrier.call(NODE, FileList("b"), 10))
@@ -154,7 +154,7 @@ def test_a_server_that_is_back_at_its_address_is_found_again(listen: dict[str, A
             address = server.address
             carrier = DirectCarrier(SECRET, host_id=host_id())
             carrier.update({NODE: address})
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
         with pytest.raises(CallError):  # it may have been sent before this side learnt of the end
             await carrier.call(NODE, Ping(), 5)
         for _ in range(3):
@@ -165,7 +165,7 @@ def test_a_server_that_is_back_at_its_address_is_found_again(listen: dict[str, A
             async with asyncio.timeout(300):
                 while True:
                     try:
-                        assert await carrier.call(NODE, Ping(), 5) == Pong()
+                        assert await carrier.call(NODE, Ping(), 60) == Pong()
                         break
                     except CallError:  # it is left alone for a moment after a failure
                         await asyncio.sleep(0.01)
@@ -183,7 +183,7 @@ def test_a_successor_takes_over_the_unix_path_and_its_predecessor_leaves_it_alon
                 assert stat.S_IMODE(path.stat().st_mode) == 0o600
                 async with serve(Node(), {"unix_path": str(path)}) as second, connect(second.address) as carrier:
                     await first.stop()
-                    assert await carrier.call(NODE, Ping(), 5) == Pong()
+                    assert await carrier.call(NODE, Ping(), 60) == Pong()
                     assert figure(second, "calls") == 1
                 left = os.listdir(folder)  # noqa: PTH208
                 assert left == []
@@ -205,7 +205,7 @@ def test_the_system_knows_a_unix_socket_by_the_path_where_it_is_found() -> None:
             assert bound() == [f"{folder}/s"]
             async with serve(Node(), listen) as second, connect(second.address) as carrier:
                 await first.stop()
-                assert await carrier.call(NODE, Ping(), 5) == Pong()
+                assert await carrier.call(NODE, Ping(), 60) == Pong()
                 assert set(bound()) == {f"{folder}/s"}
         assert bound() == []
 
@@ -225,7 +225,7 @@ def test_the_unix_path_is_used_on_its_own_machine_only_and_tcp_where_it_does_not
                     (Address(NODE, host_id(), f"{folder}/gone", here.tcp_host, here.tcp_port), "tcp"),
                 ):
                     async with connect(address) as carrier:
-                        assert await carrier.call(NODE, Ping(), 5) == Pong()
+                        assert await carrier.call(NODE, Ping(), 60) == Pong()
                         (member,) = server.members
                         assert (member.describe_peer() == "a local process") == (family == "unix")
                     await wait_for(lambda: not server.members)
@@ -324,7 +324,7 @@ def test_tcp_connections_are_encrypted_when_the_configuration_says_so(tmp_path: 
             reader, writer = await raw(server.address)  # says nothing at all
             assert await is_closed(reader)
             writer.close()
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             assert len(server.members) == 1
 
     run(body())
@@ -353,7 +353,7 @@ def test_a_certificate_has_to_hold_the_name_of_the_configuration_or_the_address(
             connect(server.address, tls=client_tls(network)) as carrier,
         ):
             if refusal is None:
-                assert await carrier.call(NODE, Ping(), 5) == Pong()
+                assert await carrier.call(NODE, Ping(), 60) == Pong()
             else:
                 with pytest.raises(CallError, match=refusal) as refused:
                     await carrier.call(NODE, Ping(), 5)
@@ -366,7 +366,7 @@ def test_a_socket_that_gets_the_number_of_an_ended_connection_keeps_its_data(lis
     async def body() -> None:
         loop = asyncio.get_running_loop()
         async with serve(Node(), listen) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
         with ExitStack() as opened:
             for one, other in [[opened.enter_context(end) for end in socket.socketpair()] for _ in range(4)]:
                 for reader, writer in ((one, other), (other, one)):

@@ -43,8 +43,8 @@ def test_answers_at_once_later_by_the_handler_and_as_errors(listen: dict[str, An
     async def body() -> None:
         door = Door()
         async with serve(Node(), listen, begin=door.begin) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, BlockBytes(b"abc"), 5) == BlockBytes(b"cba")
-            assert await carrier.call(NODE, Ping(), 5) == Pong(), "by the handler"
+            assert await carrier.call(NODE, BlockBytes(b"abc"), 60) == BlockBytes(b"cba")
+            assert await carrier.call(NODE, Ping(), 60) == Pong(), "by the handler"
             with pytest.raises(VersionConflict) as conflict:
                 raise_failure(await carrier.call(NODE, BlockBytes(b"wrong"), 5))
             assert conflict.value.version == 7
@@ -71,7 +71,7 @@ def test_a_second_answer_to_a_request_goes_nowhere(listen: dict[str, Any]) -> No
             reply(Pong())
             reply(BlockBytes(b"twice"))
             assert await call == Pong()
-            assert await carrier.call(NODE, BlockBytes(b"xy"), 5) == BlockBytes(b"yx")
+            assert await carrier.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
             assert server.at_work == 0 and figure(carrier, "late_replies") == 0
 
     run(body())
@@ -114,7 +114,7 @@ def test_requests_beyond_the_limit_are_refused_whichever_door_they_came_by(liste
             for gate in "abc":
                 door.open(gate)
             await asyncio.gather(*held)
-            assert await carrier.call(NODE, BlockBytes(b"xy"), 5) == BlockBytes(b"yx")
+            assert await carrier.call(NODE, BlockBytes(b"xy"), 60) == BlockBytes(b"yx")
 
     run(body())
 

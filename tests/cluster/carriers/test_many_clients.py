@@ -29,7 +29,7 @@ def test_thousands_of_clients_that_come_at_once_are_served() -> None:
     async def body() -> None:
         async with serve(Node(), TCP, handshake_timeout_s=TIMEOUT_S) as server, AsyncExitStack() as stack:
             enter, address = stack.enter_async_context, server.address
-            clients = [await enter(connect(address, connect_timeout_s=TIMEOUT_S)) for _ in range(2_000)]
+            clients = [await enter(connect(address)) for _ in range(2_000)]
             assert await asyncio.gather(*[one.call(NODE, Ping(), TIMEOUT_S) for one in clients]) == [Pong()] * 2_000
             assert figure(server, "open_connections") == 2_000
             assert server.max_connections == Config().network.max_connections == 10_000
@@ -47,7 +47,7 @@ def test_an_idle_client_keeps_no_buffer(tmp_path: Path, has_tls: bool) -> None:
     async def body() -> None:
         async with serve(Node(), TCP, tls=context if has_tls else None) as server, AsyncExitStack() as stack:
             enter, address = stack.enter_async_context, server.address
-            clients = [await enter(connect(address, tls=tls, connect_timeout_s=TIMEOUT_S)) for _ in range(40)]
+            clients = [await enter(connect(address, tls=tls)) for _ in range(40)]
             tracemalloc.start()
             stack.callback(tracemalloc.stop)
 

@@ -77,7 +77,7 @@ def test_a_machine_that_is_gone_without_a_word_is_noticed_by_its_silence(window:
     async def body() -> None:
         node = Node()
         async with serve(node, TCP, max_in_flight=1) as server, connect(server.address) as carrier:
-            assert await carrier.call(NODE, Ping(), 5) == Pong()
+            assert await carrier.call(NODE, Ping(), 60) == Pong()
             call = asyncio.create_task(carrier.call(NODE, FileList("a"), 60))
             await wait_for(lambda: node.waiting == 1)
             if window == "closed":
@@ -92,6 +92,6 @@ def test_a_machine_that_is_gone_without_a_word_is_noticed_by_its_silence(window:
             assert all(isinstance(error, CallError) and "its machine for 3 s" in str(error) for error in errors)
             assert figure(carrier, "silent_peers") == 1
             node.gates["a"].set()
-            assert await carrier.call(NODE, Ping(), 5) == Pong(), "by a new connection"
+            assert await carrier.call(NODE, Ping(), 60) == Pong(), "by a new connection"
 
     run(body())

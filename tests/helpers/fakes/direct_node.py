@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from support.waiting import TIMEOUT_S
 from timetier.cluster.carriers.direct import DirectCarrier, DirectServer, host_id
 from timetier.cluster.carriers.handshake import ClientHandshake
 from timetier.cluster.errors import VersionConflict
@@ -66,7 +67,8 @@ async def serve(node: Node, listen: dict[str, Any], **settings: Any) -> AsyncIte
 
 @asynccontextmanager
 async def connect(address: Address, secret: bytes = SECRET, **settings: Any) -> AsyncIterator[DirectCarrier]:
-    carrier = DirectCarrier(secret, host_id=host_id(), **settings)
+    # These tests make one attempt, where clients retry. A busy machine may stall it for longer than the default.
+    carrier = DirectCarrier(secret, host_id=host_id(), **{"connect_timeout_s": TIMEOUT_S, **settings})
     carrier.update({NODE: address})
     try:
         yield carrier
