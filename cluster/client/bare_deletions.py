@@ -19,8 +19,9 @@ from itertools import chain, groupby
 from operator import itemgetter
 
 from ..errors import Corrupt, InvalidRequest, Rejected, TimeTierError, Unavailable
-from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, split_item_key, timestamp_floor
+from ..keys import MAX_BATCH_ITEMS, MAX_TIMESTAMP, item_key, split_item_key, timestamp_floor
 from ..messages import APPEND, DELETE, ERASE, WIPE, WITH_IDS, SpanPart
+from ..timelines.chunks import chunks_at
 from ..timelines.deleted_spans import span_of
 from ..transport.batch import describe_timeline
 from ..transport.item_refusals import named_by_key, refusal_of_request
@@ -141,7 +142,11 @@ def _doubtful_keys(request: WriteRequest) -> Iterator[bytes]:
 
 async def _has_ids(read: ReadSpan, request: WriteRequest, key: bytes) -> bool:
     """Return whether the instant of a key has items with an id."""
-    page = await read(TimelineSpan(request.timeline, key + b"\0", _end_of_instant(key), True), 1)
+    low, end = key + b"\0", _end_of_instant(key)
+    while (page := await read(TimelineSpan(request.timeline, low, end, True), 1)).items:
+        if (chunks := chunks_at(page.items[0].timestamp, page.items[0].id)) is None:
+            break
+        low = item_key(*chunks.span[1])  # these rows are no items
     # A conflict tells more, since it may be the call's own earlier attempt.
     return bool(page.items) and request.if_version in (-1, page.version)
 

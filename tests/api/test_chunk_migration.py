@@ -164,7 +164,7 @@ def test_a_purge_erases_the_chunks_of_replaced_values(api: Upgraded) -> None:
         api.sink("plain", GREATEST)
         table.put("replaced", 1, b"small")
         put_in_chunks(table, "deleted", 1, values[1], chunk_bytes=MIB)
-        table.delete("deleted", 1, id="")
+        table.delete("deleted", 1)
     for owner in ("recent", "slow"):
         announce(table, owner)
     put_in_chunks(table, "recent", 1, values[2], chunk_bytes=MIB)

@@ -40,7 +40,7 @@ test("a mark is a condition", async () => {
 test("a mistyped year misdates no append, and its deletion needs its id", async () => {
   const [owner, timestamp] = ["mistakes", "2099-01-15"];
   await table.put(owner, timestamp, "a", { id: "typo" });
-  assert.ok((await table.append(owner, "b")).timestamp < BigInt(Date.now() + 60_000) * 1_000n);
+  assert.equal((await table.append(owner, "b")).timestamp < BigInt(Date.now() + 60_000) * 1_000n, true);
   const misses = { code: "invalid_request", message: /has items with an id/ };
   await assert.rejects(table.delete(owner, timestamp), misses);
   await assert.rejects(table.deleteMany([{ owner, timestamp }]), misses);
