@@ -47,9 +47,14 @@ class Batches(Writes):
                 yield None if self.store is self.direct else (Forbidden, "may not write more than")
             return
         self.heal()
+        with self._within_a_day(bound):
+            yield InvalidRequest, bound
+
+    @contextmanager
+    def _within_a_day(self, bound: str) -> Iterator[None]:
         self.cluster.set_policy("plain", replace(self.model.policy("plain"), **{bound: DAY_S * 1_000_000}))
         self.wait()
-        yield InvalidRequest, bound
+        yield
         self._publish_policy("plain")
 
     def delete_many(self, table: str, keys: Sequence[Any], **options: Any) -> None:

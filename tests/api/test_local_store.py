@@ -103,6 +103,13 @@ class LocalChecked(Checked):
         self.store.set_policy(table, retention=f"{retention_ms / 1_000}s" if retention_ms else None)
         self.sink(table)
 
+    @contextlib.contextmanager
+    def _within_a_day(self, bound: str) -> Iterator[None]:
+        store: Any = self.store
+        store.set_policy("plain", **{bound: "1d"})
+        yield
+        store.set_policy("plain", **{bound: None})
+
     def drop_table(self, table: str) -> None:
         """This store has a Router, which also drops the policy that was set."""
         super().drop_table(table)
