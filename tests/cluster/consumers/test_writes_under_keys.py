@@ -80,7 +80,7 @@ def test_after_other_first_items_the_first_attempt_wins_and_further_ones_get_no_
     with pytest.raises(WriteManyError, match="left out") as raised:
         table.append_many([("a", b"1"), ("a", b"x"), ("a", b"3"), ("b", b"new")], idempotency_key=key())
     *answered, left_out, new = raised.value.results
-    assert (answered, type(left_out), type(new)) == ([one, two], KeyReused, Appended)
+    assert answered == [one, two] and isinstance(left_out, KeyReused) and isinstance(new, Appended)
     with pytest.raises(KeyReused, match="left out"):
         table.put_many([("a", at, b"") for at in range(3)], if_version=1, idempotency_key=key())
     assert values(table, "a") == [b"1", b"2"]
