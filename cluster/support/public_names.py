@@ -6,6 +6,7 @@ wherever it keeps the class.
 
 from __future__ import annotations
 
+import sys
 from inspect import get_annotations
 from typing import ForwardRef, TypeVar
 
@@ -20,7 +21,15 @@ def public(kind: C) -> C:
     # `get_type_hints`, and so pydantic, would look for the names of the annotations in the package.
     for name, annotation in get_annotations(kind).items():
         text = annotation.__forward_arg__ if isinstance(annotation, ForwardRef) else annotation
-        kind.__annotations__[name] = reference = ForwardRef(text, module=home, is_class=True)
+        kind.__annotations__[name] = resolved = _resolved(text, home)
         if field := getattr(kind, "__dataclass_fields__", {}).get(name):
-            field.type = reference
+            field.type = resolved
     return kind
+
+
+def _resolved(annotation: str, module: str) -> object:
+    """Return the type itself where it exists yet: on Python 3.14 msgspec does not heed the module of a reference."""
+    try:
+        return eval(annotation, vars(sys.modules[module]))
+    except NameError:
+        return ForwardRef(annotation, module=module, is_class=True)

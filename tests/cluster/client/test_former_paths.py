@@ -37,6 +37,7 @@ def test_a_class_is_pickled_by_its_public_name_and_its_annotations_resolve(name)
     assert pickle.loads(pickle.dumps(kind)) is kind
     if name.removeprefix("Async") not in HANDLES:
         assert typing.get_type_hints(kind).keys() >= kind.__annotations__.keys()
+        assert typing.ForwardRef not in map(type, kind.__annotations__.values()), "msgspec fails on Python 3.14"
 
 
 def test_pydantic_knows_the_fields_of_results():
