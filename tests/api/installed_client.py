@@ -101,6 +101,8 @@ def _translated(value: Any, package: str) -> Any:
     other = twin(kind, package)
     if isinstance(value, Exception):  # in place of a value, with bad_values="return"
         return other(value.message, **value.fields)  # type: ignore[attr-defined]
+    if isinstance(value, bytes):  # an id; one that was left out is known by its identity
+        return other(value) if value else sys.modules[other.__module__].NO_ID
     if isinstance(value, str):  # a key
         key = other(str(value))
         vars(key).update(vars(value))
