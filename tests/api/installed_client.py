@@ -89,6 +89,8 @@ def _translated(value: Any, package: str) -> Any:
         return value
     if kind is dict:
         return {key: _translated(one, package) for key, one in value.items()}
+    if inspect.isbuiltin(value):  # a list's `append`, as `rejects`
+        return lambda error: value(_translated(error, _OURS))
     if inspect.iscoroutine(value):
         return _awaited(value)
     if inspect.isgenerator(value):
